@@ -6,6 +6,7 @@
 //!   writer      group commit, on its own thread or inline for simulations
 //!   database    one redb file: integrity check on opening, translation of redb's errors
 //!   medium      the file itself, which allocates disk space when it grows
+//!   simulated   an in-memory disk with power cuts
 //! ```
 //!
 //! The file always holds a prefix of the writes, in their order, so a row can rely on every row that was
@@ -17,6 +18,7 @@ mod blobs;
 mod database;
 mod error;
 mod medium;
+mod simulated;
 mod writer;
 
 use std::future::Future;
@@ -34,6 +36,7 @@ pub(crate) use self::blobs::BlobTable;
 use self::database::{Database, META};
 pub use self::error::StorageError;
 use self::medium::Medium;
+pub use self::simulated::SimulatedDisk;
 use self::writer::{Lane, Mode, WhenFull, Writer};
 use crate::checkpoint::NodeId;
 use crate::wire;

@@ -10,4 +10,5 @@ mod nodes;
 mod power;
 mod recover;
 mod restart;
+mod simulated;
 mod slow;

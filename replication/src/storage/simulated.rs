@@ -1,0 +1,170 @@
+//! An in-memory disk for simulations, with power cuts.
+//!
+//! A power cut loses every write since the last sync. Torn and reordered writes are not modelled.
+
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
+
+use redb::StorageBackend;
+
+use super::{Storage, StorageError};
+
+/// An in-memory disk that outlives the node that uses it. Clones share the disk.
+#[derive(Debug, Clone, Default)]
+pub struct SimulatedDisk(Arc<Mutex<State>>);
+
+impl SimulatedDisk {
+    /// Opens the storage on this disk, or creates it if the disk is empty. The disk is not locked: close the
+    /// previous storage or [cut the power](Self::cut_power) first.
+    ///
+    /// # Errors
+    /// See [`Storage::open`].
+    pub fn open(&self) -> Result<Storage, StorageError> {
+        Storage::inline_on(self.handle())
+    }
+
+    /// Discards all unsynced writes. Storages opened before this call can no longer access the disk, so closing
+    /// a crashed node writes nothing.
+    pub fn cut_power(&self) {
+        self.state().cut_power();
+    }
+
+    /// Makes the next sync fail and [cut the power](Self::cut_power). An earlier power cut or wipe cancels this.
+    pub fn cut_power_before_next_sync(&self) {
+        self.state().fail_next_sync = true;
+    }
+
+    /// [Cuts the power](Self::cut_power) and erases the disk.
+    pub fn wipe(&self) {
+        let mut state = self.state();
+        state.cut_power();
+        state.content = Vec::new();
+    }
+
+    /// Returns an independent disk with a copy of the synced content.
+    #[must_use]
+    pub fn image(&self) -> Self {
+        let mut copy = self.state().clone();
+        copy.cut_power();
+        Self(Arc::new(Mutex::new(copy)))
+    }
+
+    fn handle(&self) -> Handle {
+        Handle { disk: self.clone(), power_cuts: self.state().power_cuts }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Clone, Default)]
+struct State {
+    /// What reads see, including unsynced writes.
+    content: Vec<u8>,
+    /// One entry for each change since the last sync, oldest first.
+    undo: Vec<Undo>,
+    power_cuts: u64,
+    fail_next_sync: bool,
+}
+
+/// The length of the file before a change, and the bytes that the change overwrote or truncated.
+#[derive(Clone)]
+struct Undo {
+    len: usize,
+    offset: usize,
+    bytes: Vec<u8>,
+}
+
+impl State {
+    fn range(&self, offset: u64, len: usize) -> io::Result<Range<usize>> {
+        let start = usize::try_from(offset).map_err(io::Error::other)?;
+        let end = start.checked_add(len).filter(|end| *end <= self.content.len());
+        Ok(start..end.ok_or(io::ErrorKind::UnexpectedEof)?)
+    }
+
+    fn save(&mut self, range: Range<usize>) {
+        self.undo.push(Undo {
+            len: self.content.len(),
+            offset: range.start,
+            bytes: self.content[range].to_vec(),
+        });
+    }
+
+    fn cut_power(&mut self) {
+        while let Some(Undo { len, offset, bytes }) = self.undo.pop() {
+            self.content.resize(len, 0);
+            self.content[offset..offset + bytes.len()].copy_from_slice(&bytes);
+        }
+        self.power_cuts += 1;
+        self.fail_next_sync = false;
+    }
+}
+
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("State")
+            .field("len", &self.content.len())
+            .field("unsynced", &self.undo.len())
+            .field("power_cuts", &self.power_cuts)
+            .field("fail_next_sync", &self.fail_next_sync)
+            .finish()
+    }
+}
+
+/// An open file, valid until the next power cut.
+#[derive(Debug)]
+struct Handle {
+    disk: SimulatedDisk,
+    power_cuts: u64,
+}
+
+impl Handle {
+    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.disk.state();
+        if state.power_cuts == self.power_cuts { Ok(state) } else { Err(no_power()) }
+    }
+}
+
+fn no_power() -> io::Error {
+    io::Error::other("the simulated disk lost power")
+}
+
+impl StorageBackend for Handle {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.state()?.content.len() as u64)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let state = self.state()?;
+        out.copy_from_slice(&state.content[state.range(offset, out.len())?]);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let mut state = self.state()?;
+        let (old, new) = (state.content.len(), usize::try_from(len).map_err(io::Error::other)?);
+        state.save(new.min(old)..old);
+        state.content.resize(new, 0);
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let mut state = self.state()?;
+        if state.fail_next_sync {
+            state.cut_power();
+            return Err(no_power());
+        }
+        state.undo.clear();
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let mut state = self.state()?;
+        let range = state.range(offset, data.len())?;
+        state.save(range.clone());
+        state.content[range].copy_from_slice(data);
+        Ok(())
+    }
+}

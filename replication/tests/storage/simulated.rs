@@ -1,0 +1,54 @@
+//! The disk that simulations use.
+
+use replication::storage::{Batch, SimulatedDisk, Storage};
+
+const ROWS: &str = "rows";
+
+/// Queues a row that is large enough to grow the file.
+fn write(storage: &Storage, key: u8) {
+    let mut batch = Batch::default();
+    batch.put(ROWS, vec![key], vec![key; 2 << 20]);
+    storage.write(batch);
+}
+
+fn keys(disk: &SimulatedDisk) -> Vec<u8> {
+    disk.open().unwrap().load(ROWS).unwrap().iter().map(|(key, _)| key[0]).collect()
+}
+
+async fn disk_with_one_row() -> (SimulatedDisk, Storage) {
+    let disk = SimulatedDisk::default();
+    let storage = disk.open().unwrap();
+    write(&storage, 1);
+    storage.flush().await.unwrap();
+    (disk, storage)
+}
+
+#[tokio::test]
+async fn closing_after_a_power_cut_writes_nothing() {
+    let (disk, storage) = disk_with_one_row().await;
+    write(&storage, 2);
+    disk.cut_power();
+    storage.close().await;
+    assert_eq!(keys(&disk), [1]);
+}
+
+#[tokio::test]
+async fn a_power_cut_before_the_sync_loses_the_commit() {
+    let (disk, storage) = disk_with_one_row().await;
+    disk.cut_power_before_next_sync();
+    write(&storage, 2);
+    storage.flush().await.unwrap_err();
+    assert_eq!(keys(&disk), [1]);
+}
+
+#[tokio::test]
+async fn a_wipe_erases_the_disk_but_not_its_image() {
+    let (disk, storage) = disk_with_one_row().await;
+    // Neither the image nor the wiped disk inherits this.
+    disk.cut_power_before_next_sync();
+    let image = disk.image();
+    disk.wipe();
+    storage.close().await;
+    assert!(keys(&disk).is_empty());
+    assert_eq!(keys(&image), [1]);
+}
