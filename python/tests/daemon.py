@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
@@ -20,6 +22,12 @@ class Daemon:
         self.checkpoints: dict[str, tuple[int, str, bytes]] = {}
         self.failures: list[tuple[int, str]] = []
         self.requests: list[str] = []
+        # Answers GET /v1/progress; None stands for a 404.
+        self.progress: Callable[[], int | None] = lambda: 0
+        # How long the next requests wait before they are handled, and the pause before each MiB of a body is read.
+        self.delays_s: list[float] = []
+        self.read_pause_s = 0.0
+        self.limit_bytes = LIMIT_BYTES
         self.changed = threading.Condition()
         self._counter = 0
         self._server = _Server(("127.0.0.1", port), _Handler)
@@ -72,19 +80,36 @@ class _Handler(BaseHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
         pass
 
+    def handle(self) -> None:
+        # The client may have timed out.
+        with suppress(ConnectionError):
+            super().handle()
+
     def _handle(self) -> None:
         daemon = self.server.daemon_of_tests
         url = urlsplit(self.path)
         with daemon.changed:
             daemon.requests.append(f"{self.command} {self.path}")
             daemon.changed.notify_all()
+        if url.path == "/v1/progress":
+            counter = daemon.progress()
+            if counter is None:
+                return self._answer(404, b"")
+            return self._answer(200, json.dumps({"progress": counter}).encode())
+        with daemon.changed:
+            if daemon.delays_s:
+                daemon.changed.wait_for(lambda: self.server.stopped, daemon.delays_s.pop(0))
             if daemon.failures:
                 status, code = daemon.failures.pop(0)
                 return self._refuse(status, code)
         length = int(self.headers.get("content-length", 0))
-        if length > LIMIT_BYTES:
+        if length > daemon.limit_bytes:
             return self._refuse(413, "too_large")
-        body = self.rfile.read(length)
+        pieces = []
+        for start in range(0, length, 1 << 20):
+            time.sleep(daemon.read_pause_s)
+            pieces.append(self.rfile.read(min(1 << 20, length - start)))
+        body = b"".join(pieces)
         parts = url.path.split("/")[2:]
         answer: dict[tuple[str, ...], Callable[[], None]] = {
             ("GET", "leader"): self._follow if url.query else self._say_who_leads,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import unittest
 from unittest.mock import patch
@@ -104,6 +105,49 @@ class StoreTest(unittest.TestCase):
         self.daemon.failures = [(503, "unavailable")] * 1000
         with self.assertRaisesRegex(Unavailable, "because of unavailable"):
             self.store.put(2, b"two")
+
+    def puts(self) -> int:
+        return sum(request.startswith("PUT") for request in self.daemon.requests)
+
+    def test_a_transfer_that_makes_progress_outlasts_the_timeout_and_is_sent_once(self) -> None:
+        self.store.lead()
+        self.store.timeout_s = 1
+        self.daemon.progress = itertools.count().__next__
+        self.daemon.delays_s = [1.5, 1.5]
+        self.store.put(1, b"one")
+        self.assertEqual(self.puts(), 1)
+        self.assertEqual(self.store.latest(), Checkpoint(1, "1@1", b"one"))
+
+    def test_time_with_progress_is_left_for_retries(self) -> None:
+        self.store.lead()
+        self.store.timeout_s = 2
+        self.daemon.progress = itertools.count().__next__
+        self.daemon.delays_s, self.daemon.failures = [2.2], [(503, "unavailable")]
+        self.store.put(1, b"one")
+        self.assertEqual(self.puts(), 2)
+
+    def test_a_transfer_times_out_if_progress_stops_or_is_unknown(self) -> None:
+        self.store.lead()
+        self.store.timeout_s = 1
+        stalling, flapping = iter([1, 2]), itertools.cycle([7, None])
+        for progress in (lambda: next(stalling, 2), lambda: None, lambda: next(flapping)):
+            self.daemon.progress, self.daemon.delays_s = progress, [10]
+            with self.assertRaisesRegex(Unavailable, "no progress"):
+                self.store.put(1, b"one")
+        self.assertEqual(self.puts(), 3)
+
+    def test_a_slow_upload_outlasts_the_timeout(self) -> None:
+        self.store.lead()
+        self.store.timeout_s = 1
+        self.daemon.limit_bytes, self.daemon.read_pause_s = 32 << 20, 0.08
+        self.daemon.progress = itertools.count().__next__
+        self.store.put(1, bytes(self.daemon.limit_bytes))
+        self.assertEqual(self.puts(), 1)
+
+    def test_fast_requests_do_not_poll_for_progress(self) -> None:
+        self.store.lead()
+        self.store.put(1, b"one")
+        self.assertNotIn("GET /v1/progress", self.daemon.requests)
 
     def test_a_daemon_that_restarts_is_waited_for(self) -> None:
         self.store.lead()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import selectors
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -15,6 +16,10 @@ from urllib.parse import urlsplit
 
 DEFAULT_URL = "http://127.0.0.1:9465"
 RETRY_PAUSE_S = 0.25
+# How often the daemon is asked for progress while a response is late, and how long it has to answer.
+PROGRESS_POLL_S = 1.0
+# A socket's timeout covers a whole `sendall`, so a body is sent in pieces of this size.
+SEND_BYTES = 64 * 1024
 # The daemon sends a line every 5 s to those who follow the leadership. Three missing ones mean that it hangs.
 SILENCE_S = 15.0
 # For so long nobody may lead before a host that led counts as cut off. An election is over sooner.
@@ -85,11 +90,19 @@ class Checkpoint:
     data: bytes = field(repr=False)
 
 
+class _Deadline:
+    """When to give up, on the monotonic clock. Progress postpones it."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.at = time.monotonic() + timeout_s
+
+
 class Store:
     """The checkpoints of one job.
 
     `url` is the daemon's on this host; without it CHECKPOINT_STORE_URL counts, then http://127.0.0.1:9465. What fails
-    only for now (hosts that do not answer, a daemon that restarts) is repeated for `timeout_s`.
+    only for now (hosts that do not answer, a daemon that restarts) is repeated for `timeout_s`. Time in which checkpoint
+    bytes move between this host and others does not count, so a slow transfer does not time out.
     """
 
     def __init__(self, job: str = "job", url: str | None = None, timeout_s: float = 60.0) -> None:
@@ -112,12 +125,12 @@ class Store:
 
     def wait_until_leading(self) -> Leader:
         """Wait, for as long as it takes, until this host leads. Then write in its epoch."""
-        deadline = time.monotonic() + self.timeout_s
+        deadline = _Deadline(self.timeout_s)
         while True:
             try:
                 with self._open("GET", "/v1/leader?follow=true", None, SILENCE_S) as lines:
                     for line in lines:
-                        deadline = time.monotonic() + self.timeout_s
+                        deadline = _Deadline(self.timeout_s)
                         leader = _leader(json.loads(line))
                         if leader.here:
                             return self.write_in(leader)
@@ -198,24 +211,55 @@ class Store:
 
     def _request(self, method: str, path: str, body: bytes | None = None) -> tuple[HTTPMessage, bytes]:
         """Ask until there is an answer. Every request of this interface may be repeated."""
-        deadline = time.monotonic() + self.timeout_s
+        deadline = _Deadline(self.timeout_s)
         while True:
             try:
-                with self._open(method, path, body, max(deadline - time.monotonic(), 1.0)) as response:
+                with self._open(method, path, body, max(deadline.at - time.monotonic(), 1.0), deadline) as response:
                     return response.headers, response.read()
             except Unavailable as error:
                 self._pause(error, deadline)
 
-    def _pause(self, error: Unavailable, deadline: float) -> None:
+    def _pause(self, error: Unavailable, deadline: _Deadline) -> None:
         """Wait a moment before the next try, or give up."""
         # A daemon that has answered before is restarting. One that never has was not started: waiting does not help.
         never_there = isinstance(error, NoDaemon) and not self._has_answered
-        if never_there or time.monotonic() + RETRY_PAUSE_S > deadline:
+        if never_there or time.monotonic() + RETRY_PAUSE_S > deadline.at:
             raise error
         time.sleep(RETRY_PAUSE_S)
 
+    def _progress(self) -> int | None:
+        """The daemon's transfer counter, or None if it cannot be read."""
+        try:
+            with self._open("GET", "/v1/progress", None, PROGRESS_POLL_S) as response:
+                return int(json.loads(response.read())["progress"])
+        except (StoreError, ValueError, TypeError, KeyError):
+            return None
+
+    def _await_response(self, connection: HTTPConnection, timeout_s: float, deadline: _Deadline) -> None:
+        """Wait until the response begins. Intervals with progress count towards neither `timeout_s` nor `deadline`."""
+        interval_s = min(PROGRESS_POLL_S, timeout_s / 4)
+        previous: int | None = None
+        polled = time.monotonic()
+        with selectors.DefaultSelector() as selector:
+            selector.register(connection.sock, selectors.EVENT_READ)
+            while not selector.select(min(interval_s, timeout_s)):
+                if timeout_s <= 0:
+                    raise TimeoutError("no response and no progress")
+                counter = self._progress()
+                now = time.monotonic()
+                if counter is not None and previous is not None and counter != previous:
+                    deadline.at += now - polled
+                else:
+                    timeout_s -= now - polled
+                polled = now
+                if counter is not None:
+                    previous = counter
+
     @contextmanager
-    def _open(self, method: str, path: str, body: bytes | None, timeout_s: float) -> Iterator[HTTPResponse]:
+    def _open(
+        self, method: str, path: str, body: bytes | None, timeout_s: float, deadline: _Deadline | None = None
+    ) -> Iterator[HTTPResponse]:
+        """Send one request. With a `deadline`, progress of the daemon extends the wait for the response."""
         connection = HTTPConnection(self._address, timeout=timeout_s)
         try:
             try:
@@ -227,7 +271,11 @@ class Store:
             # The daemon may refuse a body before it has read all of it. Its answer can be read all the same.
             with suppress(BrokenPipeError, ConnectionResetError):
                 kind = "application/octet-stream" if method == "PUT" else "application/json"
-                connection.request(method, path, body, {"content-type": kind})
+                view = memoryview(body or b"").cast("B")
+                pieces = (view[start : start + SEND_BYTES] for start in range(0, len(view), SEND_BYTES))
+                connection.request(method, path, pieces, {"content-type": kind, "content-length": str(len(view))})
+            if deadline is not None:
+                self._await_response(connection, timeout_s, deadline)
             response = connection.getresponse()
             self._has_answered = True
             if response.status >= 400:
