@@ -262,6 +262,16 @@ fn a_run_is_repeated_from_its_manifest() {
 }
 
 #[test]
+fn the_default_training_options_learn_within_five_rounds() {
+    let run = run(&["--nodes", "3"]);
+    run.assert_completed(5);
+    let summary = run.summary();
+    // Guessing has a loss of ln 10 = 2.30.
+    assert!(summary["loss"].as_f64().unwrap() < 1.5, "{summary}");
+    assert!(summary["accuracy"].as_f64().unwrap() > 0.5, "{summary}");
+}
+
+#[test]
 fn cifar_10_files_are_trained_from() {
     let data = tempfile::tempdir().unwrap();
     let path = data.path().to_str().unwrap();

@@ -282,11 +282,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn defaults_are_the_paper_s_set_up() {
+    fn defaults_are_the_paper_s_set_up_with_a_higher_learning_rate() {
         let trial = parse(&[]).to_trial(42).unwrap();
         let job = trial.plan.job().unwrap();
         assert_eq!((trial.plan.members.len(), job.rounds, job.seed), (10, 5, 42));
-        assert_eq!((job.training.lr, job.training.momentum, job.training.batch_size), (0.001, 0.9, 32));
+        assert_eq!((job.training.lr, job.training.momentum, job.training.batch_size), (0.03, 0.9, 32));
         assert_eq!((job.min_fit_clients, job.round_deadline_ms), (5, 120_000), "half of nine, rounded up");
         assert!(job.reuse && !job.resend);
         assert_eq!(trial.plan.members[0].ip.to_string(), "127.0.0.11");

@@ -66,8 +66,8 @@ pub struct RunArgs {
     /// Examples per SGD step.
     #[arg(long, value_name = "N", default_value_t = 32, help_heading = "Training")]
     pub batch_size: u32,
-    /// Learning rate of SGD.
-    #[arg(long, value_name = "RATE", default_value_t = 0.001, help_heading = "Training")]
+    /// Learning rate of SGD. The paper used 0.001, which needs many more rounds.
+    #[arg(long, value_name = "RATE", default_value_t = 0.03, help_heading = "Training")]
     #[arg(allow_negative_numbers = true)]
     pub lr: f64,
     /// Momentum of SGD, from 0 to below 1.
