@@ -208,8 +208,9 @@ fn the_best_store_is_named() {
 fn the_store_that_sends_least_is_named_with_the_command_that_measures_it() {
     let dir = tempfile::tempdir().unwrap();
     for (words, first) in [
-        ("--nodes 10 --parameters 12MB --link wifi-pi3 --round-every 5min --survive 2", "Take raft-subset:"),
-        ("--nodes 1000 --round-every 10", "Take raft-subset:"),
+        ("--nodes 10 --parameters 12MB --link wifi-pi3 --round-every 5min --survive 2", "Take raft:"),
+        ("--nodes 1000 --round-every 10", "Take raft:"),
+        ("--nodes 10", "raft-subset is not ranked by its bytes: they omit replacing a dead voter"),
         // All send as much there, and the others may lose a checkpoint when the network splits.
         ("--nodes 3 --link delay_ms=50,loss=0.05", "Take raft:"),
         ("--nodes 100 --link wifi-pi3 --round-every 10s", "Too slow links:"),

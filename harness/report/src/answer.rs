@@ -23,7 +23,7 @@ const LEAST_TRIALS: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// The number of nodes, which store to take and what it sends in a round, which one is back at work first and after how long; dashes if
+    /// The number of nodes, which store sends least and how much in a round, which one is back at work first and after how long; dashes if
     /// unknown.
     pub(super) brief: [String; 5],
     /// Sentences, each for itself.
@@ -44,6 +44,8 @@ struct Store<'a> {
     survived_losses: Option<u64>,
     /// What went wrong with it in any trial of the experiment: who takes it has to know.
     failure: Option<String>,
+    /// Whether the store replaces dead voters, but did so in none of these trials.
+    omits_replacement: bool,
 }
 
 /// Bytes on the replication plane per round, of every node.
@@ -128,11 +130,19 @@ fn answer(
         Some(found) => [found.store.to_owned(), show(found.value)],
         None => ["-".to_owned(), "-".to_owned()],
     };
-    let ([take, bytes], [first, time]) = (brief(&cheapest, show_bytes), brief(&soonest, show_ns));
+    let ([least, bytes], [first, time]) = (brief(&cheapest, show_bytes), brief(&soonest, show_ns));
     let mut says = Vec::new();
     says.extend(cheapest.map(|Best { store, alike, .. }| {
-        format!("{}take {store}: it sends least{without}{alike}.", at(place, &trials))
+        format!("{}{store} sends least{without}{alike}.", at(place, &trials))
     }));
+    says.extend(stores.iter().find(|store| store.omits_replacement && !store.bytes.is_empty()).map(
+        |store| {
+            format!(
+                "The bytes of {} omit the cost of replacing a dead voter: no run replaced one.",
+                store.backend
+            )
+        },
+    ));
     says.extend((!failures.is_empty()).then(|| format!("Note that {}.", failures.join(", and "))));
     says.extend(soonest.map(|Best { store, alike, .. }| format!("Back at work first is {store}{alike}.")));
     says.extend(losses(&trials));
@@ -148,7 +158,7 @@ fn answer(
         ..drawn
     });
     let nodes = nodes(place).map_or("-".into(), |nodes| nodes.to_string());
-    Some(Answer { brief: [nodes, take, bytes, first, time], says, stores: table(&stores), figure })
+    Some(Answer { brief: [nodes, least, bytes, first, time], says, stores: table(&stores), figure })
 }
 
 /// All answers at one glance, if there are several.
@@ -156,11 +166,11 @@ pub(super) fn overview(answers: &[(String, Answer)]) -> Option<Table> {
     let row =
         |(name, answer): &(String, Answer)| [name.clone()].into_iter().chain(answer.brief.clone()).collect();
     (answers.len() > 1).then(|| Table {
-        title: "Which store to take".into(),
-        head: ["", "nodes", "take", "it sends a round", "back at work first", "after"].map(str::to_owned).into(),
+        title: "Fewest bytes and fastest recovery".into(),
+        head: ["", "nodes", "sends least", "it sends a round", "back at work first", "after"].map(str::to_owned).into(),
         rows: answers.iter().map(row).collect(),
-        note: "Take the one that sends least of those that finished every run and lost nothing. Compare stores within a row, not rows: their \
-               rounds and detection times differ. All stores are below."
+        note: "Of the stores that finished every run and lost nothing. This is not a recommendation: short runs omit the cost of \
+               repair after a failure. Compare stores within a row, not rows: their rounds and detection times differ. All stores are below."
             .into(),
     })
 }
@@ -202,6 +212,12 @@ fn store<'a>(series: &'a Series<'_>, trials: &[&Trial]) -> Store<'a> {
         recovery_ns: recoveries(&series.trials),
         survived_losses: series.trials.iter().find_map(|trial| survived_losses(trial)),
         failure: failure(series, trials),
+        omits_replacement: replication::described(&series.backend)
+            .is_some_and(|backend| backend.replaces_voters)
+            && !series
+                .trials
+                .iter()
+                .any(|trial| trial.figure("voters_replaced").is_some_and(|count| count > 0)),
     }
 }
 
@@ -488,7 +504,8 @@ mod tests {
         let failed = Trial { outcome: "failed".into(), ..trial("raft-subset", 1) };
         let trials = vec![trial("raft", 9), trial("raft-subset", 1), failed];
         let says = answer(trials).unwrap().says.join(" ");
-        let expected = "With 10 nodes, take raft: it sends least of those that finished every run and lost nothing. Note that \
+        let expected = "With 10 nodes, raft sends least of those that finished every run and lost nothing. The bytes of \
+                        raft-subset omit the cost of replacing a dead voter: no run replaced one. Note that \
                         raft-subset did not finish 1 of 2 runs.";
         assert!(says.starts_with(expected), "{says}");
     }
@@ -505,9 +522,9 @@ mod tests {
         let found = answers(trials.into());
         let first = |index: usize| (found[index].0.as_str(), found[index].1.says[0].as_str());
         assert_eq!(found.len(), 2);
-        let expected = "With 10 nodes and Ethernet (lan), take raft: it sends least.";
+        let expected = "With 10 nodes and Ethernet (lan), raft sends least.";
         assert_eq!(first(0), ("own, Ethernet (lan)", expected));
-        let expected = "With 10 nodes and Wi-Fi (wifi-pi3), take gossip: it sends least.";
+        let expected = "With 10 nodes and Wi-Fi (wifi-pi3), gossip sends least.";
         assert_eq!(first(1), ("own, Wi-Fi (wifi-pi3)", expected));
     }
 
@@ -520,7 +537,7 @@ mod tests {
         };
         let found = answer(trials(5).collect()).unwrap();
         let (says, rows) = (found.says.join(" "), &found.stores.rows);
-        assert!(says.starts_with("With 10 nodes, take raft: it sends least."), "{says}");
+        assert!(says.starts_with("With 10 nodes, raft sends least."), "{says}");
         assert!(
             says.contains("lie, for 5.0 times the bytes of raft and 0.5 times the bytes of gossip."),
             "{says}"

@@ -4,7 +4,7 @@
 //! ```text
 //!   load     folders -> Study            the only part that knows files; refuses what cannot be reported
 //!   cell     settings of trials          grouped into facets and series
-//!   answer                       which store to take, in sentences and one drawing, pure
+//!   answer                       which store sends least, in sentences and one drawing, pure
 //!   figures, tables, keyvalue, safety    Study -> drawings and words, pure
 //!   page, markdown, splice               the same as files
 //!   compare  two studies -> differences

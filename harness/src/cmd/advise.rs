@@ -1,5 +1,6 @@
 //! `harness advise`: which store fits a job, calculated.
 
+use std::cmp::Reverse;
 use std::path::Path;
 use std::time::Duration;
 
@@ -75,11 +76,19 @@ pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// The store that sends least. If another one sends as little and agrees on a log, that one: it loses nothing when the network splits.
+/// The stores that can be ranked by their bytes. The model omits voter replacement, which can outweigh all other traffic, so a store
+/// that replaces voters is ranked only if no other one fits.
+fn ranked(choices: &[Choice]) -> impl Iterator<Item = &Choice> {
+    let no_other = choices.iter().all(|choice| choice.backend.replaces_voters);
+    choices.iter().filter(move |choice| no_other || !choice.backend.replaces_voters)
+}
+
+/// The ranked store that sends least. Among those that send about as little, prefers one with a log, which loses nothing in a
+/// partition, and then the one that survives most losses.
 fn best(choices: &[Choice]) -> Option<&Choice> {
-    let least = choices.first()?.cost.bytes_per_round as f64;
-    let alike = choices.iter().filter(|choice| choice.cost.bytes_per_round as f64 <= least * ACCURACY);
-    alike.min_by_key(|choice| !choice.backend.has_log)
+    let least = ranked(choices).next()?.cost.bytes_per_round as f64;
+    let alike = ranked(choices).filter(|choice| choice.cost.bytes_per_round as f64 <= least * ACCURACY);
+    alike.min_by_key(|choice| (!choice.backend.has_log, Reverse(choice.cost.tolerated_losses)))
 }
 
 fn nothing_fits(args: &AdviseArgs, too_few_nodes: bool) -> Usage {
@@ -148,13 +157,17 @@ fn table(choices: &[Choice]) -> Table {
 }
 
 /// Those whose figure is not above that of the `best` by more than the calculation may be wrong.
-fn alike(choices: &[Choice], best: &Choice, figure: fn(&Cost) -> Option<u64>) -> String {
+fn alike<'a>(
+    choices: impl Iterator<Item = &'a Choice>,
+    best: &Choice,
+    figure: fn(&Cost) -> Option<u64>,
+) -> String {
     let known = |choice: &Choice| figure(&choice.cost).map(|value| value as f64);
     let close = |choice: &&Choice| {
         choice.backend.name != best.backend.name
             && known(choice).zip(known(best)).is_some_and(|(value, least)| value <= least * ACCURACY)
     };
-    let names: Vec<&str> = choices.iter().filter(close).map(|choice| choice.backend.name).collect();
+    let names: Vec<&str> = choices.filter(close).map(|choice| choice.backend.name).collect();
     may_be_as_good(&names)
 }
 
@@ -178,20 +191,29 @@ fn verdict(take: &Choice, choices: &[Choice], job: &Job) -> String {
     let known = choices.iter().filter(|choice| choice.cost.succession_ns.is_some());
     let soonest = known.min_by_key(|choice| choice.cost.succession_ns).unwrap_or(take);
     let name = take.backend.name;
-    text += &match choices.first() {
+    for choice in choices.iter().filter(|choice| choice.backend.replaces_voters) {
+        text += &format!(
+            "{} is not ranked by its bytes: they omit replacing a dead voter,\nwhich copies the retained checkpoints and can outweigh all that it saves.\n",
+            choice.backend.name
+        );
+    }
+    text += &match ranked(choices).next() {
+        Some(least) if least.cost.tolerated_losses < take.cost.tolerated_losses => {
+            format!("Take {name}: {} sends as little, but survives fewer losses.\n", least.backend.name)
+        }
         Some(least) if least.backend.name != name => format!(
             "Take {name}: {} sends as little, but may lose a checkpoint\nwhen the network splits.\n",
             least.backend.name
         ),
         _ => sentence(
             format!("Take {name}: it sends least"),
-            &alike(choices, take, |cost| Some(cost.bytes_per_round)),
+            &alike(ranked(choices), take, |cost| Some(cost.bytes_per_round)),
         ),
     };
     text += &match soonest.cost.succession_ns {
         Some(_) => sentence(
             format!("The first to have a new leader is {}", soonest.backend.name),
-            &alike(choices, soonest, |cost| cost.succession_ns),
+            &alike(choices.iter(), soonest, |cost| cost.succession_ns),
         ),
         None => "Nobody takes over: with so few nodes no store survives a loss.\n".into(),
     };
