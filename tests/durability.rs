@@ -58,6 +58,16 @@ fn all_nodes_are_restarted_in_the_middle_of_the_job_and_nothing_acknowledged_is_
 }
 
 #[test]
+fn a_wiped_follower_is_refilled_under_the_same_id() {
+    let options =
+        "--nodes 5 --rounds 15 --engine none --fit-time 200ms --fault wipe@worker,round:3,after:200ms";
+    let run = run(&options.split(' ').collect::<Vec<_>>());
+    assert_went_on(&run, 15);
+    let wiped = run.events("fault_injected")[0]["target"].as_u64().unwrap();
+    assert!(lives(&run).contains(&(wiped, 2)), "{}", run.text());
+}
+
+#[test]
 fn without_a_disk_nobody_is_restarted_whom_nobody_can_take_in() {
     for (options, expected) in [
         (

@@ -29,6 +29,7 @@ fn simulated(words: &str) -> BTreeMap<String, Vec<u8>> {
         ["simulate", "--seed", "5", "--out", "out"].into_iter().chain(words.split(' ')).collect();
     let output = harness(dir.path(), &words);
     assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+    assert!(!results(&dir.path().join("out")).join("store").exists(), "{words:?} wrote store files");
     let files = fs::read_dir(results(&dir.path().join("out"))).unwrap().map(|entry| entry.unwrap().path());
     let read =
         |path: PathBuf| (path.file_name().unwrap().to_str().unwrap().to_owned(), fs::read(path).unwrap());
@@ -74,6 +75,61 @@ fn every_store_survives_what_it_survives_elsewhere() {
             (&"completed".into(), &5.into()),
             "{backend} {fault}"
         );
+    }
+}
+
+/// Asserts that all five nodes are alive at the end and that each round was trained exactly once.
+fn assert_recovered(files: &BTreeMap<String, Vec<u8>>, rounds: u64, case: &str) {
+    let summary = summary(files);
+    assert_eq!(summary["outcome"], "completed", "{case}: {summary}");
+    assert_eq!((&summary["nodes_alive"], &summary["unexpected_deaths"]), (&5.into(), &0.into()), "{case}");
+    let rows =
+        csv::Reader::from_reader(&files["rounds.csv"][..]).into_deserialize::<BTreeMap<String, String>>();
+    // A new aggregator evaluates the round that it restored, which adds a row without training.
+    let trained = rows.map(Result::unwrap).filter(|row| !row["fit_ns"].is_empty());
+    assert_eq!(trained.count() as u64, rounds, "{case}");
+}
+
+#[test]
+fn restarted_nodes_recover_from_their_simulated_disks_deterministically() {
+    side_by_side(["local", "raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+        let words = format!(
+            "--backend {backend} --nodes 5 --fit-time 1s --durability disk --fault restart@all,round:3"
+        );
+        let files = simulated(&words);
+        assert_recovered(&files, 5, backend);
+        assert_eq!(summary(&files)["faults_injected"], 1, "{backend}");
+        assert!(files == simulated(&words), "{backend}: two runs with the same seed differ");
+    });
+}
+
+#[test]
+fn a_wiped_node_is_refilled_and_the_cluster_survives_the_next_failure() {
+    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+        // Node 2 is a follower that stores checkpoints under every backend.
+        for wipe in ["node:2,round:3", "aggregator,round:3", "aggregator,round:3,after:0s"] {
+            let words =
+                format!("--backend {backend} --nodes 5 --rounds 20 --fit-time 1s --fault wipe@{wipe}");
+            for (faults, next) in [(1, ""), (2, " --fault restart@aggregator,round:12,after:3s")] {
+                let words = format!("{words}{next}");
+                let files = simulated(&words);
+                assert_recovered(&files, 20, &words);
+                assert_eq!(summary(&files)["faults_injected"], faults, "{words}");
+            }
+        }
+    });
+}
+
+#[test]
+fn no_checkpoint_survives_a_wipe_of_all_nodes() {
+    for (kind, survives) in [("restart", true), ("wipe", false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let words =
+            format!("simulate --seed 5 --nodes 3 --fit-time 1s --durability disk --fault {kind}@all,round:3");
+        let output = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(text.contains("was started again"), "{text}");
+        assert_eq!(text.contains("continues from round 2"), survives, "{text}");
     }
 }
 
@@ -211,7 +267,7 @@ fn elections_take_as_long_as_among_processes() {
         let simulated = rows(&results(&dir.path().join("out")).join("elections.csv"));
         let simulated: Vec<u64> = simulated.iter().map(|row| row["agreed_ns"].parse().unwrap()).collect();
         assert_eq!(simulated.len(), 200);
-        // With disks, which a simulation has none of, a successor gives the old aggregator a heartbeat more to come back.
+        // With disks, which simulated elections do not use, a successor gives the old aggregator a heartbeat more to come back.
         let for_disks = if backend == "backup" { 30_000_000 } else { 0 };
         let simulated = median(&simulated).unwrap() + for_disks;
         let measured = median(&measured[backend]).unwrap();
@@ -232,7 +288,15 @@ fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
     let dir = tempfile::tempdir().unwrap();
     for (words, start) in [
         ("--engine builtin", "--engine builtin: nobody trains in a simulation"),
-        ("--durability disk", "--durability disk: a simulation has no disks"),
+        ("--durability disk --store /stores", "--store /stores: simulated disks are in memory"),
+        (
+            "--durability memory --fault wipe@all,round:1",
+            "--fault wipe@all,round:1,after:1000ms: there is no store on disk",
+        ),
+        (
+            "--backend local --fault wipe@all,round:1",
+            "--fault wipe@all,round:1,after:1000ms: this backend has no replicas",
+        ),
         ("--capture required", "--capture required: a simulation has no packets"),
         ("--metrics 9464", "--metrics 9464: nobody can ask in virtual time"),
         ("--workload kv", "--placement simulated: the workload kv is not simulated; use --placement process"),

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use replication::Storage;
 use schema::exit::Usage;
 use schema::files;
-use schema::plan::{DiskStore, Durability, Plan, Trial};
+use schema::plan::{DiskStore, Durability, PlacementKind, Plan, Trial};
 use serde::{Deserialize, Serialize};
 
 use crate::board;
@@ -179,12 +179,17 @@ impl Folder {
 }
 
 /// Opens the folder of the stores of `trial`, by default `store` in the folder of its results, and has its plan name it; none:
-/// they are in memory, on other hosts, or another system's.
+/// they are in memory, simulated, on other hosts, or another system's.
 ///
 /// # Errors
 /// As [`Folder::open`].
 pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<Folder>> {
     let Durability::Disk { dir } = &trial.durability else { return Ok(None) };
+    if trial.plan.placement == PlacementKind::Simulated {
+        // No folder is created. The names are fixed, so that the results depend on the seed only.
+        trial.plan.disk = Some(DiskStore { dir: STORE.into(), cluster: "simulated".into() });
+        return Ok(None);
+    }
     if trial.plan.placement.is_remote() {
         // Each host makes it, and removes it at the end.
         let cluster = Label::new(trial.plan.backend.name(), trial.plan.founders).cluster;

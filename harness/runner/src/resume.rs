@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use schema::exit::Usage;
 use schema::files;
-use schema::plan::{Durability, Trial};
+use schema::plan::{Durability, PlacementKind, Trial};
 
 use crate::disk::{self, STORE};
 use crate::record::{Manifest, Outcome, Versions};
@@ -48,6 +48,9 @@ impl Earlier {
         }
         if let Some(peer) = trial.plan.peer() {
             return Err(refuse(format!("{} goes on from no earlier run", peer.name()), "begin a new run"));
+        }
+        if trial.plan.placement == PlacementKind::Simulated {
+            return Err(refuse("a simulation leaves no stores".into(), "begin a new run"));
         }
         if !trial.changes.is_empty() {
             let wrong = "nodes joined or left in it: which are there now cannot be told".into();

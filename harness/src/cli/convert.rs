@@ -198,9 +198,11 @@ impl RunArgs {
         }
     }
 
-    /// In memory, unless said otherwise or the backend is nothing without a disk.
+    /// In memory, unless said otherwise or the backend or a fault needs a disk.
     fn effective_durability(&self) -> DurabilityArg {
-        let disk = self.workload.kv.peer.is_some() || self.store.backend.description().medium == Medium::Disk;
+        let disk = self.workload.kv.peer.is_some()
+            || self.store.backend.description().medium == Medium::Disk
+            || self.fault.iter().any(|fault| fault.kind.wipes());
         self.durability.unwrap_or(if disk { DurabilityArg::Disk } else { DurabilityArg::Memory })
     }
 

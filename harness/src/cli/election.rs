@@ -166,7 +166,7 @@ mod tests {
             ("--backend gossip --voters 3", "--voters 3: not for --backend gossip"),
             ("--network 127.0.0.7", "--network 127.0.0.7:"),
             ("--placement simulated", "--fault kill: who was killed comes back from its disk"),
-            ("--placement simulated --fault stop --store x", "--durability disk: a simulation has no disks"),
+            ("--placement simulated --fault stop --store x", "--store "),
             ("--placement ssh", "--placement ssh: nothing says which hosts there are"),
             ("--placement ssh --hosts a=10.0.0.1,b=10.0.0.2", "--nodes 2: nobody could be elected"),
             (

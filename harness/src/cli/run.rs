@@ -52,7 +52,7 @@ pub struct RunArgs {
     /// --payload inline.
     #[arg(long, help_heading = "Replication")]
     pub no_reuse: bool,
-    /// Whether what nodes store survives their end [default: memory, disk for local].
+    /// Whether what nodes store survives their end [default: memory, disk for local and with a wipe fault].
     #[arg(long, value_enum, help_heading = "Replication")]
     pub durability: Option<DurabilityArg>,
     /// Folder of the stores with --durability disk, a file node-N.redb for each node. If it holds stores, nodes go on from
@@ -133,6 +133,7 @@ pub struct RunArgs {
     /// KIND
     ///   kill            SIGKILL
     ///   restart         SIGKILL, and a new start 1 s later, or ,after:T
+    ///   wipe            like restart, but the store on disk is deleted
     ///   stop            SIGSTOP, at the end SIGCONT
     ///   power-off       harness_power_off of the inventory
     ///   partition       no datagram passes between WHO and the others

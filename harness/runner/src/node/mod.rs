@@ -114,7 +114,10 @@ async fn storage_of(plan: &Plan, node: NodeId) -> anyhow::Result<Option<Storage>
     let Some(disk) = &plan.disk else { return Ok(None) };
     let file = disk.file(node);
     let failed = || format!("cannot use the store in {}", disk.dir.display());
-    let storage = tokio::task::spawn_blocking(|| Storage::open(file)).await?.with_context(failed)?;
+    let storage = match Simulation::current() {
+        Some(simulation) => simulation.disk(node).open()?,
+        None => tokio::task::spawn_blocking(|| Storage::open(file)).await?.with_context(failed)?,
+    };
     storage.identify(node, &disk.cluster).await.with_context(failed)?;
     Ok(Some(storage))
 }

@@ -1,4 +1,4 @@
-//! A node's ends of the two planes on the simulated network of its thread.
+//! A node's ends of the two planes on the simulated network of its thread, and its simulated disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use replication::MAX_PARAMETER_BYTES;
 use replication::lies::falsify;
 use replication::lifeline::{LifelineCount, SimulatedLifelines};
+use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec, NodeFaults};
 use replication::transport::identity::Plane;
 use replication::{AnyStore, NodeId};
@@ -28,13 +29,14 @@ thread_local! {
     static CURRENT: RefCell<Option<Simulation>> = const { RefCell::new(None) };
 }
 
-/// The network of a simulated run. Clones share it.
+/// The network and the disks of a simulated run. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Simulation {
     learning: ChannelNetwork,
     replication: ChannelNetwork,
     lifelines: SimulatedLifelines,
     stores: Arc<Mutex<BTreeMap<NodeId, AnyStore>>>,
+    disks: Arc<Mutex<BTreeMap<NodeId, SimulatedDisk>>>,
 }
 
 impl fmt::Debug for Simulation {
@@ -75,8 +77,13 @@ impl Simulation {
                 learning.set_bandwidth(node, bytes_per_s(rate));
             }
         }
-        let simulation =
-            Self { learning, replication, lifelines: SimulatedLifelines::default(), stores: Arc::default() };
+        let simulation = Self {
+            learning,
+            replication,
+            lifelines: SimulatedLifelines::default(),
+            stores: Arc::default(),
+            disks: Arc::default(),
+        };
         CURRENT.set(Some(simulation.clone()));
         simulation
     }
@@ -107,8 +114,14 @@ impl Simulation {
         self.stores.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `node` is gone: nothing leaves it any more, and its peers notice that it is silent.
+    /// The disk of `node`, which survives its restarts.
+    pub(crate) fn disk(&self, node: NodeId) -> SimulatedDisk {
+        self.disks.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
+    }
+
+    /// `node` is gone: its unsynced writes are lost, nothing leaves it any more, and its peers notice that it is silent.
     pub(crate) fn crash(&self, node: NodeId) {
+        self.disk(node).cut_power();
         self.learning.crash(node);
         self.replication.crash(node);
         self.lifelines.crash(node);

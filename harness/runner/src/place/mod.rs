@@ -8,6 +8,7 @@ pub mod process;
 pub(crate) mod simulated;
 
 use std::fmt;
+use std::fs;
 use std::future::{self, Future};
 use std::io;
 use std::net::Ipv4Addr;
@@ -15,7 +16,9 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::pin::Pin;
 
+use anyhow::Context as _;
 use replication::NodeId;
+use schema::plan::DiskStore;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -66,6 +69,19 @@ pub trait Placement: fmt::Debug {
     /// # Errors
     /// If it could not be killed.
     fn kill(&mut self, node: NodeId) -> anyhow::Result<()>;
+
+    /// Deletes the store of `node`, whose process has ended. By default the store is a file on this host.
+    ///
+    /// # Errors
+    /// If the store exists and cannot be deleted.
+    fn wipe(&mut self, node: NodeId, disk: &DiskStore) -> anyhow::Result<()> {
+        let file = disk.file(node);
+        match fs::remove_file(&file) {
+            // The node was killed before it created its store.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.with_context(|| format!("cannot delete {}", file.display())),
+        }
+    }
 
     /// Stops `node` without its noticing, until [`resume`](Placement::resume). A node that is gone is no error.
     ///

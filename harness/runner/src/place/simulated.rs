@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use replication::NodeId;
-use schema::plan::Plan;
+use schema::plan::{DiskStore, Plan};
 use tokio::io::{BufReader, DuplexStream, duplex};
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
@@ -97,6 +97,11 @@ impl Placement for Tasks {
             *life.ended.borrow_mut() = Some("killed".into());
             let _ = kill.send(());
         }
+        Ok(())
+    }
+
+    fn wipe(&mut self, node: NodeId, _disk: &DiskStore) -> anyhow::Result<()> {
+        self.simulation.disk(node).wipe();
         Ok(())
     }
 

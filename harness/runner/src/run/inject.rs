@@ -52,10 +52,13 @@ impl Controller {
         self.faults_injected += 1;
         for node in nodes {
             match fault.kind {
-                Kind::Kill | Kind::Restart { .. } => {
+                Kind::Kill | Kind::Restart { .. } | Kind::Wipe { .. } => {
                     self.affected.insert(*node);
                     self.placement.kill(*node)?;
-                    if let Kind::Restart { after_ns } = fault.kind {
+                    if fault.kind.wipes() {
+                        self.to_wipe.insert(*node);
+                    }
+                    if let Some(after_ns) = fault.kind.restart_after_ns() {
                         self.comes_back(*node, Duration::from_nanos(after_ns));
                     }
                     if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == *node) {
@@ -88,6 +91,7 @@ impl Controller {
         }
         let done = match fault.kind {
             Kind::Kill | Kind::Restart { .. } => "killed",
+            Kind::Wipe { .. } => "killed, to restart with an empty store",
             Kind::PowerOff => "to be cut off from power",
             Kind::Stop => "stopped",
             Kind::Partition => "cut off from the others",

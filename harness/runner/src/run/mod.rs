@@ -225,6 +225,8 @@ pub struct Controller {
     reaping: BTreeMap<NodeId, Instant>,
     /// When killed nodes are started again.
     returning: BTreeMap<NodeId, Instant>,
+    /// Killed nodes whose store is deleted before they start again.
+    to_wipe: BTreeSet<NodeId>,
     /// How nodes came that did not found the cluster.
     entries: BTreeMap<NodeId, Entry>,
     /// When others are started in the place of nodes that were killed with their memory.
@@ -301,6 +303,7 @@ impl Controller {
             introduced: BTreeSet::new(),
             reaping: BTreeMap::new(),
             returning: BTreeMap::new(),
+            to_wipe: BTreeSet::new(),
             affected: BTreeSet::new(),
             power_cuts: JoinSet::new(),
             faults_injected: 0,

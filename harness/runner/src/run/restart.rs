@@ -1,5 +1,5 @@
 //! Nodes that are started again after a fault killed them: same id, same plan, same credentials, same store, a new process
-//! with new streams.
+//! with new streams. After a wipe the store is empty.
 
 use std::time::Duration;
 
@@ -49,6 +49,11 @@ impl Controller {
         // Only nodes whose old process is seen to be gone, and with it its sockets and the lock on its store.
         let due: Vec<NodeId> = self.cluster.returning().into_iter().filter(due).collect();
         for node in due {
+            if self.to_wipe.remove(&node)
+                && let Some(disk) = &self.trial.plan.disk
+            {
+                self.placement.wipe(node, disk)?;
+            }
             self.returning.remove(&node);
             self.affected.remove(&node);
             self.introduced.remove(&node);

@@ -503,7 +503,7 @@ impl Timeline {
 
     fn injection(&mut self, fault: Fault, nodes: &[NodeId], now_ns: u64) {
         if fault.kind.ends_processes() {
-            if let Kind::Restart { .. } = fault.kind {
+            if fault.kind.restart_after_ns().is_some() {
                 self.away.extend(nodes);
             }
             nodes.iter().for_each(|node| self.died(*node));
@@ -536,6 +536,7 @@ impl ActiveFault {
         match self.fault.kind {
             Kind::Kill
             | Kind::Restart { .. }
+            | Kind::Wipe { .. }
             | Kind::PowerOff
             | Kind::Stop
             | Kind::OmitSend

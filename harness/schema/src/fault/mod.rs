@@ -31,6 +31,11 @@ pub enum Kind {
         /// How long after the kill.
         after_ns: u64,
     },
+    /// Like a restart, but the node's store is deleted before it starts again under the same id.
+    Wipe {
+        /// How long after the kill.
+        after_ns: u64,
+    },
     /// The power of the host is cut.
     PowerOff,
     /// SIGSTOP, at the end SIGCONT.
@@ -64,7 +69,22 @@ impl Kind {
     /// Whether the processes of those affected end.
     #[must_use]
     pub const fn ends_processes(self) -> bool {
-        matches!(self, Self::Kill | Self::Restart { .. } | Self::PowerOff)
+        matches!(self, Self::Kill | Self::Restart { .. } | Self::Wipe { .. } | Self::PowerOff)
+    }
+
+    /// How long after the kill the node is started again; `None` if this fault restarts nothing.
+    #[must_use]
+    pub const fn restart_after_ns(self) -> Option<u64> {
+        match self {
+            Self::Restart { after_ns } | Self::Wipe { after_ns } => Some(after_ns),
+            _ => None,
+        }
+    }
+
+    /// Whether the stores of the affected nodes are deleted.
+    #[must_use]
+    pub const fn wipes(self) -> bool {
+        matches!(self, Self::Wipe { .. })
     }
 
     /// Whether it is done by the nodes, to what they send.
@@ -145,7 +165,7 @@ impl Fault {
     #[must_use]
     pub const fn duration_ns(&self) -> u64 {
         match (self.kind, self.lasts_ns) {
-            (Kind::Restart { after_ns }, _) => after_ns,
+            (Kind::Restart { after_ns } | Kind::Wipe { after_ns }, _) => after_ns,
             (_, Some(lasts_ns)) => lasts_ns,
             (_, None) => 0,
         }
@@ -157,6 +177,7 @@ impl fmt::Display for Kind {
         match self {
             Self::Kill => f.write_str("kill"),
             Self::Restart { .. } => f.write_str("restart"),
+            Self::Wipe { .. } => f.write_str("wipe"),
             Self::PowerOff => f.write_str("power-off"),
             Self::Stop => f.write_str("stop"),
             Self::Partition => f.write_str("partition"),
@@ -199,7 +220,7 @@ impl fmt::Display for When {
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{},{}", self.kind, self.who, self.when)?;
-        if let Kind::Restart { after_ns } = self.kind {
+        if let Some(after_ns) = self.kind.restart_after_ns() {
             write!(f, ",after:{}", exact_ms(after_ns))?;
         }
         self.lasts_ns.map_or(Ok(()), |lasts_ns| write!(f, ",for:{}", exact_ms(lasts_ns)))
@@ -232,13 +253,14 @@ impl FromStr for Kind {
         match text {
             "kill" => Ok(Self::Kill),
             "restart" => Ok(Self::Restart { after_ns: DEFAULT_AFTER_NS }),
+            "wipe" => Ok(Self::Wipe { after_ns: DEFAULT_AFTER_NS }),
             "power-off" => Ok(Self::PowerOff),
             "stop" => Ok(Self::Stop),
             "partition" => Ok(Self::Partition),
             "omit-send" => Ok(Self::OmitSend),
             "omit-receive" => Ok(Self::OmitReceive),
             _ => Err(format!(
-                "unknown kind '{text}'; use kill, restart, power-off, stop, partition, omit-send, omit-receive, loss:P, corrupt:P or lie:P, P from 1 to 99 percent, or delay:DURATION"
+                "unknown kind '{text}'; use kill, restart, wipe, power-off, stop, partition, omit-send, omit-receive, loss:P, corrupt:P or lie:P, P from 1 to 99 percent, or delay:DURATION"
             )),
         }
     }
@@ -300,7 +322,7 @@ impl FromStr for Fault {
         let mut fault = Self { kind: kind.parse()?, who: who.parse()?, when: when.parse()?, lasts_ns: None };
         for part in parts {
             if let Some(after) = part.strip_prefix("after:") {
-                let Kind::Restart { after_ns } = &mut fault.kind else {
+                let (Kind::Restart { after_ns } | Kind::Wipe { after_ns }) = &mut fault.kind else {
                     return Err("only a restarted node comes back: leave 'after:' out".into());
                 };
                 *after_ns = nanoseconds(parse_duration(after, Bare::Seconds)?);
@@ -310,7 +332,7 @@ impl FromStr for Fault {
             if matches!(fault.kind, Kind::Kill | Kind::PowerOff) {
                 return Err("what is killed stays dead: leave 'for:' out".into());
             }
-            if matches!(fault.kind, Kind::Restart { .. }) {
+            if fault.kind.restart_after_ns().is_some() {
                 return Err("a restarted node comes back 'after:' a time: leave 'for:' out".into());
             }
             let lasts = parse_duration(lasts, Bare::Seconds)?;
@@ -340,6 +362,7 @@ mod tests {
             "partition@minority,random:3,for:4000ms",
             "loss:30@worker,round:1,for:1.5ms",
             "restart@all,round:3,after:1500ms",
+            "wipe@worker,round:3,after:1500ms",
             "delay:40ms@aggregator,round:3,for:4000ms",
             "kill@aggregator,time:3000ms",
             "omit-send@aggregator,round:2,for:4000ms",
@@ -390,7 +413,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn what_is_read_is_written_alike(
-            text in "(kill|stop|restart|loss:[0-9]{1,2}|delay:[0-9.]{1,4}(ms)?)@(all|worker|node:[0-9]),(round:[0-9]|random:[0-9]|time:[0-9.]{1,3}s?)(,(for|after):[0-9.]{1,3}(s|ms|m)?)?",
+            text in "(kill|stop|restart|wipe|loss:[0-9]{1,2}|delay:[0-9.]{1,4}(ms)?)@(all|worker|node:[0-9]),(round:[0-9]|random:[0-9]|time:[0-9.]{1,3}s?)(,(for|after):[0-9.]{1,3}(s|ms|m)?)?",
         ) {
             match text.parse::<Fault>() {
                 Ok(fault) => proptest::prop_assert_eq!(fault.to_string().parse(), Ok(fault)),

@@ -17,6 +17,7 @@ impl Trial {
     pub fn validate(&self) -> Result<(), Usage> {
         self.plan.validate()?;
         self.plan.workload.settings().validate(self)?;
+        self.validate_wipes()?;
         let backend = self.plan.backend.description();
         if self.durability != Durability::Memory && backend.medium == Medium::Memory {
             let wrong = format!("{} keeps its state in memory only", backend.name);
@@ -79,7 +80,7 @@ impl Trial {
         Ok(())
     }
 
-    /// What needs a process, a disk or a socket.
+    /// What needs a process, a file or a socket.
     fn validate_simulated(&self) -> Result<(), Usage> {
         let plan = &self.plan;
         if plan.placement != PlacementKind::Simulated {
@@ -89,9 +90,8 @@ impl Trial {
             Err(Usage::option(option, value, wrong, remedy))
         };
         plan.workload.settings().validate_simulated()?;
-        if self.durability != Durability::Memory {
-            let wrong = "a simulation has no disks";
-            return refuse("--durability", &"disk", wrong, "use --durability memory, or --placement process");
+        if let Durability::Disk { dir: Some(dir) } = &self.durability {
+            return refuse("--store", &dir.display(), "simulated disks are in memory", "leave it out");
         }
         if plan.capture == CaptureMode::Required {
             return refuse("--capture", &"required", "a simulation has no packets", "leave it out");
@@ -104,6 +104,21 @@ impl Trial {
             return refuse("--link", &"with reorder", wrong, "use jitter_ms in its place");
         }
         Ok(())
+    }
+
+    /// A wipe needs a store that the controller can delete, and replicas to refill it from.
+    fn validate_wipes(&self) -> Result<(), Usage> {
+        let Some(fault) = self.faults.iter().find(|fault| fault.kind.wipes()) else { return Ok(()) };
+        let (wrong, remedy) = if !self.plan.backend.description().elects {
+            ("this backend has no replicas to refill a node from", "use for example --backend raft")
+        } else if self.durability == Durability::Memory {
+            ("there is no store on disk to delete", "use --durability disk")
+        } else if self.plan.placement.is_remote() {
+            ("stores on other hosts cannot be wiped", "use restart, or --placement process or netns")
+        } else {
+            return Ok(());
+        };
+        Err(Usage::option("--fault", fault, wrong, remedy))
     }
 
     /// Without its memory a node may come back only under another id, in a group that is still there.

@@ -85,7 +85,7 @@ impl WorkloadSettings for Elections {
             let wrong = format!("--backend {} has no log", backend.name);
             return Err(Usage::option("--logs", "unequal", wrong, "use --logs equal, or --backend raft"));
         }
-        // Nobody restarts in a simulation, which has no disks.
+        // Simulated elections restart no node, so they need no disks.
         let simulated = trial.plan.placement == PlacementKind::Simulated;
         let remembers = simulated || trial.durability != Durability::Memory;
         let alone = trial.faults.is_empty() && trial.changes.is_empty();
@@ -118,7 +118,7 @@ impl WorkloadSettings for Elections {
         if self.fault != ElectionFault::Kill {
             return Ok(());
         }
-        let wrong = "who was killed comes back from its disk, and a simulation has none";
+        let wrong = "who was killed comes back from its disk, and simulated elections use none";
         Err(Usage::option("--fault", "kill", wrong, "use --fault partition or stop"))
     }
 
