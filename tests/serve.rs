@@ -19,18 +19,15 @@ exit 2
 
 #[test]
 fn an_app_that_is_refused_is_started_once_and_the_store_goes_on() {
-    let (dir, network) = (tempfile::tempdir().unwrap(), network());
+    let hosts = Hosts::new();
+    let dir = &hosts.dir;
     let file = |name: &str| dir.path().join(name);
-    let host = |node: u8| format!("{}{node}", network.strip_suffix('0').unwrap());
-    let mut cluster = Process::harness(dir.path(), &["cluster", &host(1), &host(2), &host(3)]);
-    assert!(cluster.child().wait().unwrap().success());
     fs::create_dir(file("app")).unwrap();
     fs::write(file("app/pyproject.toml"), "").unwrap();
     fs::write(file("python"), PYTHON).unwrap();
     fs::set_permissions(file("python"), fs::Permissions::from_mode(0o755)).unwrap();
 
-    let _others =
-        ["2", "3"].map(|node| Process::harness(dir.path(), &["serve", "--node", node, "--store", node]));
+    let _others = [2, 3].map(|node| hosts.start(node, &[]));
     let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
     command.args(["serve", "--node", "1", "--store", "1", "--flower", "app", "--python", "./python"]);
     command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::null());
@@ -39,8 +36,7 @@ fn an_app_that_is_refused_is_started_once_and_the_store_goes_on() {
     let refusal = "the Flower app is not started again: it is of another model";
     wait_for("the refusal", || said().contains(&format!("{refusal}. The store goes on")).then_some(()));
     wait_for("a leader, as the store says", || {
-        let answer = agent().get(format!("http://{}:9465/v1/leader", host(1))).call().ok()?;
-        answer.into_body().read_to_string().ok()?.contains('@').then_some(())
+        hosts.request(1, "GET", "leader", "")?.1.contains('@').then_some(())
     });
     assert_eq!(fs::read_to_string(file("starts")).unwrap(), "started\n");
 
@@ -48,4 +44,86 @@ fn an_app_that_is_refused_is_started_once_and_the_store_goes_on() {
     let status = wait_for("the end", || serving.child().try_wait().unwrap());
     assert_eq!(status.code(), Some(1), "{}", said());
     assert!(said().ends_with(&format!("error: {refusal}\n")), "{}", said());
+}
+
+/// Three hosts on loopback.
+struct Hosts {
+    dir: tempfile::TempDir,
+    network: String,
+}
+
+impl Hosts {
+    fn new() -> Self {
+        let hosts = Self { dir: tempfile::tempdir().unwrap(), network: network() };
+        let [a, b, c] = [1, 2, 3].map(|node| hosts.address(node));
+        assert!(
+            Process::harness(hosts.dir.path(), &["cluster", &a, &b, &c]).child().wait().unwrap().success()
+        );
+        hosts
+    }
+
+    fn address(&self, node: u8) -> String {
+        format!("{}{node}", self.network.strip_suffix('0').unwrap())
+    }
+
+    fn start(&self, node: u8, options: &[&str]) -> Process {
+        let node = node.to_string();
+        Process::harness(self.dir.path(), &[&["serve", "--node", &node, "--store", &node], options].concat())
+    }
+
+    /// Status and body of the response, if there is one.
+    fn request(&self, node: u8, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
+        let url = format!("http://{}:9465/v1/{path}", self.address(node));
+        let request = ureq::http::Request::builder().method(method).uri(url).body(body).unwrap();
+        let agent = agent();
+        let response =
+            agent.run(agent.configure_request(request).http_status_as_error(false).build()).ok()?;
+        Some((response.status().as_u16(), response.into_body().read_to_string().ok()?))
+    }
+
+    /// Stores "round N" on the leader.
+    fn put(&self, round: u64) {
+        let attempt = |node| {
+            let leader: serde_json::Value =
+                serde_json::from_str(&self.request(node, "GET", "leader", "")?.1).ok()?;
+            let path = format!("jobs/plates/checkpoints/{round}?epoch={}", leader["epoch"].as_str()?);
+            self.request(node, "PUT", &path, &format!("round {round}")).filter(|(status, _)| *status == 200)
+        };
+        wait_for("a put", || (1..=3).find_map(attempt));
+    }
+
+    /// Waits until a read on `node` has this status and contains `text`.
+    fn reads(&self, node: u8, status: u16, text: &str) {
+        let read = || self.request(node, "GET", "jobs/plates/checkpoints/latest", "");
+        wait_for(text, || read().filter(|response| response.0 == status && response.1.contains(text)));
+    }
+}
+
+#[test]
+fn two_wiped_hosts_wait_for_the_recovery_that_they_name() {
+    let hosts = Hosts::new();
+    let first = hosts.start(1, &[]);
+    hosts.reads(1, 503, "the store is empty; waiting for nodes 2, 3");
+    let [second, third] = [2, 3].map(|node| hosts.start(node, &[]));
+    (1..=10).for_each(|round| hosts.put(round));
+    hosts.reads(3, 200, "round 10");
+
+    drop(first);
+    hosts.put(11);
+    drop(second);
+    let mut wiped = [1, 2].map(|node| {
+        fs::remove_dir_all(hosts.dir.path().join(node.to_string())).unwrap();
+        hosts.start(node, &[])
+    });
+    hosts.reads(1, 503, "restart node 3 once with `harness serve --recover`");
+
+    kill_process(Pid::from_raw(wiped[0].child().id() as i32).unwrap(), Signal::TERM).unwrap();
+    assert!(wait_for("a waiting host to end", || wiped[0].child().try_wait().unwrap()).success());
+    wiped[0] = hosts.start(1, &[]);
+
+    drop(third);
+    let third = hosts.start(3, &["--recover"]);
+    (1..=2).for_each(|node| hosts.reads(node, 200, "round 11"));
+    drop(third);
+    hosts.put(12);
 }

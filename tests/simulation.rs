@@ -310,3 +310,27 @@ fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
     }
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn every_store_finishes_when_the_round_trip_grows_during_a_run() {
+    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+        for one_way_ms in [55, 400] {
+            let words = format!(
+                "--backend {backend} --nodes 4 --rounds 3 --fit-time 5s --fault delay:{one_way_ms}@all,round:2"
+            );
+            assert_eq!(summary(&simulated(&words))["checkpoint"]["epoch_counter"], 1, "{words}");
+        }
+    });
+}
+
+#[test]
+fn every_store_finishes_over_slow_links_without_sending_parameters_again() {
+    side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
+        let words = format!(
+            "--backend {backend} --nodes 4 --link rate_mbit_per_s=0.25 --parameter-bytes 4MB --rounds 1"
+        );
+        let summary = summary(&simulated(&words));
+        // Each worker sends and receives the parameters once.
+        assert!(summary["learning_ws_per_round"].as_f64().unwrap() < 2.2, "{summary}");
+    });
+}

@@ -13,6 +13,7 @@ use schema::exit;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    replication::supervisor::silence_supervised_panics();
     let outcome = cmd::run(Cli::parse());
     if let Err(error) = &outcome {
         exit::print_error(error);

@@ -180,6 +180,11 @@ class StoreTest(unittest.TestCase):
         self.assertEqual(heard, [Leader("1@1", 1, here=True)])
         self.store.put(1, b"one")
 
+    def test_a_standby_waits_beyond_its_timeout_for_a_daemon_that_is_not_ready(self) -> None:
+        self.daemon.elect(1)
+        self.daemon.failures = [(503, "not_ready")] * 3
+        self.assertTrue(Store("plates", self.daemon.url, timeout_s=0.1).wait_until_leading().here)
+
     def test_the_url_comes_from_the_argument_then_the_environment_then_the_default(self) -> None:
         with patch.dict("os.environ", {"CHECKPOINT_STORE_URL": "http://localhost:1"}):
             self.assertEqual(Store("a", "http://localhost:2").url, "http://localhost:2")

@@ -123,6 +123,7 @@ impl Acknowledged {
             return Admission::Repeat;
         }
         match slot.back() {
+            Some(newest) if record.digest == newest.digest && record.id.repeats(newest.id) => Admission::New,
             Some(newest) if !Self::follows(record.id, newest.id) => Admission::Superseded(newest.id),
             _ => Admission::New,
         }
@@ -258,11 +259,13 @@ mod tests {
         for stale in [
             record(1, 1, Phase::AggregateFit, 2),
             record(1, 1, Phase::ConfigureFit, 1),
-            record(2, 1, Phase::AggregateFit, 1),
+            record(2, 1, Phase::AggregateFit, 2),
             record(0, 2, Phase::AggregateFit, 1),
         ] {
             assert_eq!(acknowledged.insert(stale).0, Admission::Superseded(first.id));
         }
+        let inherited = record(2, 1, Phase::AggregateFit, 1);
+        assert_eq!(acknowledged.insert(inherited).0, Admission::New, "the same bytes in a later epoch");
         assert_eq!(acknowledged.insert(record(2, 1, Phase::ConfigureEvaluate, 1)).0, Admission::New);
         assert_eq!(acknowledged.insert(record(2, 2, Phase::ConfigureFit, 1)).0, Admission::New);
         assert_eq!(acknowledged.latest().map(|record| record.id.round), Some(2));

@@ -13,6 +13,7 @@ use crate::gossip::{self, GossipConfig, GossipStore};
 use crate::ledger::{self, LedgerConfig, LedgerStore};
 use crate::local::{self, LocalConfig, LocalStore};
 use crate::raft::{self, Electorate, RaftConfig, RaftStore};
+use crate::refill::Refill;
 use crate::settings::{Conditions, Description, Given, Membership, Refusal, Rules, Shared, Shortfall};
 use crate::storage::Storage;
 use crate::store::AnyStore;
@@ -210,6 +211,17 @@ impl Backend {
         }
     }
 
+    /// How a lost store is rebuilt; `None` without replicas.
+    pub(crate) fn refill(&self) -> Option<Box<dyn Refill>> {
+        match self.clone() {
+            Self::Raft(config) => Some(Box::new(config)),
+            Self::Gossip(config) => Some(Box::new(config)),
+            Self::Backup(config) => Some(Box::new(config)),
+            Self::Ledger(config) => Some(Box::new(config)),
+            Self::Local(_) => None,
+        }
+    }
+
     /// The nodes that it begins with. One that joins adds itself to those that it knows.
     pub fn nodes(&mut self) -> &mut BTreeSet<NodeId> {
         self.common().0
@@ -223,7 +235,8 @@ impl Backend {
     }
 }
 
-/// Opens this node's store of `backend`.
+/// Opens this node's store of `backend`. With storage, pass the site that [`admit`](crate::admit) returns:
+/// otherwise a node that has lost its store votes as if it were intact.
 ///
 /// # Errors
 /// An invalid configuration, or a storage that cannot be used.
@@ -232,6 +245,7 @@ pub fn open(backend: Backend, site: Site) -> Opening<AnyStore> {
 }
 
 async fn start(mut backend: Backend, mut site: Site) -> Result<AnyStore, ConfigError> {
+    let failure = site.supervisor.failure();
     let disk = site.storage.as_ref().map(Storage::disk);
     let (observer, timeout) = (site.observer.clone(), Duration::from_millis(backend.common().2));
     let swarm = site.exchange.given_at_once().map(|at_once| swarm::store::open(&site.transport, at_once));
@@ -248,10 +262,19 @@ async fn start(mut backend: Backend, mut site: Site) -> Result<AnyStore, ConfigE
     if let Some(disk) = disk {
         tokio::spawn(watchdog::run(disk, Arc::downgrade(&store), observer.clone(), timeout));
     }
-    Ok(match swarm {
+    let store = match swarm {
         Some(swarm) => swarm::store::carry(swarm, store, observer),
         None => store,
-    })
+    };
+    let supervised = Arc::downgrade(&store);
+    tokio::spawn(async move {
+        if failure.await.is_some()
+            && let Some(store) = supervised.upgrade()
+        {
+            store.close().await;
+        }
+    });
+    Ok(store)
 }
 
 #[cfg(test)]
@@ -267,6 +290,7 @@ mod tests {
         Settings {
             scheme,
             shared: Shared {
+                adaptive: false,
                 payload: Payload::Inline,
                 exchange: Exchange::Star,
                 window_lo_ns: 1_000_000_000,

@@ -23,6 +23,7 @@ use crate::checkpoint::{Blob, Digest, Epoch, NodeId};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::storage::{BlobTable, StorageError};
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -30,30 +31,38 @@ use crate::wire;
 /// case.
 const MAX_STAGED_BYTES: usize = 64 * 1024 * 1024;
 
-/// Added to the timeout of every transfer.
+/// How long a transfer of a few bytes may make no progress.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);
 
-/// A pull is hedged with a second holder after this, plus the time that its size needs on a fair link.
+/// After this long without progress, a few bytes are requested from another source too.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
 
-/// Bandwidth of a fair link, in bytes per millisecond.
-const FAIR_BYTES_PER_MS: u64 = 2000;
+/// Rate at which a slow node hashes and copies bytes, per millisecond. Meanwhile its network is idle.
+const PROCESSED_BYTES_PER_MS: u64 = 2000;
 
-/// Bandwidth of the slowest supported link, in bytes per second. Determines the timeout of a transfer.
-const SLOWEST_BYTES_PER_SECOND: u64 = 50_000;
+/// Rate at which a slow disk stores bytes, per millisecond.
+const STORED_BYTES_PER_MS: u64 = 500;
+
+/// How often a node that waits for bytes checks that it still needs them.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longest time to wait for a third party to deliver bytes to a peer.
 const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time that one sender may take to deliver `bytes` to each of `nodes` nodes before the store sends them
-/// itself.
+/// How long a third party that delivers `bytes` to `nodes` nodes may make no progress before the store transfers
+/// them itself.
 pub(crate) fn provision_timeout(bytes: u64, nodes: usize) -> Duration {
-    let fair_ms = bytes.saturating_mul(nodes as u64) / FAIR_BYTES_PER_MS;
-    (HEDGE_AFTER + Duration::from_millis(fair_ms)).min(MAX_PROVISION_TIMEOUT)
+    (HEDGE_AFTER + processing_time(bytes.saturating_mul(nodes as u64))).min(MAX_PROVISION_TIMEOUT)
 }
 
-pub(crate) fn transfer_timeout(bytes: u64) -> Duration {
-    TRANSFER_GRACE + Duration::from_millis(bytes.saturating_mul(1000) / SLOWEST_BYTES_PER_SECOND)
+/// The time that a slow node needs to hash and copy `bytes`.
+pub(crate) fn processing_time(bytes: u64) -> Duration {
+    Duration::from_millis(bytes / PROCESSED_BYTES_PER_MS)
+}
+
+/// How long a transfer of `bytes` may make no progress. The receiver stores them before it replies.
+pub(crate) fn stall_timeout(bytes: u64) -> Duration {
+    TRANSFER_GRACE + Duration::from_millis(bytes / STORED_BYTES_PER_MS)
 }
 
 /// Bytes are kept while acknowledged state refers to them, or while they are staged for a write in progress.
@@ -222,6 +231,32 @@ impl Blobs {
         self.held().blobs.values().map(|bytes| bytes.len() as u64).sum()
     }
 
+    /// Waits for bytes that may be on their way to this node: for `least`, and then for as long as data arrives.
+    /// Returns whether they are still `needed` and missing, so that they have to be pulled.
+    pub(crate) async fn is_overdue(
+        &self,
+        timers: &Timers,
+        digest: Digest,
+        least: Duration,
+        needed: impl Fn() -> bool,
+    ) -> bool {
+        let obsolete = async {
+            while needed() {
+                tokio::time::sleep(RECHECK_INTERVAL).await;
+            }
+        };
+        let stalled = async {
+            tokio::time::sleep(least.saturating_sub(HEDGE_AFTER)).await;
+            timers.stalled(None, HEDGE_AFTER).await;
+        };
+        tokio::select! {
+            biased;
+            _ = self.arrival(digest) => false,
+            () = obsolete => false,
+            () = stalled => needed(),
+        }
+    }
+
     /// Waits until the bytes are available, whoever sends them.
     pub(crate) async fn arrival(&self, digest: Digest) -> Bytes {
         let mut arrivals = self.arrivals.subscribe();
@@ -243,6 +278,7 @@ type Gates = Arc<Mutex<BTreeMap<Digest, Arc<tokio::sync::Mutex<()>>>>>;
 #[derive(Clone)]
 pub(crate) struct Exchange {
     transport: Arc<dyn Transport>,
+    timers: Timers,
     blobs: Blobs,
     observer: Arc<dyn Observer>,
     /// One lock per digest that is being pulled, so that the same bytes are not pulled twice at once.
@@ -250,16 +286,25 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    pub(crate) fn new(transport: Arc<dyn Transport>, blobs: Blobs, observer: Arc<dyn Observer>) -> Self {
-        Self { transport, blobs, observer, gates: Gates::default() }
+    pub(crate) fn new(
+        transport: Arc<dyn Transport>,
+        timers: Timers,
+        blobs: Blobs,
+        observer: Arc<dyn Observer>,
+    ) -> Self {
+        Self { transport, timers, blobs, observer, gates: Gates::default() }
+    }
+
+    pub(crate) fn timers(&self) -> &Timers {
+        &self.timers
     }
 
     pub(crate) fn blobs(&self) -> &Blobs {
         &self.blobs
     }
 
-    /// Sends `bytes` to `peer` and retries after `pause` until the peer has stored them; false if the timeout
-    /// for their size expires first.
+    /// Sends `bytes` to `peer` and retries after `pause` until the peer has stored them; false if the transfer
+    /// stalls.
     pub(crate) async fn push(&self, peer: NodeId, digest: Digest, bytes: Bytes, pause: Duration) -> bool {
         let pushing = async {
             let frame = Frame::new(wire::BLOB_PUSH, wire::encode(&digest)).with_segment(bytes.clone());
@@ -273,7 +318,7 @@ impl Exchange {
                 }
             }
         };
-        tokio::time::timeout(transfer_timeout(bytes.len() as u64), pushing).await.unwrap_or(false)
+        self.timers.transfer(Some(peer), stall_timeout(bytes.len() as u64), pushing).await.unwrap_or(false)
     }
 
     /// Waits until `peer` has received the bytes from a third party; false after `timeout`.
@@ -281,7 +326,7 @@ impl Exchange {
         let timeout_ms = timeout.as_millis() as u64;
         let request = Frame::new(wire::BLOB_AWAIT, wire::encode(&(digest, timeout_ms)));
         let answer = self.transport.request(peer, Class::Digest, request);
-        let answer = tokio::time::timeout(timeout + TRANSFER_GRACE, answer).await;
+        let answer = self.timers.reply(timeout + TRANSFER_GRACE, answer).await;
         matches!(answer, Ok(Ok(_)))
     }
 
@@ -323,7 +368,7 @@ impl Exchange {
     }
 
     /// Returns the bytes of `digest`, pulled from one of `holders` if they are not local. The next holder is
-    /// asked when one refuses or exceeds the time that a fair link needs.
+    /// asked when one refuses or makes no progress.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if no holder serves them.
@@ -385,14 +430,14 @@ impl Exchange {
     ) -> Result<Bytes, StoreError> {
         let mut next = holders.iter().copied();
         let mut asked = FuturesUnordered::new();
-        let hedge_after = HEDGE_AFTER + Duration::from_millis(bytes / FAIR_BYTES_PER_MS);
+        let hedge_after = HEDGE_AFTER + processing_time(bytes);
         loop {
-            let more = next.next().map(|holder| asked.push(self.pull(holder, digest, bytes)));
+            let more = next.next().inspect(|holder| asked.push(self.pull(*holder, digest, bytes)));
             if more.is_none() && asked.is_empty() {
                 return Err(StoreError::Missing { digest });
             }
             let answer = match more {
-                Some(()) => tokio::time::timeout(hedge_after, asked.next()).await.ok().flatten(),
+                Some(_) => self.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten(),
                 // No holder is left to ask: wait for the pending requests.
                 None => asked.next().await,
             };
@@ -405,7 +450,7 @@ impl Exchange {
     async fn pull(&self, holder: NodeId, digest: Digest, bytes: u64) -> Option<Bytes> {
         let frame = Frame::new(wire::BLOB_PULL, wire::encode(&digest));
         let request = self.transport.request(holder, Class::Blob, frame);
-        let response = tokio::time::timeout(transfer_timeout(bytes), request).await.ok()?.ok()?;
+        let response = self.timers.transfer(Some(holder), stall_timeout(bytes), request).await.ok()?.ok()?;
         let body = response.into_body();
         self.accept(holder, digest, body.clone()).ok()?;
         Some(body)
@@ -465,7 +510,9 @@ mod tests {
     #[tokio::test]
     async fn bytes_that_arrive_after_their_write_was_acknowledged_go_with_its_checkpoint() {
         let network = ChannelNetwork::new(1, LinkSpec::default(), [NodeId(1)]);
-        let exchange = Exchange::new(network.join(NodeId(1)), Blobs::default(), Arc::new(Silent));
+        let transport = network.join(NodeId(1));
+        let exchange =
+            Exchange::new(transport.clone(), Timers::new(transport), Blobs::default(), Arc::new(Silent));
         let blob = Blob::new(Bytes::from_static(b"of a slow node"));
         let request = Frame::new(wire::BLOB_AWAIT, wire::encode(&(blob.digest(), 1000_u64)));
         let arrives = async {

@@ -102,6 +102,13 @@ impl CheckpointId {
     }
 }
 
+impl CheckpointId {
+    /// Whether this names the same round, phase and slot as `earlier`, in a later epoch.
+    pub(crate) fn repeats(self, earlier: Self) -> bool {
+        self.epoch > earlier.epoch && self == Self { epoch: self.epoch, ..earlier }
+    }
+}
+
 impl fmt::Display for CheckpointId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "round {} {} (epoch {})", self.round, self.phase, self.epoch)?;

@@ -12,6 +12,8 @@ use crate::event::Observer;
 use crate::lifeline::Lifeline;
 use crate::storage::{Storage, StorageError};
 use crate::suitability::Resources;
+use crate::supervisor::Supervisor;
+use crate::timers::Timers;
 use crate::transport::Transport;
 
 /// The environment in which a node's store runs.
@@ -32,6 +34,13 @@ pub struct Site {
     /// Reports a crash of the aggregator at once. Without it, only the failure detector does.
     pub lifeline: Option<Arc<dyn Lifeline>>,
     pub exchange: Exchange,
+    /// The transport over which the caller sends checkpoint bytes itself ([`Carrier::Caller`](crate::Carrier)).
+    /// The store keeps waiting for such bytes while this transport makes progress.
+    pub carrier: Option<Arc<dyn Transport>>,
+    /// Whether the election timeout grows beyond the configured one when measured round trips require it.
+    pub adaptive: bool,
+    /// Reports a failure after which the store is closed.
+    pub supervisor: Supervisor,
 }
 
 impl Site {
@@ -47,7 +56,14 @@ impl Site {
             replaces: None,
             lifeline: None,
             exchange: Exchange::default(),
+            carrier: None,
+            adaptive: true,
+            supervisor: Supervisor::default(),
         }
+    }
+
+    pub(crate) fn timers(&self) -> Timers {
+        Timers::of_store(self.transport.clone(), self.carrier.clone(), self.adaptive)
     }
 }
 

@@ -5,20 +5,26 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
 
 use crate::acknowledged::{Acknowledged, Record};
-use crate::blob::{Exchange, provision_timeout, transfer_timeout};
+use crate::blob::{Exchange, provision_timeout};
 use crate::checkpoint::{Digest, NodeId};
 use crate::store::Carrier;
 use crate::transport::Transport;
 
 /// Number of digests whose pushes are remembered: more than the tensors and metadata of a round.
 const PUSHES_REMEMBERED: usize = 64;
+
+/// Limit on the bytes of acknowledged writes that are still being sent to one node. Further writes skip that
+/// node, which pulls what is still retained once it has caught up.
+const MAX_BACKLOG_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The pushes of this node, by digest.
 #[derive(Clone, Default)]
@@ -106,11 +112,20 @@ pub(crate) struct Distribution {
     pause: Duration,
     pushes: Pushes,
     background: Mutex<JoinSet<()>>,
+    /// Deliveries that outlive their write, with their sizes in bytes.
+    backlogs: Mutex<BTreeMap<NodeId, Vec<(AbortHandle, u64)>>>,
 }
 
 impl Distribution {
     pub(crate) fn new(exchange: Exchange, transport: Arc<dyn Transport>, pause: Duration) -> Self {
-        Self { exchange, transport, pause, pushes: Pushes::default(), background: Mutex::default() }
+        Self {
+            exchange,
+            transport,
+            pause,
+            pushes: Pushes::default(),
+            background: Mutex::default(),
+            backlogs: Mutex::default(),
+        }
     }
 
     /// Distributes the bytes to all `receivers`; returns the holders once they are `enough`, this node among them.
@@ -136,10 +151,14 @@ impl Distribution {
             Carrier::Store if known.any => Some(Duration::ZERO),
             Carrier::Store => None,
         };
-        let mut deliveries = JoinSet::new();
+        let (mut deliveries, mut handles) = (JoinSet::new(), Vec::new());
+        let has_quorum = Arc::new(AtomicBool::new(false));
         for peer in receivers.difference(&holders).copied() {
-            let in_progress = pushed.contains_key(&peer).then(|| transfer_timeout(record.bytes));
-            deliveries.spawn(self.deliver(peer, digest, parameters.clone(), in_progress.or(wait)));
+            let in_progress =
+                pushed.contains_key(&peer).then(|| provision_timeout(record.bytes, receivers.len()));
+            let delivery =
+                self.deliver(peer, digest, parameters.clone(), in_progress.or(wait), has_quorum.clone());
+            handles.push((peer, deliveries.spawn(delivery)));
         }
         while !enough(&holders) {
             match deliveries.join_next().await {
@@ -148,26 +167,54 @@ impl Distribution {
                 None => std::future::pending().await,
             }
         }
+        has_quorum.store(true, Ordering::Relaxed);
+        self.limit_backlogs(handles, record.bytes);
         self.background().spawn(async move { while deliveries.join_next().await.is_some() {} });
         holders.into_iter().collect()
     }
 
-    /// Makes sure that `peer` has the bytes: waits for the time `wait` until it received them from elsewhere,
-    /// and then sends them. Returns the peer on success.
+    /// Cancels those `deliveries` of `bytes` each whose receiver is too far behind.
+    fn limit_backlogs(&self, deliveries: Vec<(NodeId, AbortHandle)>, bytes: u64) {
+        let mut backlogs = self.backlogs.lock().unwrap_or_else(PoisonError::into_inner);
+        for (peer, delivery) in deliveries {
+            let backlog = backlogs.entry(peer).or_default();
+            backlog.retain(|(earlier, _)| !earlier.is_finished());
+            if backlog.len() > 1 && backlog.iter().map(|(_, bytes)| bytes).sum::<u64>() > MAX_BACKLOG_BYTES {
+                delivery.abort();
+            } else {
+                backlog.push((delivery, bytes));
+            }
+        }
+    }
+
+    /// Makes sure that `peer` has the bytes. With `wait` they are on their way already, and are sent only after that
+    /// long without progress. Returns the peer on success.
     fn deliver(
         &self,
         peer: NodeId,
         digest: Digest,
         parameters: Bytes,
         wait: Option<Duration>,
+        has_quorum: Arc<AtomicBool>,
     ) -> impl Future<Output = Option<NodeId>> + Send + 'static {
         let (exchange, pause) = (self.exchange.clone(), self.pause);
         let push = Push::begin(self.pushes.clone(), digest, peer);
         async move {
-            let received = match wait {
-                Some(timeout) => exchange.wait_for_delivery(peer, digest, timeout).await,
-                None => false,
-            };
+            let mut received = false;
+            if let Some(timeout) = wait {
+                loop {
+                    let (begun, before) = (Instant::now(), exchange.timers().progress(None));
+                    received = exchange.wait_for_delivery(peer, digest, timeout).await;
+                    let waited = !timeout.is_zero() && begun.elapsed() >= timeout;
+                    if received || !waited || exchange.timers().progress(None) == before {
+                        break;
+                    }
+                    // From now on the progress may be that of later writes. The peer pulls what does not arrive.
+                    if has_quorum.load(Ordering::Relaxed) {
+                        return None;
+                    }
+                }
+            }
             if !received && !exchange.push(peer, digest, parameters, pause).await {
                 return None;
             }

@@ -1,5 +1,7 @@
 //! Events that a store reports while it works, and the trait that receives them.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
@@ -58,6 +60,8 @@ pub enum StoreEvent {
         /// The current voters, in ascending order.
         voters: Vec<NodeId>,
     },
+    /// This node cannot start yet, or a peer cannot join it; see [`admit`](crate::admit).
+    Admission { state: AdmissionState },
     /// This node's disk failed, or recovered.
     Disk {
         /// The file, its problem and the remedy; none once the disk has recovered.
@@ -69,6 +73,67 @@ pub enum StoreEvent {
         from: NodeId,
         reason: String,
     },
+}
+
+/// A step or an obstacle on the way of a node into its cluster. Nodes are listed in ascending order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AdmissionState {
+    /// The node needs an answer from more of its peers.
+    Connecting { unreachable: Vec<NodeId> },
+    /// All reachable stores are empty, but an unreachable one may hold checkpoints.
+    Empty { unreachable: Vec<NodeId> },
+    /// A peer has seen a later state of this store.
+    RolledBack,
+    /// Too few stores are intact to refill a lost one without the risk of losing acknowledged writes.
+    NoQuorum { intact: Vec<NodeId>, unreachable: Vec<NodeId> },
+    /// Enough stores are intact for a refill, but an unreachable node may be the leader.
+    NoLeader { unreachable: Vec<NodeId> },
+    /// The node is copying the state of these nodes.
+    Refilling { from: Vec<NodeId> },
+    /// The node has formed a new cluster; see [`Bootstrap::Recover`](crate::Bootstrap::Recover).
+    Recovered,
+    /// A peer's store is of another cluster, so the two nodes ignore each other.
+    OtherCluster {
+        peer: NodeId,
+        /// Whether that cluster has replaced this one in a disaster recovery.
+        recovered: bool,
+    },
+    /// A peer runs another backend.
+    OtherBackend { peer: NodeId, backend: String },
+}
+
+impl fmt::Display for AdmissionState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let list = |nodes: &[NodeId]| match nodes {
+            [] => "none".to_owned(),
+            [node] => format!("node {node}"),
+            _ => format!("nodes {}", nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")),
+        };
+        match self {
+            Self::Connecting { unreachable } => write!(f, "waiting for {}", list(unreachable)),
+            Self::Empty { unreachable } => write!(f, "the store is empty; waiting for {}", list(unreachable)),
+            Self::RolledBack => f.write_str("the store was rolled back: a peer has seen a later state of it"),
+            Self::NoQuorum { intact, unreachable } => write!(
+                f,
+                "too few stores are intact to refill a lost one (intact: {}; unreachable: {})",
+                list(intact),
+                list(unreachable)
+            ),
+            Self::NoLeader { unreachable } => {
+                write!(f, "the store must be refilled; waiting for a leader or for {}", list(unreachable))
+            }
+            Self::Refilling { from } => write!(f, "refilling the store from {}", list(from)),
+            Self::Recovered => f.write_str("recovered the cluster; all other old stores are fenced"),
+            Self::OtherCluster { peer, recovered: true } => {
+                write!(f, "this store is fenced: node {peer} is in a cluster that was recovered without it")
+            }
+            Self::OtherCluster { peer, recovered: false } => {
+                write!(f, "ignoring node {peer}: its store belongs to another cluster")
+            }
+            Self::OtherBackend { peer, backend } => write!(f, "node {peer} runs another backend ({backend})"),
+        }
+    }
 }
 
 /// Receives a store's events, in order, from any thread. Must not block.

@@ -14,6 +14,7 @@ use crate::checkpoint::{Checkpoint, Epoch, NodeId};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::store::Receipt;
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -59,9 +60,9 @@ pub(crate) async fn put(
     }
 }
 
-/// As [`put`], until `timeout` or until the aggregator loses its leadership.
+/// As [`put`], until it makes no progress for `timeout` or the aggregator loses its leadership.
 pub(crate) async fn put_within(
-    timeout: Duration,
+    (timers, timeout): (&Timers, Duration),
     (transport, tag): (&dyn Transport, u8),
     mut aggregator: watch::Receiver<Option<Epoch>>,
     checkpoint: &Checkpoint,
@@ -75,7 +76,7 @@ pub(crate) async fn put_within(
         _ = aggregator.wait_for(|now| *now != Some(epoch)) => {
             unavailable(format!("node {to} lost its leadership during the write"))
         }
-        () = tokio::time::sleep(timeout) => unavailable(format!("node {to} did not answer within {timeout:?}")),
+        () = timers.stalled(None, timeout) => unavailable(format!("node {to} did not answer within {timeout:?}")),
     }
 }
 

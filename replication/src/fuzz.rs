@@ -8,7 +8,7 @@ use crate::checkpoint::{Digest, Epoch};
 use crate::error::StoreError;
 use crate::store::Receipt;
 use crate::transport::{Frame, Refusal};
-use crate::{backup, forward, gossip, ledger, members, raft, swarm, wire};
+use crate::{admission, backup, forward, gossip, ledger, members, raft, swarm, wire};
 
 pub use crate::gossip::fuzz::{gossip_message, gossip_value};
 pub use crate::transport::quic::greeting;
@@ -30,6 +30,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::LOCAL_FORWARD => stable(frame, again::<Record>),
         wire::MEMBERSHIP => stable(frame, again::<members::Request>).or_else(|_| raft::fuzz::request(frame)),
         1..=10 => raft::fuzz::request(frame),
+        24..=26 => admission::decode(frame, true),
         32..=41 => gossip::fuzz::request(frame),
         48..=57 => backup::fuzz::request(frame),
         64..=67 => ledger::fuzz::request(frame),
@@ -51,6 +52,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::SWARM_MISSING => stable(frame, again::<Vec<u32>>),
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>).or_else(|_| raft::fuzz::response(frame)),
         1..=10 => raft::fuzz::response(frame),
+        24..=26 => admission::decode(frame, false),
         32..=41 => gossip::fuzz::response(frame),
         48..=57 => backup::fuzz::response(frame),
         64..=67 => ledger::fuzz::response(frame),

@@ -4,6 +4,7 @@
 //! ```text
 //!   workloads, harness            callers: use [`CheckpointStore`] and [`Guarantees`], never a backend's name
 //!   ------------------------------------------------------------------------------------------------
+//!   admission  admit(): bootstraps a cluster once, and refills a lost store before its node votes
 //!   backend    the list of backends; open() -> Arc<dyn CheckpointStore>
 //!   raft       Raft on openraft             gossip     chitchat; bytes are pulled from any holder
 //!   backup     primary-backup               local      one aggregator, no replication
@@ -13,6 +14,8 @@
 //!   checkpoint what is stored: Checkpoint, Digest, Epoch
 //!   suitability  ranks nodes as aggregators and holders
 //!   watchdog   reports a failed disk; makes an aggregator with an unresponsive disk step down
+//!   supervisor ends a node whose protocol task died
+//!   timers     timeouts that follow round trips and the progress of transfers
 //!   suspicion  how close a failure detector is to suspecting a node
 //!   blob       checkpoint bytes by digest, pushed once, pulled from any holder
 //!   swarm      the same from one node to many, in pieces that each passes on
@@ -34,6 +37,7 @@
 #![doc = include_str!("../examples/three_nodes.rs")]
 //! ```
 
+pub mod admission;
 mod archive;
 pub mod backend;
 pub mod backup;
@@ -67,17 +71,21 @@ mod members;
 pub mod memory;
 pub mod raft;
 pub mod recover;
+mod refill;
 pub mod settings;
 pub mod storage;
 pub mod store;
 pub mod suitability;
+pub mod supervisor;
 pub mod suspicion;
 pub mod swarm;
+pub mod timers;
 pub mod transport;
 mod watchdog;
 mod wire;
 pub mod work;
 
+pub use admission::{Bootstrap, admit};
 pub use backend::{BACKENDS, Backend, Scheme, Settings, described, open};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Held, MAX_PARAMETER_BYTES, Metadata,
@@ -85,10 +93,12 @@ pub use checkpoint::{
 };
 pub use config::{ConfigError, Exchange, Payload, Site, Window};
 pub use error::{Outcome, StoreError};
-pub use event::{Observer, Silent, StoreEvent};
+pub use event::{AdmissionState, Observer, Silent, StoreEvent};
 pub use recover::Survivor;
 pub use storage::{Storage, StorageError};
 pub use store::{
     AnyStore, Carrier, CheckpointStore, CheckpointStoreExt, Confirmation, Guarantee, Guarantees, Receipt,
 };
+pub use supervisor::Supervisor;
 pub use suspicion::Suspicion;
+pub use timers::Timers;

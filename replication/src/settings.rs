@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::checkpoint::NodeId;
 use crate::config::{Exchange, Payload, Window};
 
-/// How long a `put` waits for its guarantee before its outcome counts as unknown, in milliseconds.
+/// How long a `put` may make no progress before its outcome counts as unknown, in milliseconds.
 pub const PUT_TIMEOUT_MS: u64 = 10_000;
 const NS_PER_MS: u64 = 1_000_000;
 
@@ -130,6 +130,9 @@ pub struct Shared {
     /// Whether the end of a lifeline to the aggregator tells that it crashed, before the window is over.
     #[serde(default)]
     pub fast_failover: bool,
+    /// Whether the window grows with measured round trips; see [`Site::adaptive`](crate::Site::adaptive).
+    #[serde(default)]
+    pub adaptive: bool,
 }
 
 /// Nodes up to which the timers of [`Shared::of`] are the same.
@@ -141,7 +144,7 @@ impl Shared {
     /// What a node sends to show that it lives grows with the number of nodes. Above a hundred all timers grow with the square root
     /// of that number, so that neither the bytes nor the time without an aggregator takes all of the growth.
     ///
-    /// On slow links a heartbeat interval is one and a half times an answer, because Raft counts no later ones, and the window begins after
+    /// On slow links a heartbeat interval is one and a half times an answer, and the window begins after
     /// five of these.
     #[must_use]
     pub fn of(backend: &Description, conditions: &Conditions) -> Self {
@@ -156,6 +159,7 @@ impl Shared {
             window_hi_ns: 2 * window_lo_ns,
             heartbeat_ns: stretched(backend.heartbeat_ns / NS_PER_MS).max(answered_ns),
             fast_failover: false,
+            adaptive: true,
         }
     }
 

@@ -128,6 +128,7 @@ pub struct Guarantees {
 ///   store refuses writes of the old epoch.
 /// - **Order.** Within a slot, acknowledged `(round, phase)` pairs only grow. In slots other than
 ///   [`Slot::Global`] a later epoch may write the newest pair again, because it repeats an unfinished phase.
+///   In every slot it may do so with the same digest, to get a receipt for a checkpoint that it inherited.
 ///   Writes are idempotent: repeating an acknowledged one (same id, same digest) succeeds and changes
 ///   nothing, so a write whose outcome is unknown can be repeated within its epoch.
 /// - **Monotonic reads.** On one node, `newest` never returns an older checkpoint of a slot than it returned
@@ -190,6 +191,12 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// Whether the bytes of `digest` are on this node, acknowledged or not.
     fn holds(&self, _digest: Digest) -> bool {
         false
+    }
+
+    /// A counter that changes while checkpoint bytes are being transferred. Callers use it to tell a slow
+    /// operation from a stuck one.
+    fn progress(&self) -> u64 {
+        0
     }
 
     /// The nodes that get the bytes of a checkpoint which this one writes.

@@ -29,6 +29,13 @@ pub(crate) const BLOB_AWAIT: u8 = 18;
 pub(crate) const SWARM_PIECE: u8 = 19;
 /// Asks which pieces of some bytes a node misses.
 pub(crate) const SWARM_MISSING: u8 = 20;
+
+/// A starting node asks about the receiver's store, and what the receiver has seen of its own.
+pub(crate) const ADMISSION_SURVEY: u8 = 24;
+/// Asks for a copy of the receiver's tables.
+pub(crate) const ADMISSION_TABLES: u8 = 25;
+/// Asks for checkpoint bytes from the receiver's disk.
+pub(crate) const ADMISSION_BLOB: u8 = 26;
 /// A message of chitchat; the response carries its answer, if there is one.
 pub(crate) const GOSSIP_MESSAGE: u8 = 32;
 /// Announces a new record.

@@ -106,6 +106,10 @@ impl Transport for Tap {
         self.inner.round_trips()
     }
 
+    fn progress(&self, peer: Option<NodeId>) -> u64 {
+        self.inner.progress(peer)
+    }
+
     fn signer(&self) -> Arc<dyn Signer> {
         self.inner.signer()
     }
@@ -285,6 +289,12 @@ fn of_the_replication_plane_and_storage() {
     let greeting =
         [&frame::MAGIC[..], &[frame::VERSION], &7_u64.to_be_bytes(), &1_u64.to_be_bytes()].concat();
     write("replication_plane", "greeting", &[&[0], &greeting[..]].concat());
+    // A survey of a node that is not admitted, and the answer of an empty one.
+    let waiting = Some(replication::AdmissionState::Empty { unreachable: vec![NodeId(3)] });
+    let survey = Frame::new(24, head::encode(&(None::<()>, waiting)));
+    write("replication_plane", "admission-24-request", &message(&survey, false, true));
+    let report = Frame::new(24, head::encode(&(None::<()>, "raft", 0_u32, 7_u64, Some((1_u32, 9_u64)))));
+    write("replication_plane", "admission-24-answer", &message(&report, true, true));
     write("gossip_state", "epoch", b"12@3");
 }
 
@@ -345,7 +355,7 @@ fn of_the_learning_plane() {
     let epoch = Epoch { counter: 3, node: NodeId(1) };
     // Only larger parameters are averaged in slices.
     let updates = vec![(NodeId(2), replication::Digest::of(b"update"), 10_u64)];
-    let order = Frame::new(70, head::encode(&(epoch, 0_u64..4, 1000_u64, updates)));
+    let order = Frame::new(70, head::encode(&(epoch, 0_u64..4, updates)));
     write("learning_plane", "70-request", &message(&order, false, false));
     let missing = Frame::new(70, head::encode(&vec![(NodeId(2), 0_u32, "reason".to_owned())]));
     write("learning_plane", "70-answer", &message(&missing, true, false));

@@ -357,6 +357,10 @@ impl Transport for LossyResponses {
     fn round_trips(&self) -> Vec<(NodeId, Duration)> {
         self.inner.round_trips()
     }
+    fn progress(&self, peer: Option<NodeId>) -> u64 {
+        self.inner.progress(peer)
+    }
+
     fn signer(&self) -> Arc<dyn Signer> {
         self.inner.signer()
     }

@@ -3,7 +3,7 @@
 //! The node is the same as in a run. What it would tell its controller is put into words here.
 
 use replication::transport::identity::Authority;
-use replication::{NodeId, StoreEvent};
+use replication::{Bootstrap, NodeId, StoreEvent};
 use schema::cluster_file::Secret;
 use schema::plan::Plan;
 use tokio::io::BufReader;
@@ -14,6 +14,7 @@ use crate::control::codec::{LineReader, LineWriter};
 use crate::control::{Entry, FromNode, Lifecycle, NodeEvent, Start, ToNode, VERSION};
 use crate::identity::Identity;
 use crate::run::Stop;
+use crate::workload::flower::with_remedy;
 use crate::workload::serve_over;
 
 /// Names the authority of a cluster in its certificates; clusters are told apart by their secrets.
@@ -28,6 +29,7 @@ const BUFFER_BYTES: usize = 64 * 1024;
 pub async fn serve(
     plan: Plan,
     node: NodeId,
+    bootstrap: Bootstrap,
     secret: &Secret,
     mut stops: mpsc::Receiver<Stop>,
     tell: impl Fn(String),
@@ -41,6 +43,7 @@ pub async fn serve(
         plan,
         identity: Identity(serde_json::to_value(identity)?),
         entry: Entry::Founds,
+        bootstrap,
         model: None,
     };
     let (near, far) = tokio::io::duplex(BUFFER_BYTES);
@@ -53,6 +56,10 @@ pub async fn serve(
             while let Some(said) = from.next::<FromNode>().await? {
                 if let FromNode::Event { event, .. } = said {
                     in_words(node, &event).into_iter().for_each(&tell);
+                    // Tasks of a node that failed to start may keep the stream open.
+                    if matches!(event, NodeEvent::Node(Lifecycle::Finished | Lifecycle::Failed { .. })) {
+                        break;
+                    }
                 }
             }
             anyhow::Ok(())
@@ -82,7 +89,7 @@ fn in_words(node: NodeId, event: &NodeEvent) -> Option<String> {
         }
         NodeEvent::Store(StoreEvent::AggregatorChanged { epoch: None }) => "no node leads".into(),
         NodeEvent::Federated(Event::Ready { .. }) => "ready for jobs".into(),
-        NodeEvent::Node(Lifecycle::Failed { reason }) => format!("this node ends: {reason}"),
+        NodeEvent::Store(StoreEvent::Admission { state }) => with_remedy(state),
         _ => return None,
     })
 }

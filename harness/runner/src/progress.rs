@@ -201,6 +201,7 @@ fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
         StoreEvent::CorruptBlob { from, .. } => {
             Some(format!("node {from} served node {node} bytes that do not match their digest"))
         }
+        StoreEvent::Admission { state } => Some(format!("node {node}: {state}")),
         StoreEvent::Disk { trouble: Some(trouble) } => Some(format!("node {node}: {trouble}")),
         StoreEvent::Disk { trouble: None } => Some(format!("node {node}: its disk takes writes again")),
         StoreEvent::FalseClaim { from, .. } => {

@@ -45,6 +45,7 @@ pub fn plan(nodes: u64) -> Plan {
             window_hi_ns: 2_000_000_000,
             heartbeat_ns: 100_000_000,
             fast_failover: false,
+            adaptive: false,
         },
     };
     let members = Plan::members_in(Ipv4Addr::new(127, 9, 9, 0), nodes);

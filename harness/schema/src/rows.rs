@@ -232,7 +232,8 @@ pub struct RareEvent {
     /// Who says so.
     pub node: u64,
     /// `voters_changed` (at the founding, and when one was replaced), `rival_aggregators` (two acted at the same time), `corrupt_blob`
-    /// (a peer served bytes that do not match their digest), `false_claim` (a peer does not serve what it claims to hold), `disk`
+    /// (a peer served bytes that do not match their digest), `false_claim` (a peer does not serve what it claims to hold), `admission`
+/// (a node waits for its cluster, or is refilled), `disk`
     /// (the node's disk is full or does not answer, or `well` again), `handing_over` (an aggregator hands over, as `--policy` has it),
     /// `hand_over_failed` (nobody took over, it goes on).
     pub event: String,

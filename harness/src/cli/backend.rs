@@ -97,6 +97,9 @@ pub struct BackendArgs {
     /// first in the order of succession [default: 1000-2000ms, longer above 100 nodes and with a slow --link].
     #[arg(long, value_name = "LO-HI", help_heading = "Replication")]
     pub window: Option<Window>,
+    /// Lengthen the window while it starts below five measured round trips [default: on, unless --window or --phi is given].
+    #[arg(long, help_heading = "Replication")]
+    pub adaptive_window: bool,
     /// Interval of signs of life: the aggregator's heartbeats, below half of the window's low end; with gossip, every node's
     /// gossip (milliseconds unless a unit is given) [default: 100ms, 250ms with gossip; longer
     /// above 100 nodes, unless --window is given, and with a slow --link].
@@ -215,6 +218,8 @@ impl BackendArgs {
             None => Exchange::Swarm,
         };
         shared.fast_failover = self.fast_failover;
+        shared.adaptive =
+            self.adaptive_window || (self.window.is_none() && !self.own.0.0.contains_key("phi"));
         let settings = Settings { scheme: with(&self.own.0, &shared, &conditions), shared };
         self.check_promise(&settings, nodes)?;
         Ok(settings)

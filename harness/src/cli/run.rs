@@ -25,7 +25,8 @@ pub struct RunArgs {
     /// Fewest workers whose results make a round count [default: half of the workers, rounded up].
     #[arg(long, value_name = "N", help_heading = "Job")]
     pub min_fit_clients: Option<u32>,
-    /// Time after which a round goes on without the results that are missing (seconds unless a unit is given) [default:
+    /// Time after which a round goes on without the results that are missing (seconds unless a unit is given). A round
+    /// with too few results waits while parameters are still moving [default:
     /// 120s, or the time for the parameters to go to all workers and back at 1 MB/s, if that is longer; and --fit-time].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Job")]
     pub round_deadline: Option<Span>,

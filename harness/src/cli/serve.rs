@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use replication::NodeId;
+use replication::{Bootstrap, NodeId};
 use schema::cluster_file::ClusterFile;
 use schema::exit::Usage;
 use schema::link::Link;
@@ -40,6 +40,14 @@ pub struct ServeArgs {
     /// Folder for this node's store, which has to survive a restart [default: the folder store beside the file of the cluster].
     #[arg(long = "store", value_name = "DIR", help_heading = "Cluster")]
     pub store_dir: Option<PathBuf>,
+    /// Start a new cluster once a majority of the hosts is reachable and empty, instead of all. Give it once, on one host,
+    /// and only if the missing hosts hold no checkpoints.
+    #[arg(long, help_heading = "Cluster")]
+    pub bootstrap: bool,
+    /// Continue from the intact stores that are reachable, after too many were lost. Give it once, on one host with an intact
+    /// store. Checkpoints that none of these stores has are lost.
+    #[arg(long, conflicts_with = "bootstrap", help_heading = "Cluster")]
+    pub recover: bool,
     /// TCP port of the HTTP interface for the jobs of this host, on loopback.
     #[arg(long, value_name = "PORT", default_value_t = HTTP_PORT, help_heading = "Jobs")]
     pub http_port: u16,
@@ -98,6 +106,16 @@ impl AppArgs {
 }
 
 impl ServeArgs {
+    /// When this host may form a cluster.
+    #[must_use]
+    pub fn bootstrap(&self) -> Bootstrap {
+        match (self.recover, self.bootstrap) {
+            (true, _) => Bootstrap::Recover,
+            (_, true) => Bootstrap::Majority,
+            _ => Bootstrap::Unanimous,
+        }
+    }
+
     /// What every node of `cluster` is told, and which of them this host is.
     ///
     /// # Errors
@@ -116,6 +134,10 @@ impl ServeArgs {
             ));
         }
         let backend = self.store.to_plan(members.len() as u64, &Link::default(), Some(0))?;
+        if self.bootstrap && backend.description().replaces_voters {
+            let wrong = format!("--backend {} chooses its first voters among all hosts", backend.name());
+            return Err(Usage::option("--bootstrap", "", wrong, "start all hosts without it"));
+        }
         let app = self.flower.as_ref().map(|dir| self.app(dir)).transpose()?;
         let here = self.cluster.parent().unwrap_or(Path::new(""));
         let dir = self.store_dir.clone().unwrap_or_else(|| here.join("store"));

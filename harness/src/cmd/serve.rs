@@ -45,6 +45,10 @@ pub(super) fn serve(args: &ServeArgs) -> anyhow::Result<Exit> {
         anyhow::bail!("the plan is of another workload")
     };
     if let Some(disk) = &plan.disk {
+        if args.recover && !disk.file(node).exists() {
+            let wrong = format!("there is no store in {}", disk.dir.display());
+            return Err(Usage::option("--recover", "", wrong, "use it on a host with an intact store").into());
+        }
         std::fs::create_dir_all(&disk.dir).map_err(|error| {
             let wrong = format!("cannot be made ({error})");
             Usage::option("--store", disk.dir.display(), wrong, "name a folder that can be written")
@@ -61,7 +65,9 @@ pub(super) fn serve(args: &ServeArgs) -> anyhow::Result<Exit> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    runtime.block_on(async { daemon::serve(plan, node, &cluster.secret, stop_signals()?, tell).await })?;
+    runtime.block_on(async {
+        daemon::serve(plan, node, args.bootstrap(), &cluster.secret, stop_signals()?, tell).await
+    })?;
     Ok(Exit::Success)
 }
 

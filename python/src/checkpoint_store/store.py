@@ -68,6 +68,10 @@ class Unavailable(StoreError):
     """Too few hosts answered in time. A write may have happened or not; repeating the same one is safe."""
 
 
+class NotReady(Unavailable):
+    """The daemon runs, but has not joined its cluster yet. The message says what it waits for."""
+
+
 class NoDaemon(Unavailable):
     """Nobody listens at the store's URL."""
 
@@ -135,6 +139,10 @@ class Store:
                         if leader.here:
                             return self.write_in(leader)
                     raise Unavailable(f"{self.url} no longer says who leads")
+            except NotReady:
+                # The daemon runs, but waits for other hosts or for its refill.
+                deadline = _Deadline(self.timeout_s)
+                time.sleep(RETRY_PAUSE_S)
             except Unavailable as error:
                 self._pause(error, deadline)
 
@@ -294,6 +302,7 @@ class _NoCheckpoint(StoreError):
 _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
     "disk_full": DiskFull,
     "no_checkpoint": _NoCheckpoint,
+    "not_ready": NotReady,
     "too_large": TooLarge,
     "too_many_jobs": Refused,
     "unavailable": Unavailable,

@@ -47,6 +47,8 @@ pub(super) struct Election {
     local: NodeId,
     backups: usize,
     window: Window,
+    /// The factor by which measured round trips lengthen the window.
+    scale: f64,
     rng: ChaCha8Rng,
     /// The highest epoch that this node has seen, in this life or an earlier one.
     epoch: Option<Epoch>,
@@ -79,6 +81,7 @@ impl Election {
             local,
             backups,
             window,
+            scale: 1.0,
             rng,
             epoch,
             seen,
@@ -89,6 +92,10 @@ impl Election {
         };
         new.restart_timer(now);
         new
+    }
+
+    pub(super) fn set_scale(&mut self, scale: f64) {
+        self.scale = scale;
     }
 
     pub(super) fn set_nodes(&mut self, nodes: BTreeSet<NodeId>) {
@@ -149,8 +156,9 @@ impl Election {
     /// Each successor has the whole window to itself, so that they do not compete.
     fn deadline(&self, connected: &[NodeId]) -> Instant {
         let width = Duration::from_millis(self.window.to_ms - self.window.from_ms);
-        let width = self.crash_turns.map_or(width, |(turn, _)| turn);
-        self.last_contact + self.timeout + width * self.rank(connected)
+        // Turns after a crash follow the round trips already.
+        let (width, scale) = self.crash_turns.map_or((width, self.scale), |(turn, _)| (turn, 1.0));
+        self.last_contact + (self.timeout + width * self.rank(connected)).mul_f64(scale)
     }
 
     pub(super) fn next_action(&self, now: Instant, connected: &[NodeId]) -> Action {
@@ -199,7 +207,7 @@ impl Election {
 
     /// Whether this node considers the aggregator alive, or leads itself.
     pub(super) fn has_aggregator(&self, now: Instant) -> bool {
-        let lease = Duration::from_millis(self.window.from_ms * 3 / 4);
+        let lease = Duration::from_millis(self.window.from_ms * 3 / 4).mul_f64(self.scale);
         self.leads() || (self.seen && !self.has_reported_crash() && now < self.last_contact + lease)
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -36,8 +37,11 @@ pub(super) async fn run(node: Arc<Node>, mut lifeline: Follower) {
     loop {
         changes.mark_unchanged();
         let peers = node.connected();
+        let shortest = Duration::from_millis(node.config.window.from_ms);
+        let scale = node.timers.election_scale(shortest, node.current().map(|epoch| epoch.node));
         let (action, hand_over) = {
             let mut state = node.state();
+            state.election.set_scale(scale);
             let has_quorum = peers.len() >= state.election.needed();
             // Silence while too few peers were connected is no evidence of a failure.
             if has_quorum && !had_quorum {
@@ -167,7 +171,13 @@ async fn take_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
     }
     let reported: Vec<Record> = answers.values().flat_map(|(_, records)| records.clone()).collect();
     let merged = merge(&node.state().acknowledged, node.config.known(), &reported);
-    if let Some(newest) = merged.latest() {
+    // Workers' slots are fetched on demand.
+    let inherited: Vec<&Record> = merged
+        .slots()
+        .filter(|slot| !matches!(slot, Slot::Worker { .. }))
+        .filter_map(|slot| merged.newest(slot))
+        .collect();
+    for newest in inherited {
         let has = |(_, records): &&(Status, Vec<Record>)| records.contains(newest);
         let holders: Vec<NodeId> =
             answers.iter().filter(|(_, answer)| has(answer)).map(|(peer, _)| *peer).collect();
@@ -221,7 +231,7 @@ async fn query_peers(node: &Node, peers: &[NodeId], silent: Option<NodeId>) -> A
 
 /// Merges the records of several nodes into one history. Of two records that conflict, the one of the later
 /// epoch stays.
-fn merge(own: &Acknowledged, retained: usize, reported: &[Record]) -> Acknowledged {
+pub(super) fn merge(own: &Acknowledged, retained: usize, reported: &[Record]) -> Acknowledged {
     let mut records: Vec<Record> = own.records().chain(reported).cloned().collect();
     records.sort_by_key(|record| record.id);
     let mut merged = Acknowledged::new(retained);
@@ -265,13 +275,19 @@ async fn start_epoch(node: &Node, before: Option<Epoch>, reported: &[Record]) ->
     true
 }
 
-/// The newest checkpoint may be on fewer nodes than guaranteed: copies it to the backups of this epoch.
+/// The newest checkpoints may be on fewer nodes than guaranteed: copies them to the backups of this epoch.
 async fn restore(node: &Node) {
-    let Some(Record { id, digest, metadata, .. }) = node.find(Selector::Newest(Slot::Global)) else { return };
+    let slots: Vec<Slot> = node.state().acknowledged.slots().collect();
+    let inherited = slots.into_iter().filter(|slot| !matches!(slot, Slot::Worker { .. }));
+    join_all(inherited.map(|slot| restore_slot(node, slot))).await;
+}
+
+async fn restore_slot(node: &Node, slot: Slot) {
+    let Some(Record { id, digest, metadata, .. }) = node.find(Selector::Newest(slot)) else { return };
     let (Some(epoch), Some(parameters)) = (node.current(), node.exchange.blobs().get(digest)) else { return };
     let checkpoint = Checkpoint::already_verified(id, digest, parameters, metadata);
     let timeout = node.put_timeout(checkpoint.parameters().len() as u64);
-    match tokio::time::timeout(timeout, node.spread(epoch, &checkpoint, Source::There, false)).await {
+    match node.timers.transfer(None, timeout, node.spread(epoch, &checkpoint, Source::There, false)).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => tracing::info!(%error, %id, "not restored"),
         Err(_) => tracing::warn!(%id, "too few backups to restore the newest checkpoint"),

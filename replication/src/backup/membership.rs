@@ -167,7 +167,7 @@ impl Node {
             let timeout = self.put_timeout(bytes);
             let spread = self.spread(epoch, &checkpoint, Source::There, true);
             let late = |_| StoreError::Unavailable { reason: format!("too few backups for {id}") };
-            tokio::time::timeout(timeout, spread).await.map_err(late)??;
+            self.timers.transfer(None, timeout, spread).await.map_err(late)??;
         }
         Ok(())
     }

@@ -23,6 +23,7 @@ pub(crate) mod fuzz;
 mod membership;
 mod network;
 mod node;
+mod refill;
 mod settings;
 mod writing;
 
@@ -45,7 +46,7 @@ use self::node::{Node, Selector, State};
 pub use self::settings::{BACKUP, Backup};
 use crate::acknowledged::{Acknowledged, Record};
 use crate::archive::{Archive, Opened};
-use crate::blob::{Exchange, transfer_timeout};
+use crate::blob::{Exchange, stall_timeout};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
@@ -92,6 +93,7 @@ impl BackupStore {
 
     async fn start(config: BackupConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
+        let timers = site.timers();
         let Site { transport, observer, storage, lifeline, joins, replaces, .. } = site;
         let (local, mut config) = (transport.local(), config);
         if !config.nodes.contains(&local) {
@@ -126,7 +128,8 @@ impl BackupStore {
         };
         let node = Arc::new(Node {
             config,
-            exchange: Exchange::new(transport.clone(), blobs, observer.clone()),
+            exchange: Exchange::new(transport.clone(), timers.clone(), blobs, observer.clone()),
+            timers,
             provided: watch::Sender::new(None),
             archive,
             transport: transport.clone(),
@@ -156,12 +159,12 @@ impl BackupStore {
     async fn forward(&self, checkpoint: Checkpoint) -> Result<Receipt, StoreError> {
         let to = checkpoint.id().epoch.node;
         let bytes = checkpoint.parameters().len() as u64;
-        let timeout = self.node.put_timeout(bytes) + transfer_timeout(bytes);
+        let timeout = self.node.put_timeout(bytes) + stall_timeout(bytes);
         let transport = self.node.transport.as_ref();
         let writing = forward::put(transport, wire::BACKUP_FORWARD, &checkpoint, false);
         let late =
             Err(StoreError::Unavailable { reason: format!("node {to} did not answer within {timeout:?}") });
-        tokio::time::timeout(timeout, writing).await.unwrap_or(late)
+        self.node.timers.transfer(None, timeout, writing).await.unwrap_or(late)
     }
 
     /// Reads the record from the aggregator or, if that does not respond, from this node.
@@ -208,9 +211,14 @@ impl BackupStore {
         let parameters = self.node.exchange.fetch(digest, bytes, &holders).await?;
         Ok(Checkpoint::already_verified(id, digest, parameters, metadata))
     }
+}
 
-    fn cancel_hand_over(&self) {
-        self.node.state().handing_over = false;
+/// Lets the aggregator accept writes again when its leadership transfer ends, even if it is cancelled.
+struct Transfer<'a>(&'a Node);
+
+impl Drop for Transfer<'_> {
+    fn drop(&mut self) {
+        self.0.state().handing_over = false;
     }
 }
 
@@ -278,6 +286,10 @@ impl CheckpointStore for BackupStore {
         provided || self.node.exchange.blobs().get(digest).is_some()
     }
 
+    fn progress(&self) -> u64 {
+        self.node.timers.progress(None)
+    }
+
     fn suspicions(&self) -> Vec<Suspicion> {
         let state = self.node.state();
         let election = &state.election;
@@ -301,9 +313,11 @@ impl CheckpointStore for BackupStore {
             state.handing_over = true;
             (epoch, successors)
         };
+        let _transfer = Transfer(&self.node);
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let mut aggregator = self.aggregator();
-        let timeout = Duration::from_millis(2 * self.node.config.window.to_ms);
+        let timeout =
+            self.node.timers.reply_timeout(Duration::from_millis(2 * self.node.config.window.to_ms));
         let handing_over = async {
             let frame = Frame::new(wire::BACKUP_HAND_OVER, wire::encode(&epoch));
             let mut asked = Err(unavailable("no connected node can take over".into()));
@@ -321,11 +335,7 @@ impl CheckpointStore for BackupStore {
             taken.ok_or_else(|| unavailable("no node took over".into()))
         };
         let late = Err(unavailable(format!("no node took over in {timeout:?}")));
-        let outcome = tokio::time::timeout(timeout, handing_over).await.unwrap_or(late);
-        if outcome.is_err() {
-            self.cancel_hand_over();
-        }
-        outcome
+        tokio::time::timeout(timeout, handing_over).await.unwrap_or(late)
     }
 
     async fn leave(&self) -> Result<(), StoreError> {
@@ -361,6 +371,7 @@ impl CheckpointStore for BackupStore {
         self.node.state().closed = true;
         self.tasks.lock().await.shutdown().await;
         self.node.background().abort_all();
+        self.node.aggregator.send_replace(None);
         self.node.archive.close().await;
     }
 }

@@ -14,11 +14,12 @@ use super::config::BackupConfig;
 use super::election::{Election, Observed};
 use crate::acknowledged::{Acknowledged, Admission, Record};
 use crate::archive::Archive;
-use crate::blob::{Exchange, transfer_timeout};
+use crate::blob::{Exchange, stall_timeout};
 use crate::checkpoint::{Blob, CheckpointId, Epoch, Held, NodeId, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::members::Members;
+use crate::timers::Timers;
 use crate::transport::Transport;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +54,7 @@ pub(super) struct Node {
     pub(super) config: BackupConfig,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) exchange: Exchange,
+    pub(super) timers: Timers,
     /// The last bytes that the caller has provided.
     pub(super) provided: watch::Sender<Option<Blob>>,
     pub(super) archive: Archive,
@@ -98,11 +100,11 @@ impl Node {
 
     /// How long a live peer may take to respond to a small message.
     pub(super) fn response_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.window.from_ms)
+        self.timers.reply_timeout(Duration::from_millis(self.config.window.from_ms))
     }
 
     pub(super) fn put_timeout(&self, bytes: u64) -> Duration {
-        Duration::from_millis(self.config.min_put_timeout_ms).max(transfer_timeout(bytes))
+        Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(bytes))
     }
 
     /// Records an epoch that a peer has named.

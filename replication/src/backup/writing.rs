@@ -1,4 +1,4 @@
-//! One write on the aggregator: sends the bytes to the required number of backups, in election request.
+//! One write on the aggregator: sends the bytes to the required number of backups, in order of succession.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,34 +9,24 @@ use futures_util::stream::FuturesUnordered;
 use super::network::{Source, StoreRequest};
 use super::node::Node;
 use crate::acknowledged::{Admission, Record};
-use crate::blob::provision_timeout;
+use crate::blob::{processing_time, provision_timeout};
 use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, Guarantee, Receipt};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// After this many heartbeat intervals, and the time that the bytes need, a slow backup is not waited for
+/// After this many heartbeat intervals, and the time to process the bytes, a stalled backup is not waited for
 /// alone: the next node is asked, too.
 const HEDGE_HEARTBEATS: u64 = 4;
-
-/// Round trips until a connection has reached its full congestion window.
-const ROUND_TRIPS_OF_A_TRANSFER: u32 = 10;
-
-/// Assumed throughput of a slow link, in bytes per millisecond.
-const FAIR_BYTES_PER_MS: u64 = 2000;
 
 impl Node {
     /// How long a backup waits for bytes that the caller sends to all nodes, before it requests them.
     pub(super) fn carrier_timeout(&self, bytes: u64) -> Duration {
-        let slowest =
-            self.transport.round_trips().into_iter().map(|(_, time)| time).max().unwrap_or_default();
-        Duration::from_millis(self.config.window.to_ms)
-            + provision_timeout(bytes, self.connected().len() + 1)
-            + slowest * ROUND_TRIPS_OF_A_TRANSFER
+        Duration::from_millis(self.config.window.to_ms) + provision_timeout(bytes, self.connected().len() + 1)
     }
 
-    /// Takes the bytes of `digest` if the caller has provided them, or does so within `timeout`.
+    /// Takes the bytes of `digest` if the caller has provided them, or does so before it stalls for `timeout`.
     pub(super) async fn take_provided(&self, digest: Digest, timeout: Duration) {
         let blobs = self.exchange.blobs();
         let mut provided = self.provided.subscribe();
@@ -45,7 +35,8 @@ impl Node {
             biased;
             _ = blobs.arrival(digest) => {}
             Ok(blob) = provided.wait_for(wanted) => blob.iter().for_each(|blob| blobs.provide(blob)),
-            () = tokio::time::sleep(timeout) => {}
+            () = std::future::ready(()), if timeout.is_zero() => {}
+            () = self.timers.stalled(None, timeout) => {}
         }
     }
 
@@ -75,7 +66,7 @@ impl Node {
             _ = aggregator.wait_for(|now| *now != Some(epoch)) => {
                 return late("this node lost its leadership meanwhile".into());
             }
-            () = tokio::time::sleep(timeout) => {
+            () = self.timers.stalled(None, timeout) => {
                 return late(format!("fewer than {} backups within {timeout:?}", self.config.backups));
             }
         };
@@ -151,7 +142,7 @@ impl Node {
         Ok(state.pending.contains(&id))
     }
 
-    /// Sends the checkpoint to nodes in election request until enough of them hold it. Returns all holders.
+    /// Sends the checkpoint to nodes in order of succession until enough of them hold it. Returns all holders.
     /// Repeats requests to nodes that have not responded for as long as the caller waits.
     ///
     /// # Errors
@@ -165,10 +156,8 @@ impl Node {
     ) -> Result<BTreeSet<NodeId>, StoreError> {
         let wanted = self.config.backups as usize + 1;
         let mut holders = BTreeSet::from([self.local()]);
-        let mut timeout = Duration::from_millis(
-            self.config.heartbeat_ms * HEDGE_HEARTBEATS
-                + checkpoint.parameters().len() as u64 / FAIR_BYTES_PER_MS,
-        );
+        let mut timeout = Duration::from_millis(self.config.heartbeat_ms * HEDGE_HEARTBEATS)
+            + processing_time(checkpoint.parameters().len() as u64);
         if source == Source::Carried {
             timeout += self.carrier_timeout(checkpoint.parameters().len() as u64);
         }
@@ -200,7 +189,7 @@ impl Node {
                 if source == Source::Carried {
                     source = Source::There;
                 }
-                missing = match tokio::time::timeout(timeout, asked.next()).await {
+                missing = match self.timers.transfer(None, timeout, asked.next()).await {
                     Ok(Some((node, Ok(())))) => {
                         holders.insert(node);
                         0
@@ -213,6 +202,8 @@ impl Node {
             if holders.len() >= wanted {
                 return Ok(holders);
             }
+            // Nodes that are asked again may have the bytes already.
+            source = Source::There;
             tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms)).await;
         }
     }

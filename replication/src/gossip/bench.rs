@@ -20,6 +20,7 @@ use super::messages::PullRequest;
 use super::recovery::Recovered;
 use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
 use crate::event::Silent;
+use crate::timers::Timers;
 use crate::transport::Frame;
 use crate::transport::channel::{ChannelNetwork, LinkSpec};
 use crate::wire;
@@ -74,7 +75,13 @@ impl Neighbourhood {
                 panic!("no storage, no error")
             };
             let rng = ChaCha8Rng::seed_from_u64(1);
-            Arc::new(Core::new(config, (transport, Arc::new(Silent)), recovered, 1, rng))
+            Arc::new(Core::new(
+                config,
+                (transport.clone(), Timers::new(transport), Arc::new(Silent)),
+                recovered,
+                1,
+                rng,
+            ))
         });
         for peer in core.state().peers.values_mut() {
             *peer = Peer { connected: true, alive: Some(true), ..Peer::default() };

@@ -1,19 +1,21 @@
 //! Runs elections: when it is time, this node asks its peers for promises, fetches the newest checkpoint and
 //! announces its epoch.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
-use super::announce::{Announcement, order};
+use super::announce::Announcement;
 use super::catalogue::Learned;
 use super::core::{Core, State};
 use super::election::Decision;
 use super::messages::{PromiseRequest, PromiseResponse};
-use crate::blob::transfer_timeout;
+use crate::blob::stall_timeout;
 use crate::checkpoint::{Epoch, NodeId, Slot};
 use crate::lifeline::Follower;
 use crate::members::Members;
@@ -123,10 +125,12 @@ async fn run_election(core: &Arc<Core>, Started { epoch, transfer, before, membe
     core.announce_leadership(connected);
 }
 
-/// Asks the reachable members for a promise. If this node wins, returns the newest global checkpoint that the
-/// nodes that promised hold.
-async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<Option<Announcement>> {
-    let mut newest: Option<Announcement> = None;
+/// The newest checkpoint of each slot that the aggregator writes, with a node that holds it.
+type Newest = BTreeMap<Slot, (Announcement, NodeId)>;
+
+/// Asks the reachable members for a promise. If this node wins, returns what the nodes that promised hold.
+async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<Newest> {
+    let mut newest = Newest::new();
     let peers: Vec<NodeId> = {
         let state = core.state();
         let live = state.live(core.local);
@@ -142,7 +146,7 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<O
             async move { (*peer, response.await) }
         })
         .collect();
-    let until = Instant::now() + core.config.interval() * 2 + PROMISE_GRACE;
+    let until = Instant::now() + core.timers.reply_timeout(core.config.interval() * 2 + PROMISE_GRACE);
     let (mut granted, mut answered) = (0, 0);
     while let Ok(Some((peer, answer))) = tokio::time::timeout_at(until, answers.next()).await {
         let Some(promised) = answer.ok().and_then(|answer| wire::decode(&answer.head).ok()) else { continue };
@@ -151,9 +155,13 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<O
             PromiseResponse::Granted { holds } => {
                 granted += 1;
                 for announced in holds {
-                    let global = announced.id.slot == Slot::Global && announced.id.epoch < request.epoch;
-                    if global && newest.is_none_or(|newest| announced.order() > newest.order()) {
-                        newest = Some(announced);
+                    let slot = announced.id.slot;
+                    let inherited =
+                        !matches!(slot, Slot::Worker { .. }) && announced.id.epoch < request.epoch;
+                    if inherited
+                        && newest.get(&slot).is_none_or(|(known, _)| announced.order() > known.order())
+                    {
+                        newest.insert(slot, (announced, peer));
                     }
                     core.learn(announced, None, Some(peer));
                 }
@@ -161,8 +169,8 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<O
             PromiseResponse::Refused { promised, current, members } => {
                 core.install(&members);
                 core.state().election.defer_to(promised, current, Instant::now());
-                if let Some(current) = current.filter(|epoch| epoch.node != core.local) {
-                    core.follow(current);
+                if let Some(current) = current {
+                    core.on_peer_epoch(current);
                 }
             }
         }
@@ -173,17 +181,27 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<O
     core.state().election.wins(granted, answered).then_some(newest)
 }
 
-/// Fetches the newest checkpoint of the nodes that promised; false if it is required and not available. A
-/// checkpoint that none of them holds was not acknowledged, whatever gossip says.
-async fn take_over(core: &Arc<Core>, newest: Option<Announcement>) -> bool {
-    let Some(newest) = newest else { return true };
-    let here = core.global_base().map(order);
-    if here >= Some(newest.order()) {
-        return true;
-    }
-    let fetched = tokio::time::timeout(transfer_timeout(newest.bytes), core.bytes(&newest)).await;
+/// Fetches the newest checkpoints of the nodes that promised; false if one is required and not available.
+async fn take_over(core: &Arc<Core>, newest: Newest) -> bool {
+    let fetched = join_all(newest.into_values().map(|(newest, holder)| inherit(core, newest, holder))).await;
     // With few holders an acknowledged checkpoint may be lost together with them.
-    matches!(fetched, Ok(Some(_))) || !core.config.linear()
+    !fetched.contains(&false) || !core.config.linear()
+}
+
+/// Makes sure that this node holds `newest` or a later checkpoint of its slot.
+async fn inherit(core: &Arc<Core>, newest: Announcement, holder: NodeId) -> bool {
+    {
+        let catalogue = &mut core.state().catalogue;
+        let held = catalogue.newest_first(newest.id.slot).find(|entry| entry.held);
+        if held.is_some_and(|held| held.announced.order() >= newest.order()) {
+            return true;
+        }
+        // Later ones were not acknowledged, whatever gossip says, and must not crowd this one out.
+        catalogue.forget_after(&newest);
+    }
+    core.learn(newest, None, Some(holder));
+    let fetched = core.timers.transfer(None, stall_timeout(newest.bytes), core.bytes(&newest)).await;
+    matches!(fetched, Ok(Some(_)))
 }
 
 impl Core {

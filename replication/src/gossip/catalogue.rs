@@ -133,6 +133,13 @@ impl Catalogue {
         discarded
     }
 
+    /// Forgets the checkpoints after `newest` in its slot that this node does not hold.
+    pub(super) fn forget_after(&mut self, newest: &Announcement) {
+        if let Some(entries) = self.slots.get_mut(&newest.id.slot) {
+            entries.retain(|order, entry| entry.held || *order <= newest.order());
+        }
+    }
+
     pub(super) fn not_held_by(&mut self, digest: Digest, node: NodeId) {
         for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
             if entry.announced.digest == digest {
@@ -168,6 +175,11 @@ impl Catalogue {
     pub(super) fn holders(&self, digest: Digest) -> BTreeSet<NodeId> {
         let with = self.entries().filter(|entry| entry.announced.digest == digest);
         with.flat_map(|entry| entry.holders.iter().copied()).collect()
+    }
+
+    /// Whether the newest checkpoint of every slot is among `limit` [announced](Self::to_announce) ones.
+    pub(super) fn fits_announcement(&self, limit: usize) -> bool {
+        self.slots.len() + self.retained <= limit
     }
 
     pub(super) fn refers_to(&self, digest: Digest) -> bool {

@@ -30,7 +30,7 @@ pub struct GossipConfig {
     /// The failure detector. The timeouts of [`Detector::EventuallyPerfect`] begin with phi times the
     /// interval.
     pub detector: Detector,
-    /// How long a `put` waits for its holders at least, in milliseconds: a large checkpoint is given more time.
+    /// How long a `put` may make no progress, in milliseconds: a large checkpoint is given more time.
     pub min_put_timeout_ms: u64,
     /// Checkpoints kept per slot.
     pub retained: usize,

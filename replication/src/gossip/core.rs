@@ -12,20 +12,22 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
 use super::catalogue::{Catalogue, Learned};
 use super::config::GossipConfig;
 use super::election::{Election, Fitness, Followed};
 use super::fetch::Uploads;
-use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, Yield};
+use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
 use super::recovery::{Recovered, keep_promises, keep_slot};
 use crate::archive::Archive;
 use crate::blob::Blobs;
 use crate::changes::Changes;
-use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
 use crate::event::{Observer, StoreEvent};
 use crate::members::{Members, Place};
 use crate::swarm;
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
 
@@ -53,6 +55,8 @@ pub(super) struct Peer {
     pub(super) doubted: bool,
     /// Life and version of the gossip state that was read last.
     pub(super) version: (u64, u64),
+    /// The last [`RumourResponse::pulled`] that it sent.
+    pub(super) pulled: u8,
 }
 
 impl Peer {
@@ -87,6 +91,8 @@ pub(super) struct State {
     /// The checkpoint from which this node continues as aggregator.
     pub(super) base: Option<CheckpointId>,
     pub(super) fetching: BTreeSet<Digest>,
+    /// See [`RumourResponse::pulled`].
+    pub(super) pulled: u8,
     pub(super) rng: ChaCha8Rng,
     pub(super) handing_over: Option<Epoch>,
     suspected: Option<Epoch>,
@@ -101,6 +107,7 @@ pub(super) struct Core {
     pub(super) config: GossipConfig,
     pub(super) local: NodeId,
     pub(super) transport: Arc<dyn Transport>,
+    pub(super) timers: Timers,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) archive: Archive,
     pub(super) blobs: Blobs,
@@ -115,6 +122,22 @@ pub(super) struct Core {
 }
 
 impl State {
+    /// The checkpoints of `slot` that may have been acknowledged, newest first.
+    ///
+    /// An aggregator that was elected by a majority has fetched those of earlier epochs. One that it does not hold was
+    /// only announced, and its bytes may exist nowhere.
+    pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
+        let inherited = self.election.is_linear()
+            && self.election.is_aggregator()
+            && !matches!(slot, Slot::Worker { .. })
+            && self.catalogue.fits_announcement(MAX_ANNOUNCED);
+        let since = self.election.current().filter(|_| inherited);
+        let entries = self.catalogue.newest_first(slot);
+        entries
+            .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since)
+            .map(|entry| &entry.announced)
+    }
+
     /// The aggregator, if its lifeline says that it crashed.
     fn crashed(&self) -> Option<NodeId> {
         let (epoch, until) = self.crashed?;
@@ -165,7 +188,7 @@ impl State {
 impl Core {
     pub(super) fn new(
         config: GossipConfig,
-        (transport, observer): (Arc<dyn Transport>, Arc<dyn Observer>),
+        (transport, timers, observer): (Arc<dyn Transport>, Timers, Arc<dyn Observer>),
         recovered: Recovered,
         score: u32,
         rng: ChaCha8Rng,
@@ -191,6 +214,7 @@ impl Core {
             committed: None,
             base: None,
             fetching: BTreeSet::new(),
+            pulled: 0,
             rng,
             handing_over: None,
             suspected: None,
@@ -202,6 +226,7 @@ impl Core {
             config,
             local,
             transport,
+            timers,
             observer,
             archive,
             blobs,
@@ -388,17 +413,20 @@ impl Core {
             self.spawn(async move {
                 let request = core.transport.request(peer, Class::Digest, frame);
                 if let Ok(Ok(response)) = tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
-                    core.on_rumour_response(epoch, &response);
+                    core.on_rumour_response(peer, epoch, &response);
                 }
             });
         }
     }
 
-    fn on_rumour_response(&self, epoch: Epoch, response: &Frame) {
-        let response: Result<super::messages::RumourResponse, _> = wire::decode(&response.head);
-        if let Some(fenced_by) =
-            response.ok().and_then(|response| response.fenced_by).filter(|by| *by > epoch)
+    fn on_rumour_response(&self, from: NodeId, epoch: Epoch, response: &Frame) {
+        let Ok(RumourResponse { fenced_by, pulled }) = wire::decode(&response.head) else { return };
+        if let Some(peer) = self.state().peers.get_mut(&from)
+            && std::mem::replace(&mut peer.pulled, pulled) != pulled
         {
+            self.timers.record_remote_progress();
+        }
+        if let Some(fenced_by) = fenced_by.filter(|by| *by > epoch) {
             self.state().election.fenced_by(fenced_by);
             self.changes.notify();
         }
@@ -428,7 +456,7 @@ impl Core {
             self.keep_promises(&state);
             let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
             let yields = mine.filter(|mine| state.handing_over != Some(*mine) && !self.config.linear());
-            self.aggregator.send_replace(Some(epoch));
+            self.aggregator.send_replace(Some(epoch).filter(|_| !state.closed));
             (epoch, yields)
         };
         self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(followed) });
@@ -442,6 +470,15 @@ impl Core {
         }
         self.changes.notify();
         true
+    }
+
+    /// Handles the epoch that a peer follows. Only this node itself starts its own epochs.
+    pub(super) fn on_peer_epoch(self: &Arc<Self>, epoch: Epoch) {
+        if epoch.node != self.local {
+            self.follow(epoch);
+        } else if self.state().election.record_follower(epoch) {
+            self.changes.notify();
+        }
     }
 
     /// Reports two simultaneous aggregators, once per pair.

@@ -1,7 +1,7 @@
 //! Failure detectors: two ways to suspect a node from the heartbeats that arrive.
 //!
 //! - [`Detector::Phi`] suspects a node once its silence is phi times the mean interval between its heartbeats (Hayashibara and
-//!   others, "The phi phi failure detector", 2004), with the smoothing of chitchat 0.11.
+//!   others, "The phi accrual failure detector", 2004), with the smoothing of chitchat 0.11.
 //! - [`Detector::EventuallyPerfect`] has a timeout per node, which grows with each false suspicion (Chandra
 //!   and Toueg, "Unreliable failure detectors for reliable distributed systems", 1996; `Increasing timeout`
 //!   in Cachin, Guerraoui and Rodrigues). If the delay of heartbeats has a bound, even an unknown one, then
@@ -97,13 +97,14 @@ struct Beating {
 pub(super) struct Phi {
     interval: Duration,
     threshold: f64,
+    scale: f64,
     known: BTreeMap<NodeId, Beating>,
 }
 
 impl Phi {
     fn new(config: &GossipConfig) -> Self {
         let threshold = f64::from(config.phi_milli) / 1000.0;
-        Self { interval: config.interval(), threshold, known: BTreeMap::new() }
+        Self { interval: config.interval(), threshold, scale: 1.0, known: BTreeMap::new() }
     }
 
     fn on_heartbeat(&mut self, node: NodeId, heartbeat: (u64, u64), now: Instant) {
@@ -113,7 +114,7 @@ impl Phi {
             return;
         }
         let interval = now.duration_since(known.heard_at);
-        if heartbeat.0 == known.heartbeat.0 && interval <= self.interval * MAX_INTERVALS {
+        if heartbeat.0 == known.heartbeat.0 && interval <= self.interval.mul_f64(self.scale) * MAX_INTERVALS {
             known.interval = Some(interval);
         }
         (known.heartbeat, known.heard_at) = (heartbeat, now);
@@ -121,7 +122,7 @@ impl Phi {
 
     fn timeout(&self, known: &Beating) -> Duration {
         let newest = known.interval.unwrap_or(self.interval);
-        ((newest + self.interval * PRIOR_WEIGHT) / (PRIOR_WEIGHT + 1)).mul_f64(self.threshold)
+        ((newest + self.interval * PRIOR_WEIGHT) / (PRIOR_WEIGHT + 1)).mul_f64(self.threshold * self.scale)
     }
 
     fn live(&mut self, now: Instant) -> Vec<NodeId> {
@@ -188,6 +189,13 @@ impl Suspicions {
             Detector::EventuallyPerfect => {
                 Self::EventuallyPerfect(AdaptiveTimeouts::new(config.effective_timeout()))
             }
+        }
+    }
+
+    /// Lengthens timeouts by the factor `scale`. Those of [`Detector::EventuallyPerfect`] adapt by themselves.
+    pub(super) fn set_scale(&mut self, scale: f64) {
+        if let Self::Phi(phi) = self {
+            phi.scale = scale;
         }
     }
 

@@ -118,6 +118,7 @@ impl Driver {
                 }
                 () = tokio::time::sleep_until(next) => {
                     next = self.next_round();
+                    self.follow_round_trips();
                     self.write().await;
                     self.gossip();
                     self.read().await;
@@ -132,6 +133,14 @@ impl Driver {
                 }
             }
         }
+    }
+
+    fn follow_round_trips(&mut self) {
+        let Core { config, timers, aggregator, .. } = &*self.core;
+        let leader = aggregator.borrow().map(|epoch| epoch.node);
+        let scale = timers.election_scale(config.effective_timeout(), leader);
+        self.suspicions.set_scale(scale);
+        self.core.state().election.set_interval(config.interval().mul_f64(scale));
     }
 
     fn next_round(&self) -> Instant {
@@ -248,9 +257,8 @@ impl Driver {
         }
         for (node, news) in news {
             self.core.learn_all(node, news.holds);
-            // Only this node itself starts its own epochs.
-            if let Some(epoch) = news.epoch.filter(|epoch| epoch.node != self.core.local) {
-                self.core.follow(epoch);
+            if let Some(epoch) = news.epoch {
+                self.core.on_peer_epoch(epoch);
             }
         }
     }
@@ -268,7 +276,8 @@ impl Driver {
     /// Updates liveness and fitness; true if something changed.
     fn update_peers(&mut self, live: &BTreeSet<NodeId>, news: &[(NodeId, PeerGossip)]) -> bool {
         let may_suspect = self.pause_guard.may_suspect(Instant::now());
-        let unseen_timeout = self.core.config.effective_timeout() * UNSEEN_TIMEOUTS;
+        let unseen_timeout =
+            self.core.timers.reply_timeout(self.core.config.effective_timeout()) * UNSEEN_TIMEOUTS;
         let state = &mut *self.core.state();
         let mut changed = !news.is_empty();
         for (node, peer) in &mut state.peers {

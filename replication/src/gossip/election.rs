@@ -77,6 +77,8 @@ pub(super) struct Election {
     promises: Promises,
     /// Highest epoch that a peer has promised. That peer refuses writes of lower epochs.
     fenced: Epoch,
+    /// Highest epoch of this node that a peer follows. It may be one from before a restart.
+    followed_in: Option<Epoch>,
     current: Option<Epoch>,
     /// Epoch of the aggregator that asked this node to take over, and when the request expires.
     transfer: Option<(Epoch, Instant)>,
@@ -104,11 +106,27 @@ impl Election {
             started: now,
             promises,
             fenced: Epoch::default(),
+            followed_in: None,
             current: None,
             transfer: None,
             due: None,
             back_off_until: None,
         }
+    }
+
+    /// Sets the unit of all pauses, which grows with the round trips.
+    pub(super) fn set_interval(&mut self, interval: Duration) {
+        self.interval = interval;
+    }
+
+    /// Records that a peer follows `epoch` of this node. Returns whether that is news.
+    pub(super) fn record_follower(&mut self, epoch: Epoch) -> bool {
+        let news = epoch.counter <= MAX_COUNTER && Some(epoch) > self.followed_in;
+        if news {
+            self.observe(epoch);
+            self.followed_in = Some(epoch);
+        }
+        news
     }
 
     pub(super) fn set_cluster_size(&mut self, nodes: usize) {
@@ -136,6 +154,10 @@ impl Election {
     /// aggregator, so a promise of the same counter went to a candidate that lost.
     fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
         if self.linear { later.counter > epoch.counter } else { later > epoch }
+    }
+
+    pub(super) fn is_linear(&self) -> bool {
+        self.linear
     }
 
     pub(super) fn is_aggregator(&self) -> bool {
@@ -171,7 +193,11 @@ impl Election {
             // cannot succeed any more.
             Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
             // In linear mode an election needs a majority.
-            Some(epoch) => !live.contains(&epoch.node) && (!self.linear || live.len() > self.nodes / 2),
+            Some(epoch) => {
+                // Peers that follow an epoch from before this node's restart see it alive, and never start an election.
+                let ended = !live.contains(&epoch.node) || self.followed_in > Some(epoch);
+                ended && (!self.linear || live.len() > self.nodes / 2)
+            }
         }
     }
 
@@ -514,5 +540,19 @@ mod tests {
         };
         assert_eq!(election.decide(&all, &scores(&[]), turn, &mut rng()), Decision::StartElection);
         assert_eq!(election.start(now), (epoch(3, 1), Some(epoch(1, 1))));
+    }
+
+    #[test]
+    fn a_restarted_aggregator_that_peers_still_follow_starts_an_election() {
+        let (now, rng) = (Instant::now(), &mut ChaCha8Rng::seed_from_u64(1));
+        let [first, own] = [1, 2].map(|number| Epoch { counter: number, node: NodeId(number) });
+        let mut election =
+            Election::new(NodeId(2), (3, true), INTERVAL, Promises { promised: own, counter: 2 }, now);
+        election.follow(first);
+        let (live, fitness) = ([1, 2, 3].map(NodeId).into(), BTreeMap::new());
+        assert_eq!(election.decide(&live, &fitness, now, rng), Decision::Idle);
+        election.record_follower(own);
+        let Decision::WaitUntil(turn) = election.decide(&live, &fitness, now, rng) else { panic!("no turn") };
+        assert_eq!(election.decide(&live, &fitness, turn, rng), Decision::StartElection);
     }
 }

@@ -66,7 +66,8 @@ impl Inbox {
     fn on_rumour(&self, from: NodeId, rumour: Rumour) -> Result<Frame, Refusal> {
         let announced = rumour.announced;
         let fenced_by = self.core.state().election.fences(announced.id.epoch);
-        let respond = |fenced_by| Ok(Frame::new(0, wire::encode(&RumourResponse { fenced_by })));
+        let pulled = self.core.state().pulled;
+        let respond = |fenced_by| Ok(Frame::new(0, wire::encode(&RumourResponse { fenced_by, pulled })));
         if fenced_by.is_some() {
             return respond(fenced_by);
         }

@@ -165,7 +165,7 @@ impl Core {
             .into_iter()
             .map(|peer| {
                 let request = self.transport.request(peer, Class::Election, frame.clone());
-                async move { (peer, tokio::time::timeout(response_timeout, request).await) }
+                async move { (peer, self.timers.reply(response_timeout, request).await) }
             })
             .collect();
         let (mut holdings, mut all) = (Holdings::new(), BTreeSet::new());

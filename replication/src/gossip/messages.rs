@@ -27,6 +27,8 @@ pub(super) struct Rumour {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct RumourResponse {
     pub(super) fenced_by: Option<Epoch>,
+    /// Chunks that the receiver has pulled, modulo 256. Shows a writer the progress of transfers between other nodes.
+    pub(super) pulled: u8,
 }
 
 /// The sender holds this checkpoint and has promised no later epoch.

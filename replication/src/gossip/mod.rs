@@ -25,6 +25,7 @@ mod messages;
 mod network;
 mod pull;
 mod recovery;
+mod refill;
 mod settings;
 mod writer;
 
@@ -90,7 +91,9 @@ impl GossipStore {
     }
 
     async fn start(config: GossipConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
-        let Site { transport, observer, resources, storage, lifeline, joins, replaces, .. } = site;
+        let timers = site.timers();
+        let Site { transport, supervisor, observer, resources, storage, lifeline, joins, replaces, .. } =
+            site;
         let (local, mut config) = (transport.local(), config);
         config.validate(local)?;
         if joins {
@@ -104,7 +107,7 @@ impl GossipStore {
         let rng = ChaCha8Rng::seed_from_u64(config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let chitchat = driver::chitchat_config(&config, id);
         let score = resources.score();
-        let core = Arc::new(Core::new(config, (transport.clone(), observer), recovered, score, rng));
+        let core = Arc::new(Core::new(config, (transport.clone(), timers, observer), recovered, score, rng));
         let (bridge, ends) = network::Bridge::new(addresses.clone());
         transport.serve(Arc::new(inbox::Inbox { core: core.clone(), bridge: bridge.clone() }));
         let mut tasks = JoinSet::new();
@@ -112,6 +115,15 @@ impl GossipStore {
         let handle = network::start(chitchat, values, (bridge.clone(), ends), transport, &mut tasks)
             .await
             .map_err(ConfigError::Chitchat)?;
+        let terminated = handle.termination_watcher();
+        let (closing, gossiping) = (core.clone(), supervisor.clone());
+        tasks.spawn(async move {
+            if let Err(error) = terminated.await
+                && !closing.state().closed
+            {
+                supervisor.fail(&format!("chitchat has stopped: {error}"));
+            }
+        });
         let driver = driver::Driver {
             core: core.clone(),
             handle,
@@ -124,7 +136,7 @@ impl GossipStore {
                 detector::PauseGuard::new(timeout, core.config.interval(), Instant::now())
             },
         };
-        tasks.spawn(driver.run());
+        tasks.spawn(gossiping.supervise("gossip", driver.run()));
         tasks.spawn(candidate::run(core.clone()));
         tasks.spawn(membership::run(core.clone()));
         if joins {
@@ -201,7 +213,8 @@ impl GossipStore {
     async fn hand_over(&self, epoch: Epoch, successors: &[NodeId]) -> Result<Epoch, StoreError> {
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let mut aggregator = self.aggregator();
-        let timeout = self.core.config.effective_timeout() * 2 + HAND_OVER_GRACE;
+        let timeout =
+            self.core.timers.reply_timeout(self.core.config.effective_timeout()) * 2 + HAND_OVER_GRACE;
         let next = tokio::select! {
             biased;
             next = aggregator.wait_for(|now| *now > Some(epoch)) => {
@@ -264,10 +277,7 @@ impl CheckpointStore for GossipStore {
     async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
         let deadline = self.read_deadline();
         loop {
-            let known: Vec<Announcement> = {
-                let state = self.core.state();
-                state.catalogue.newest_first(slot).map(|entry| entry.announced).collect()
-            };
+            let known: Vec<Announcement> = self.core.state().newest_first(slot).copied().collect();
             for announced in &known {
                 if let Some(checkpoint) = self.read(announced).await {
                     let mut state = self.core.state();
@@ -312,6 +322,10 @@ impl CheckpointStore for GossipStore {
 
     fn holds(&self, digest: Digest) -> bool {
         self.core.blobs.get(digest).is_some()
+    }
+
+    fn progress(&self) -> u64 {
+        self.core.timers.progress(None)
     }
 
     fn suspicions(&self) -> Vec<Suspicion> {
@@ -380,6 +394,7 @@ impl CheckpointStore for GossipStore {
     async fn close(&self) {
         self.core.close();
         self.tasks.lock().await.shutdown().await;
+        self.core.aggregator.send_replace(None);
         self.core.archive.close().await;
     }
 }

@@ -12,18 +12,12 @@ use super::announce::Announcement;
 use super::core::{Core, MESSAGE_TIMEOUT};
 use super::fetch::{CHUNK_BYTES, Fetch, Step};
 use super::messages::{MAX_REFERRALS, PullRequest, PullResponse};
-use crate::blob::transfer_timeout;
+use crate::blob::{processing_time, provision_timeout, stall_timeout};
 use crate::checkpoint::{Blob, CheckpointId, Metadata, NodeId};
 use crate::event::StoreEvent;
 use crate::transport::frame::MAX_UNPROVEN_BYTES;
 use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
-
-/// How long to wait for bytes that the caller of `put` sends, beyond the time that their size needs.
-const CARRIER_GRACE: Duration = Duration::from_millis(250);
-
-/// Assumed throughput of a slow link, in bytes per millisecond.
-const FAIR_BYTES_PER_MS: u64 = 2000;
 
 /// Shortest pause before a busy holder is asked again.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
@@ -62,13 +56,13 @@ impl Core {
         let core = self.clone();
         self.spawn(async move {
             if carried {
-                let transfer_ms = announced.bytes * core.state().members.len() as u64 / FAIR_BYTES_PER_MS;
-                let timeout = CARRIER_GRACE + Duration::from_millis(transfer_ms);
-                let _ = tokio::time::timeout(timeout, core.blobs.arrival(digest)).await;
+                let timeout = provision_timeout(announced.bytes, core.state().members.len());
+                let known = || core.state().catalogue.find(announced.id).is_some();
+                core.blobs.is_overdue(&core.timers, digest, timeout, known).await;
             }
             if core.describe(&announced).await && core.blobs.get(digest).is_none() {
-                let timeout = transfer_timeout(announced.bytes) * (core.state().members.len() as u32).max(1);
-                let _ = tokio::time::timeout(timeout, core.pull(&announced)).await;
+                let timeout = stall_timeout(announced.bytes) * (core.state().members.len() as u32).max(1);
+                let _ = core.timers.transfer(None, timeout, core.pull(&announced)).await;
             }
             core.bytes_arrived(digest);
             core.state().fetching.remove(&digest);
@@ -92,10 +86,11 @@ impl Core {
         request: Frame,
         timeout: Duration,
     ) -> Option<Frame> {
+        let request = self.transport.request(peer, class, request);
         let suspected = || !self.state().live(self.local).contains(&peer);
         tokio::select! {
             biased;
-            answer = tokio::time::timeout(timeout, self.transport.request(peer, class, request)) => answer.ok()?.ok(),
+            answer = self.timers.transfer(Some(peer), timeout, request) => answer.ok()?.ok(),
             () = self.changes.until(|| suspected().then_some(())) => None,
         }
     }
@@ -172,7 +167,7 @@ impl Core {
     ) {
         let left = announced.bytes - pull.offset;
         let request = Frame::new(wire::GOSSIP_PULL, wire::encode(&pull));
-        let timeout = transfer_timeout(left.min(CHUNK_BYTES));
+        let timeout = stall_timeout(left.min(CHUNK_BYTES));
         let Some(response) = self.send_request(peer, Class::Blob, request, timeout).await else {
             if fetch.failed(peer) {
                 received.clear();
@@ -184,9 +179,11 @@ impl Core {
                 let chunk = response.into_body();
                 fetch.received(peer, chunk.len() as u64);
                 received.extend_from_slice(&chunk);
+                let mut state = self.state();
+                state.pulled = state.pulled.wrapping_add(1);
             }
             Ok(PullResponse::Busy { holders }) => {
-                let pause = BUSY_PAUSE + Duration::from_millis(announced.bytes / FAIR_BYTES_PER_MS);
+                let pause = BUSY_PAUSE + processing_time(announced.bytes);
                 let mut state = self.state();
                 fetch.defer(peer, Instant::now(), pause, &mut state.rng);
                 for holder in holders.into_iter().take(MAX_REFERRALS) {

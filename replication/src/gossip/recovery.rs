@@ -15,7 +15,7 @@ use crate::members::{self, Members};
 use crate::storage::{Storage, StorageError};
 
 /// Key of the promises on disk.
-const PROMISES: &str = "promises";
+pub(super) const PROMISES: &str = "promises";
 /// Key of the number of starts with this storage.
 const LIFE: &str = "life";
 
@@ -44,6 +44,8 @@ impl Recovered {
     ) -> Result<Self, StorageError> {
         let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
         let cluster = format!("gossip among nodes {} with {} holders", nodes.join(", "), config.holders);
+        // A refilled store has forgotten its earlier lives, but the peers have not.
+        let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows, blobs } = Archive::open(storage, local, &cluster).await?;
         let mut catalogue = Catalogue::new(config.retained);
         for record in rows.into_iter().flat_map(|(_, records)| records) {
@@ -58,7 +60,11 @@ impl Recovered {
         let promises = archive.load_state(PROMISES)?.unwrap_or_default();
         let initial = || if joins { Members::unknown() } else { Members::founding(config.nodes.clone()) };
         let members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(initial);
-        let life = if archive.is_durable() { archive.load_state::<u64>(LIFE)?.unwrap_or(0) + 1 } else { 0 };
+        let life = if archive.is_durable() {
+            archive.load_state::<u64>(LIFE)?.unwrap_or(u64::from(incarnation) << 32) + 1
+        } else {
+            0
+        };
         archive.save_state(LIFE, &life);
         archive.flush_state().await?;
         Ok(Self { archive, blobs, catalogue, promises, members, life })

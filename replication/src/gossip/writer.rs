@@ -10,7 +10,7 @@ use super::core::State;
 use super::election::Election;
 use super::messages::RumourResponse;
 use crate::acknowledged::Record;
-use crate::blob::transfer_timeout;
+use crate::blob::stall_timeout;
 use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, Guarantee, Receipt};
@@ -34,7 +34,7 @@ impl Core {
         self.blobs.stage(announced.digest, parameters);
         self.learn(announced, Some(record.metadata), None);
         let timeout =
-            Duration::from_millis(self.config.min_put_timeout_ms).max(transfer_timeout(announced.bytes));
+            Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(announced.bytes));
         let deposed = self.changes.until(|| {
             let state = self.state();
             (state.election.current() != Some(epoch) || state.closed).then_some(state.closed)
@@ -47,7 +47,7 @@ impl Core {
             } else {
                 StoreError::Unavailable { reason: "the aggregator changed meanwhile".into() }
             }),
-            () = tokio::time::sleep(timeout) => {
+            () = self.timers.stalled(None, timeout) => {
                 let had = self.acknowledged(id).len();
                 let reason = format!("{had} of {} holders within {timeout:?}", self.state().holders(&self.config));
                 Err(StoreError::Unavailable { reason })
@@ -139,11 +139,12 @@ impl Core {
             if let Some(receipt) = receipt {
                 return Ok(receipt);
             }
+            let progress = self.timers.progress(None);
             let enough = self.changes.until(|| self.receipt(id, digest));
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
             }
-            rumour.carried = false;
+            rumour.carried &= self.timers.progress(None) != progress;
         }
     }
 
@@ -158,8 +159,8 @@ impl Core {
             }
         };
         match response {
-            Ok(RumourResponse { fenced_by: None }) => Ok(()),
-            Ok(RumourResponse { fenced_by }) => Err(StoreError::Fenced { epoch, current: fenced_by }),
+            Ok(RumourResponse { fenced_by: None, .. }) => Ok(()),
+            Ok(RumourResponse { fenced_by, .. }) => Err(StoreError::Fenced { epoch, current: fenced_by }),
             Err(refusal) => Err(StoreError::Unavailable { reason: refusal.0 }),
         }
     }
@@ -178,8 +179,7 @@ fn fenced(election: &Election, epoch: Epoch) -> Result<(), StoreError> {
 fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId> {
     let id = announced.id;
     let place = (id.round, id.phase);
-    let mut known = state.catalogue.newest_first(id.slot).map(|entry| &entry.announced);
-    let newest = known.find(|other| other.id.epoch <= id.epoch)?;
+    let newest = state.newest_first(id.slot).find(|other| other.id.epoch <= id.epoch)?;
     if newest.id.epoch == id.epoch {
         let same = state.catalogue.find(id).is_some_and(|entry| entry.announced == *announced);
         return Some(newest.id).filter(|newest| !same && place <= (newest.round, newest.phase));
@@ -188,5 +188,8 @@ fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId
     let later = place > (before.round, before.phase);
     // Parts of a phase that the previous epoch did not finish are written again.
     let again = id.slot != Slot::Global && place == (before.round, before.phase);
-    (!later && !again).then_some(before)
+    let same_bytes =
+        state.catalogue.find(before).is_some_and(|entry| entry.announced.digest == announced.digest);
+    let inherited = same_bytes && id.repeats(before);
+    (!later && !again && !inherited).then_some(before)
 }

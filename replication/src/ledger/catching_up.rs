@@ -68,7 +68,7 @@ async fn fetch(node: &Node, from: NodeId, caught: &mpsc::Sender<Caught>) -> bool
 
 async fn ask(node: &Node, peer: NodeId, frame: Frame) -> Option<Frame> {
     let request = node.transport.request(peer, Class::Log, frame);
-    tokio::time::timeout(node.put_timeout(0), request).await.ok()?.ok()
+    node.timers.transfer(Some(peer), node.put_timeout(0), request).await.ok()?.ok()
 }
 
 /// The newest snapshot that enough of the connected nodes name.

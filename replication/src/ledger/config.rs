@@ -18,7 +18,7 @@ pub struct LedgerConfig {
     pub window: Window,
     /// Interval between heartbeats of the aggregator, in milliseconds.
     pub heartbeat_ms: u64,
-    /// How long a `put` waits for its block at least, in milliseconds: a large checkpoint is given more time.
+    /// How long a `put` may make no progress, in milliseconds: a large checkpoint is given more time.
     pub min_put_timeout_ms: u64,
     /// Checkpoints kept per slot.
     pub retained: usize,

@@ -58,13 +58,7 @@ impl Driver {
     }
 
     /// Votes until the store closes. `log` is what this member said about the next block in an earlier life.
-    pub(super) async fn run(mut self, log: Vec<Entry>) {
-        if let Err(error) = self.work(log).await {
-            tracing::error!(%error, "this node does not vote any more");
-        }
-    }
-
-    async fn work(&mut self, log: Vec<Entry>) -> Result<(), StorageError> {
+    pub(super) async fn run(mut self, log: Vec<Entry>) -> Result<(), StorageError> {
         self.logged = log.len() as u64;
         let mut connected = self.node.transport.connected();
         // Alone a member would only suspect others that have not started yet.

@@ -59,7 +59,7 @@ impl Node {
         let height = self.state().chain.height();
         let frame = Frame::new(HEARTBEAT, wire::encode(&Heartbeat { epoch, height }));
         let request = self.transport.request(peer, Class::Heartbeat, frame);
-        let answer = tokio::time::timeout(self.suspicion_timeout(), request).await.ok()?.ok()?;
+        let answer = self.timers.reply(self.suspicion_timeout(), request).await.ok()?.ok()?;
         let answer: HeartbeatAnswer = wire::decode(&answer.head).ok()?;
         let HeartbeatAnswer { height, follows } = answer;
         self.hear_of(peer, height);
@@ -113,7 +113,7 @@ impl Node {
                 following += usize::from(follows);
             }
         };
-        let _ = tokio::time::timeout(self.suspicion_timeout(), counting).await;
+        let _ = self.timers.reply(self.suspicion_timeout(), counting).await;
         if self.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.current() });
         }

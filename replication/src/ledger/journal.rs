@@ -21,10 +21,10 @@ use crate::blob::Blobs;
 use crate::checkpoint::{Epoch, NodeId, Slot};
 use crate::storage::{Batch, BlobTable, Storage, StorageError};
 
-const POSITION: &str = "ledger_position";
-const BLOCKS: &str = "ledger_blocks";
-const LOG: &str = "ledger_log";
-const POSITION_KEY: &[u8] = b"position";
+pub(super) const POSITION: &str = "ledger_position";
+pub(super) const BLOCKS: &str = "ledger_blocks";
+pub(super) const LOG: &str = "ledger_log";
+pub(super) const POSITION_KEY: &[u8] = b"position";
 const SNAPSHOT_KEY: &[u8] = b"snapshot";
 /// Key of the epoch, for a new cluster from one survivor.
 const EPOCH_KEY: &[u8] = b"epoch";

@@ -33,6 +33,7 @@ mod membership;
 mod message;
 mod network;
 mod node;
+mod refill;
 mod settings;
 mod writing;
 
@@ -56,7 +57,7 @@ use self::node::{Node, State};
 pub(crate) use self::settings::Everyone;
 pub use self::settings::LEDGER;
 use crate::acknowledged::{Query, Record};
-use crate::blob::{Exchange, transfer_timeout};
+use crate::blob::{Exchange, stall_timeout};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::distribution::Distribution;
@@ -102,7 +103,8 @@ impl LedgerStore {
 
     async fn start(mut config: LedgerConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let Site { transport, observer, storage, lifeline, joins, replaces, .. } = site;
+        let timers = site.timers();
+        let Site { transport, supervisor, observer, storage, lifeline, joins, replaces, .. } = site;
         let local = transport.local();
         if !config.nodes.contains(&local) {
             return Err(ConfigError::NotANode(local));
@@ -115,7 +117,7 @@ impl LedgerStore {
             Journal::open(storage, local, config.nodes.clone(), config.retained).await?;
         let signer = transport.signer();
         let core = Core::new(local, chain.turns(), signer.clone());
-        let exchange = Exchange::new(transport.clone(), blobs, observer.clone());
+        let exchange = Exchange::new(transport.clone(), timers.clone(), blobs, observer.clone());
         let pause = Duration::from_millis(config.heartbeat_ms);
         let (events, said) = mpsc::channel(MAX_EVENTS);
         let (caught, caught_up) = mpsc::channel(MAX_EVENTS);
@@ -126,6 +128,7 @@ impl LedgerStore {
             transport: transport.clone(),
             signer,
             exchange,
+            timers,
             journal,
             observer,
             aggregator: watch::Sender::new(None),
@@ -141,7 +144,11 @@ impl LedgerStore {
         transport.serve(Arc::new(network::Inbox(node.clone())));
         let mut tasks = JoinSet::new();
         let driver = Driver::new(node.clone(), core, (said, caught_up), Follower::new(lifeline, local));
-        tasks.spawn(driver.run(log));
+        tasks.spawn(async move {
+            if let Err(error) = supervisor.clone().supervise("Malachite", Box::pin(driver.run(log))).await {
+                supervisor.fail(&error.to_string());
+            }
+        });
         tasks.spawn(heartbeat::run(node.clone()));
         tasks.spawn(catching_up::run(node.clone(), caught));
         if joins {
@@ -190,9 +197,10 @@ impl CheckpointStore for LedgerStore {
                     return Err(StoreError::NotAggregator { current });
                 }
                 let bytes = checkpoint.parameters().len() as u64;
-                let timeout = self.node.put_timeout(bytes) + transfer_timeout(bytes);
+                let timeout = self.node.put_timeout(bytes) + stall_timeout(bytes);
                 let to = (self.node.transport.as_ref(), wire::FORWARD_PUT);
-                forward::put_within(timeout, to, self.aggregator(), &checkpoint, false).await
+                forward::put_within((&self.node.timers, timeout), to, self.aggregator(), &checkpoint, false)
+                    .await
             }
             _ => self.node.put(checkpoint, local, carrier).await,
         }
@@ -232,6 +240,10 @@ impl CheckpointStore for LedgerStore {
         self.node.exchange.blobs().get(digest).is_some()
     }
 
+    fn progress(&self) -> u64 {
+        self.node.timers.progress(None)
+    }
+
     fn suspicions(&self) -> Vec<Suspicion> {
         let state = self.node.state();
         let aggregator =
@@ -254,12 +266,19 @@ impl CheckpointStore for LedgerStore {
         };
         let unavailable = |reason: &str| StoreError::Unavailable { reason: reason.into() };
         let mut aggregator = self.aggregator();
-        let successor = self.node.successor(to);
-        self.node.state().hand_over =
-            Some(successor.ok_or_else(|| unavailable("no other node follows this one"))?);
+        let successor =
+            self.node.successor(to).ok_or_else(|| unavailable("no other node follows this one"))?;
+        if self.node.ask(successor, epoch).await.is_none() {
+            return Err(unavailable(&format!("node {successor} is not ready to take over")));
+        }
+        if self.node.led() != Some(epoch) {
+            return Err(StoreError::NotAggregator { current: self.node.current() });
+        }
+        self.node.state().hand_over = Some(successor);
         self.node.changed.notify_one();
         let taken = aggregator.wait_for(|now| *now > Some(epoch));
-        let timeout = 2 * Duration::from_millis(self.node.config.window.to_ms);
+        let timeout =
+            2 * self.node.timers.reply_timeout(Duration::from_millis(self.node.config.window.to_ms));
         let outcome = match tokio::time::timeout(timeout, taken).await {
             Ok(Ok(next)) => next.ok_or_else(|| unavailable("no node took over")),
             Ok(Err(_)) => Err(StoreError::Closed { reason: "while handing over".into() }),
@@ -304,6 +323,7 @@ impl CheckpointStore for LedgerStore {
     async fn close(&self) {
         self.node.state().closed = true;
         self.tasks.lock().await.shutdown().await;
+        self.node.aggregator.send_replace(None);
         self.node.distribution.close();
         let mut background = std::mem::take(&mut *self.node.background());
         background.shutdown().await;

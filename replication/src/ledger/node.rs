@@ -18,11 +18,12 @@ use super::history::{History, Snapshot};
 use super::journal::Journal;
 use super::message::{CONSENSUS, Certified, Message};
 use crate::acknowledged::{Admission, Record};
-use crate::blob::{Exchange, provision_timeout, transfer_timeout};
+use crate::blob::{Exchange, provision_timeout, stall_timeout};
 use crate::checkpoint::{Epoch, NodeId};
 use crate::distribution::Distribution;
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
+use crate::timers::Timers;
 use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
@@ -84,6 +85,7 @@ pub(super) struct Node {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) signer: Arc<dyn Signer>,
     pub(super) exchange: Exchange,
+    pub(super) timers: Timers,
     pub(super) distribution: Distribution,
     pub(super) journal: Journal,
     pub(super) observer: Arc<dyn Observer>,
@@ -194,11 +196,12 @@ impl Node {
 
     /// Silence after which an aggregator is given up.
     pub(super) fn suspicion_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.window.from_ms)
+        let configured = Duration::from_millis(self.config.window.from_ms);
+        configured.mul_f64(self.timers.election_scale(configured, self.current().map(|epoch| epoch.node)))
     }
 
     pub(super) fn put_timeout(&self, bytes: u64) -> Duration {
-        Duration::from_millis(self.config.min_put_timeout_ms).max(transfer_timeout(bytes))
+        Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(bytes))
     }
 
     /// Other members, in ascending order.
@@ -317,15 +320,14 @@ impl Node {
 
     /// Fetches the bytes of an acknowledged checkpoint, unless they come by themselves.
     async fn complete(self: Arc<Self>, record: Record) {
-        let blobs = self.exchange.blobs();
-        let pause = self.heartbeat() * 10;
-        while self.state().chain.acknowledged().refers_to(record.digest) {
-            if tokio::time::timeout(pause, blobs.arrival(record.digest)).await.is_ok()
-                || self.bytes(&record).await.is_ok()
-            {
-                return;
-            }
-        }
+        let needed = || self.state().chain.acknowledged().refers_to(record.digest);
+        while self
+            .exchange
+            .blobs()
+            .is_overdue(&self.timers, record.digest, self.heartbeat() * 10, needed)
+            .await
+            && self.bytes(&record).await.is_err()
+        {}
     }
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<Bytes, StoreError> {
@@ -339,13 +341,14 @@ impl Node {
         for record in content.puts.iter().filter(missing) {
             // Its writer sends them to everybody.
             let mut wait = provision_timeout(record.bytes, self.config.nodes.len());
-            while tokio::time::timeout(wait, self.exchange.blobs().arrival(record.digest)).await.is_err()
+            let undecided = || self.state().chain.height() < height;
+            while self.exchange.blobs().is_overdue(&self.timers, record.digest, wait, undecided).await
                 && self.bytes(record).await.is_err()
             {
-                if self.state().chain.height() >= height {
-                    return;
-                }
                 wait = self.heartbeat();
+            }
+            if !undecided() {
+                return;
             }
         }
         if self.exchange.blobs().flush().await.is_ok() {

@@ -40,7 +40,7 @@ impl Node {
             _ = aggregator.wait_for(|now| *now != current) => {
                 Err(StoreError::Unavailable { reason: "this node lost its leadership during the write".into() })
             }
-            () = tokio::time::sleep(timeout) => {
+            () = self.timers.stalled(None, timeout) => {
                 let members = self.state().chain.members().len();
                 let reason = format!("fewer than {} of {members} nodes agreed within {timeout:?}", quorum_of(members));
                 let full = self.exchange.blobs().is_full();

@@ -21,13 +21,14 @@ pub(crate) use self::settings::Alone;
 pub use self::settings::{LOCAL, NONE};
 use crate::acknowledged::{Acknowledged, Admission, Query, Record};
 use crate::archive::{Archive, Opened};
-use crate::blob::{Blobs, transfer_timeout};
+use crate::blob::{Blobs, stall_timeout};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, MAX_PARAMETER_BYTES, NodeId, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::storage::StorageError;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -289,7 +290,7 @@ impl Node {
             }
         };
         let unavailable = |reason: String| StoreError::Unavailable { reason };
-        let answer = tokio::time::timeout(timeout, request).await;
+        let answer = Timers::new(self.transport.clone()).transfer(Some(self.lowest), timeout, request).await;
         let late = || unavailable(format!("the aggregator {} did not answer in {timeout:?}", self.lowest));
         answer.map_err(|_| late())?.map_err(|error| unavailable(error.to_string()))
     }
@@ -299,7 +300,7 @@ impl Node {
             return self.find(query);
         }
         drop(self.open()?);
-        let timeout = self.timeout().max(transfer_timeout(0));
+        let timeout = self.timeout().max(stall_timeout(0));
         let answer = self.ask(Frame::new(wire::LOCAL_READ, wire::encode(&query)), timeout).await?;
         let record: Option<Record> =
             wire::decode(&answer.head).map_err(|refusal| StoreError::Unavailable { reason: refusal.0 })?;
@@ -315,7 +316,7 @@ impl Node {
         drop(self.open()?);
         self.may_write(checkpoint.id(), self.local())?;
         let record = Record::from(checkpoint);
-        let timeout = self.timeout().max(transfer_timeout(record.bytes));
+        let timeout = self.timeout().max(stall_timeout(record.bytes));
         let frame = Frame::new(wire::LOCAL_FORWARD, wire::encode(&record))
             .with_segment(checkpoint.parameters().clone());
         let answer = self.ask(frame, timeout).await?;

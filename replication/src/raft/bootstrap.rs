@@ -1,6 +1,7 @@
 //! Bootstraps the Raft group. The lowest node coordinates it.
 //!
-//! If all nodes vote, the lowest node initializes the group itself. If only the most suitable ones vote, it
+//! If all nodes vote, the lowest node initializes the group itself, or the next one if it stays away.
+//! If only the most suitable ones vote, it
 //! collects the resources of all nodes, chooses the voters, and asks the first of them to initialize the
 //! group, since only a member can.
 
@@ -19,6 +20,7 @@ use super::machine::RaftCore;
 use super::proposer::Proposer;
 use crate::checkpoint::NodeId;
 use crate::suitability::{Resources, ranked};
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -45,23 +47,25 @@ pub(crate) async fn reports(
     transport: &Arc<dyn Transport>,
     peers: impl IntoIterator<Item = NodeId>,
 ) -> BTreeMap<NodeId, Report> {
+    let timers = &Timers::new(transport.clone());
     let asked: FuturesUnordered<_> = peers
         .into_iter()
         .map(|peer| async move {
             let request = transport.request(peer, Class::Election, Frame::new(wire::REPORT, Vec::new()));
-            let answer = tokio::time::timeout(REPORT_TIMEOUT, request).await.ok()?.ok()?;
+            let answer = timers.reply(REPORT_TIMEOUT, request).await.ok()?.ok()?;
             Some((peer, wire::decode::<Report>(&answer.head).ok()?))
         })
         .collect();
     asked.filter_map(std::future::ready).collect().await
 }
 
-/// Bootstraps the group if this node is the lowest one.
+/// Bootstraps the group if that falls to this node.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let nodes = &proposer.config.nodes;
     // A node with a log on disk already belongs to a group.
     let new = matches!(proposer.raft.is_initialized().await, Ok(false));
-    if nodes.first() != Some(&proposer.transport.local()) || !new {
+    let is_lowest = nodes.first() == Some(&proposer.transport.local());
+    if !new || !(is_lowest || proposer.config.electorate == Electorate::Everyone) {
         return;
     }
     let mut connected = proposer.transport.connected();
@@ -70,7 +74,11 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
         return;
     }
     match proposer.config.electorate {
-        Electorate::Everyone => initialize(&proposer.raft, nodes).await,
+        Electorate::Everyone => {
+            if is_lowest || stands_in(&proposer).await {
+                initialize(&proposer.raft, nodes).await;
+            }
+        }
         Electorate::MostSuitable { voters, .. } => {
             let all = connected.wait_for(|peers| count(peers) == nodes.len());
             // Nodes that connect later do not become voters for now.
@@ -78,6 +86,24 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
             if let Some(chosen) = choose(&proposer, voters as usize).await {
                 initialize_remotely(&proposer, &chosen).await;
             }
+        }
+    }
+}
+
+/// Returns true once all lower nodes have stayed away and a majority knows no group; false if there is one.
+async fn stands_in(proposer: &Proposer) -> bool {
+    let (local, nodes) = (proposer.transport.local(), &proposer.config.nodes);
+    loop {
+        tokio::time::sleep(proposer.timers.reply_timeout(WAIT_FOR_ALL)).await;
+        if proposer.applied().is_some() {
+            return false;
+        }
+        let reports = reports(&proposer.transport, nodes.iter().copied().filter(|node| *node != local)).await;
+        if reports.values().any(|report| report.in_group) {
+            return false;
+        }
+        if reports.len() >= nodes.len() / 2 && reports.keys().all(|node| *node > local) {
+            return true;
         }
     }
 }
@@ -123,7 +149,7 @@ async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
             }
             let request = Frame::new(wire::BOOTSTRAP, wire::encode(&voters));
             let asked = proposer.transport.request(*first, Class::Election, request);
-            match tokio::time::timeout(REPORT_TIMEOUT, asked).await {
+            match proposer.timers.reply(REPORT_TIMEOUT, asked).await {
                 Ok(Ok(_)) => return,
                 Ok(Err(TransportError::Refused { reason, .. })) => {
                     return tracing::info!(%first, reason, "the node refuses to initialize the group");

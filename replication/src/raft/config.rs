@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,10 @@ use crate::settings::PUT_TIMEOUT_MS;
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
 const ENTRIES_KEPT: u64 = 4;
 
+/// The lease that openraft is configured with, in milliseconds. It only has to exceed two round trips; see
+/// [`super::lease`].
+const OPENRAFT_LEASE_MS: u64 = 30_000;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftConfig {
     /// The initial nodes. For a node that joins later: the nodes that it knows, itself included. Later
@@ -25,7 +30,7 @@ pub struct RaftConfig {
     /// The election timeout.
     pub window: Window,
     pub heartbeat_ms: u64,
-    /// How long a `put` waits at least, in milliseconds: a large checkpoint is given more time. Reads wait as long.
+    /// How long a `put` may make no progress, in milliseconds: a large checkpoint is given more time. Reads wait as long.
     pub min_put_timeout_ms: u64,
     /// Checkpoints kept per slot.
     pub retained: usize,
@@ -87,15 +92,18 @@ impl RaftConfig {
         }
     }
 
-    pub(super) fn openraft(&self) -> Result<Arc<openraft::Config>, ConfigError> {
-        // openraft uses election_timeout_max as the leader lease: a voter rejects candidates for this time
-        // after the last contact. The lease must end before the window begins, or the first candidate would
-        // be rejected.
-        let lease_ms = (self.window.from_ms * 3 / 4).max(self.heartbeat_ms + 2);
+    /// How long a follower rejects candidates after the last contact with its leader. It ends before the election
+    /// timeout begins, or the first candidate would be rejected.
+    pub(super) fn lease(&self) -> Duration {
+        Duration::from_millis(self.window.from_ms * 3 / 4)
+    }
+
+    pub(super) fn openraft(&self, durable: bool) -> Result<Arc<openraft::Config>, ConfigError> {
+        let lease_ms = OPENRAFT_LEASE_MS.max(self.window.to_ms);
         let config = openraft::Config {
             cluster_name: "checkpoints".into(),
-            heartbeat_interval: self.heartbeat_ms,
-            // `send_heartbeats` does so.
+            // Only the timeout of a heartbeat, since `send_heartbeats` triggers them.
+            heartbeat_interval: lease_ms - 2,
             enable_heartbeat: false,
             // Only the timeout of a vote request, since openraft's own elections are disabled.
             election_timeout_min: lease_ms - 1,
@@ -104,6 +112,9 @@ impl RaftConfig {
             // A restarted aggregator must begin a new epoch.
             enable_leader_restore: Some(false),
             enable_pre_vote: Some(true),
+            // A follower that was refilled from its peers may have a shorter log than before.
+            // Without storage there is no refill.
+            allow_log_reversion: Some(durable),
             // An unreachable node is retried at every heartbeat.
             backoff: format!("{0}ms {0}ms {0}ms", self.heartbeat_ms),
             snapshot_policy: SnapshotPolicy::Never,

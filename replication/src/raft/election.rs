@@ -12,16 +12,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::Fatal;
-use openraft::raft::TransferLeaderRequest;
+
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::lease::Lease;
 use super::machine::RaftCore;
 use super::notice::{GroupView, current_epoch};
-use super::types::TypeConfig;
+use crate::timers::Timers;
+
 use crate::checkpoint::{Epoch, NodeId};
 use crate::config::Window;
 use crate::event::{Observer, StoreEvent};
@@ -34,13 +35,15 @@ pub(crate) struct Deadline {
     window: Window,
     rng: ChaCha8Rng,
     at: Instant,
+    /// The timeout that was drawn at the last reset.
+    drawn: Duration,
     /// Time of the last reset.
     since: Instant,
 }
 
 impl Deadline {
     pub(crate) fn new(window: Window, rng: ChaCha8Rng, now: Instant) -> Self {
-        let mut deadline = Self { window, rng, at: now, since: now };
+        let mut deadline = Self { window, rng, at: now, drawn: Duration::ZERO, since: now };
         deadline.reset(now);
         deadline
     }
@@ -49,8 +52,15 @@ impl Deadline {
     pub(crate) fn reset(&mut self, now: Instant) {
         let Window { from_ms, to_ms } = self.window;
         let draw_us = self.rng.random_range(from_ms * 1000..to_ms * 1000);
-        self.at = now + Duration::from_micros(draw_us);
+        self.drawn = Duration::from_micros(draw_us);
+        self.at = now + self.drawn;
         self.since = now;
+    }
+
+    /// Lengthens the drawn timeout by the factor `scale`. Returns whether it has expired nevertheless.
+    fn expires_with(&mut self, scale: f64, now: Instant) -> bool {
+        self.at = self.since + self.drawn.mul_f64(scale);
+        self.at <= now
     }
 
     fn silence_ns(&self) -> u64 {
@@ -62,6 +72,8 @@ impl Deadline {
 pub(crate) struct Voter {
     pub(crate) raft: RaftCore,
     pub(crate) group: GroupView,
+    pub(crate) lease: Arc<Lease>,
+    pub(crate) timers: Timers,
     pub(crate) transport: Arc<dyn Transport>,
     /// The term found on disk. Leaders up to this term count only after a new contact.
     pub(crate) restored_term: u64,
@@ -74,11 +86,13 @@ pub(crate) async fn run(
     voter: Voter,
     changed: Arc<Notify>,
     mut deadline: Deadline,
-    mut contact: watch::Receiver<Instant>,
+
     aggregator: watch::Sender<Option<Epoch>>,
     mut lifeline: Follower,
 ) {
-    let Voter { raft, group, restored_term, observer, .. } = &voter;
+    let Voter { raft, group, lease, timers, restored_term, observer, .. } = &voter;
+    let _withdrawal = Withdrawal(&aggregator);
+    let mut contact = lease.contact();
     let mut metrics = raft.server_metrics();
     let mut notices = group.subscribe();
     let mut was_eligible = false;
@@ -113,7 +127,7 @@ pub(crate) async fn run(
                 had_contact = true;
                 deadline.reset(*contact.borrow_and_update());
                 // A message that the leader sent before it crashed may arrive later, and renews the lease.
-                if attempts.is_some() && voter.give_up_lease().await.is_err() { return }
+                if attempts.is_some() && lease.release().await.is_err() { return }
             }
             changed = metrics.changed() => if changed.is_err() { return },
             // `group` owns the sender, so this never fails.
@@ -121,21 +135,34 @@ pub(crate) async fn run(
             ended = lifeline.ended() => {
                 let silence_ns = Some(deadline.silence_ns());
                 observer.observe(StoreEvent::Suspected { epoch: Some(ended), silence_ns, lifeline: true });
-                if voter.give_up_lease().await.is_err() { return }
+                if lease.release().await.is_err() { return }
                 attempts = Some(voter.attempts(ended));
             }
             () = tokio::time::sleep_until(next_attempt.unwrap_or(deadline.at)), if next_attempt.is_some() => {
                 attempts = attempts.map(Attempts::advance);
-                if voter.give_up_lease().await.is_err() || raft.trigger().elect(true).await.is_err() { return }
+                if lease.release().await.is_err() || raft.trigger().elect(true).await.is_err() { return }
                 deadline.reset(Instant::now());
             }
             () = tokio::time::sleep_until(deadline.at), if eligible => {
+                let shortest = Duration::from_millis(deadline.window.from_ms);
+                let scale = timers.election_scale(shortest, epoch.map(|epoch| epoch.node));
+                if !deadline.expires_with(scale, Instant::now()) { continue }
+                if lease.expire_after(shortest).await.is_err() { return }
                 let silence_ns = Some(deadline.silence_ns());
                 observer.observe(StoreEvent::Suspected { epoch, silence_ns, lifeline: false });
                 if raft.trigger().elect(true).await.is_err() { return }
                 deadline.reset(Instant::now());
             }
         }
+    }
+}
+
+/// Withdraws the published epoch when the election task ends, so that a stopped node does not claim to lead.
+struct Withdrawal<'a>(&'a watch::Sender<Option<Epoch>>);
+
+impl Drop for Withdrawal<'_> {
+    fn drop(&mut self) {
+        self.0.send_replace(None);
     }
 }
 
@@ -170,18 +197,6 @@ impl Attempts {
 }
 
 impl Voter {
-    /// Gives up the lease of the leader, so that this voter can become a candidate and vote for others.
-    /// Terms, votes and the comparison of logs still apply. In openraft, a leadership transfer to another
-    /// node has this effect.
-    async fn give_up_lease(&self) -> Result<(), Fatal<TypeConfig>> {
-        let vote = self.raft.server_metrics().borrow_watched().vote;
-        let leader = vote.leader_id.voted_for;
-        if leader == self.transport.local().0 {
-            return Ok(());
-        }
-        self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await.map(drop)
-    }
-
     /// This voter's elections. The survivors start theirs in ascending order.
     fn attempts(&self, epoch: Epoch) -> Attempts {
         let local = self.transport.local();

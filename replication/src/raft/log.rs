@@ -57,7 +57,7 @@ fn head_bytes(entry: &Entry) -> usize {
 }
 
 /// Table of entries, by index as 8 bytes in network order.
-const ENTRIES: &str = "raft_log";
+pub(super) const ENTRIES: &str = "raft_log";
 /// Table of the vote and the last purged position.
 pub(super) const STATE: &str = "raft_state";
 pub(super) const VOTE: &[u8] = b"vote";
@@ -126,6 +126,12 @@ impl RaftLog {
     /// The term of the last vote; 0 if there is none.
     pub(crate) fn term(&self) -> u64 {
         self.content().vote.map_or(0, |vote| vote.leader_id.term)
+    }
+
+    /// The position of the last entry.
+    pub(crate) fn last(&self) -> Option<LogId> {
+        let content = self.content();
+        content.entries.values().next_back().map(RaftEntry::log_id).or(content.purged)
     }
 
     /// Number of entries, and the checkpoint bytes in them.
@@ -201,9 +207,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let content = self.content();
-        let last = content.entries.values().next_back().map(RaftEntry::log_id);
-        Ok(LogState { last_purged_log_id: content.purged, last_log_id: last.or(content.purged) })
+        let last_purged_log_id = self.content().purged;
+        Ok(LogState { last_purged_log_id, last_log_id: self.last() })
     }
 
     async fn get_log_reader(&mut self) -> Self {

@@ -25,6 +25,9 @@ pub(super) const CHECKPOINTS: &str = "raft_ledger";
 /// Table of the applied position.
 pub(super) const APPLIED: &str = "raft_applied";
 
+/// Limit on the checkpoint bytes in a snapshot, which is one frame. The receiver pulls the rest.
+const MAX_SNAPSHOT_BYTES: usize = 32 * 1024 * 1024;
+
 pub(crate) type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, Image>;
 pub(crate) type RaftCore = openraft::Raft<TypeConfig, Machine>;
 
@@ -203,8 +206,10 @@ impl Machine {
     fn image(&self, state: &State) -> Image {
         let mut blobs = BTreeMap::new();
         if state.inline {
+            let mut room = MAX_SNAPSHOT_BYTES;
             for record in state.acknowledged.records() {
-                if let Some(bytes) = self.blobs.get(record.digest) {
+                if let Some(bytes) = self.blobs.get(record.digest).filter(|bytes| bytes.len() <= room) {
+                    room -= bytes.len();
                     blobs.insert(record.digest, bytes);
                 }
             }

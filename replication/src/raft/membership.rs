@@ -22,7 +22,7 @@ use crate::checkpoint::NodeId;
 use crate::event::StoreEvent;
 use crate::suitability::ranked;
 
-/// Time that a learner has to catch up before another node is tried.
+/// How long a learner may make no progress before another node is tried.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's view of its group.
@@ -257,8 +257,12 @@ impl VoterManager {
     /// Waits until `successor` has applied entry `added` and has all bytes. Returns false if it fails to, if
     /// `lost` is reachable again, or if this node no longer leads.
     async fn caught_up(&mut self, successor: NodeId, lost: NodeId, added: u64) -> bool {
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let (mut deadline, mut seen) = (Instant::now() + CATCH_UP_TIMEOUT, 0);
         while self.must_replace(lost) {
+            let progress = self.proposer.timers.progress(Some(successor));
+            if progress != seen {
+                (deadline, seen) = (Instant::now() + CATCH_UP_TIMEOUT, progress);
+            }
             let reports = reports(&self.proposer.transport, [successor]).await;
             match reports.get(&successor) {
                 Some(report) if report.complete && report.applied >= Some(added) => {

@@ -4,6 +4,8 @@
 //!   RaftStore      the contract: put, latest, get, aggregator, step_down
 //!   proposer       one write: push the bytes (payload digest), propose, wait for the commit
 //!   election       election timeout                   types        log entries and their results
+//!   lease          when a follower may vote           validate     checks of what peers send
+//!   runtime        supervises openraft's tasks
 //!   network        openraft's messages over a transport
 //!   log, machine   openraft's storage: the log; acknowledged checkpoints and snapshots
 //!   bootstrap      the initial group                  membership   replacement of failed voters
@@ -25,6 +27,7 @@ mod election;
 #[cfg(feature = "fuzz")]
 pub(crate) mod fuzz;
 mod joining;
+mod lease;
 mod log;
 mod machine;
 mod membership;
@@ -32,10 +35,13 @@ mod network;
 mod notice;
 mod proposer;
 mod recover;
+mod refill;
 mod remote_read;
 mod restore;
+mod runtime;
 mod settings;
 mod types;
+mod validate;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,8 +52,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use openraft::ReadPolicy;
+use openraft::LinearizerOption;
 use openraft::async_runtime::WatchReceiver;
+use openraft::raft::VoteRequest;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::{Mutex, Notify, mpsc, watch};
@@ -55,6 +62,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 pub use self::config::{Electorate, RaftConfig};
+use self::lease::Lease;
 use self::log::RaftLog;
 use self::machine::RaftCore;
 use self::notice::GroupView;
@@ -64,7 +72,7 @@ use self::restore::Restored;
 pub(crate) use self::settings::Everyone;
 pub use self::settings::{EVERYONE, SUBSET, Subset};
 use crate::acknowledged::{Query, Record};
-use crate::blob::{Exchange, transfer_timeout};
+use crate::blob::{Exchange, provision_timeout, stall_timeout};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
 use crate::config::Payload;
 use crate::config::{ConfigError, Opening, Site};
@@ -129,7 +137,9 @@ impl RaftStore {
 
     async fn start(config: RaftConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let Site { transport, observer, resources, storage, joins, replaces, lifeline, .. } = site;
+        let timers = site.timers();
+        let Site { transport, supervisor, observer, resources, storage, joins, replaces, lifeline, .. } =
+            site;
         let local = transport.local();
         if !config.nodes.contains(&local) {
             return Err(ConfigError::NotANode(local));
@@ -138,11 +148,19 @@ impl RaftStore {
         let Restored { blobs, log, machine } =
             restore::restore(local, &config, storage.clone(), observer.clone(), missing).await?;
         let restored_term = log.term();
-        let exchange = Exchange::new(transport.clone(), blobs, observer.clone());
-        let peers = network::Peers(transport.clone());
+        let exchange = Exchange::new(transport.clone(), timers.clone(), blobs, observer.clone());
+        let peers = network::Peers {
+            transport: transport.clone(),
+            timers: timers.clone(),
+            heartbeat_interval: Duration::from_millis(config.heartbeat_ms),
+            reply_timeout: config.lease(),
+        };
         let seed = config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let starting = RaftCore::new(local.0, config.openraft()?, peers, log.clone(), machine.clone());
-        let raft = types::Seeded::scope(seed, starting)
+        let starting =
+            RaftCore::new(local.0, config.openraft(storage.is_some())?, peers, log.clone(), machine.clone());
+        let raft = supervisor
+            .clone()
+            .supervise("openraft", Box::pin(types::Seeded::scope(seed, starting)))
             .await
             .map_err(|error| ConfigError::Openraft(error.to_string()))?;
         let (announce, aggregator) = watch::channel(None);
@@ -150,6 +168,7 @@ impl RaftStore {
             raft: raft.clone(),
             machine,
             exchange: exchange.clone(),
+            timers: timers.clone(),
             transport: transport.clone(),
             aggregator,
             config: config.clone(),
@@ -166,13 +185,14 @@ impl RaftStore {
             leaving_voters: std::sync::Mutex::default(),
             leaving: AtomicBool::new(false),
         });
-        let (contact, contacted) = watch::channel(Instant::now());
+        let lease = Arc::new(Lease::new(raft.clone()));
+        let contact = lease.contact();
         let inbox = network::Inbox {
             raft: raft.clone(),
             exchange,
             proposer: proposer.clone(),
             observer: observer.clone(),
-            contact: network::Contact(contact),
+            lease: lease.clone(),
         };
         transport.serve(Arc::new(inbox));
 
@@ -181,14 +201,14 @@ impl RaftStore {
         let mut tasks = JoinSet::new();
         let group = proposer.group.clone();
         let changed = Arc::new(Notify::new());
-        tasks.spawn(election::run(
-            election::Voter { raft: raft.clone(), group, transport, restored_term, observer },
-            changed.clone(),
-            deadline,
-            contacted.clone(),
-            announce,
-            Follower::new(lifeline, local),
-        ));
+        let voter =
+            election::Voter { raft: raft.clone(), group, lease, timers, transport, restored_term, observer };
+        let elections =
+            election::run(voter, changed.clone(), deadline, announce, Follower::new(lifeline, local));
+        tasks.spawn(async move {
+            elections.await;
+            supervisor.fail("openraft has stopped");
+        });
         tasks.spawn(send_heartbeats(raft.clone(), Duration::from_millis(config.heartbeat_ms)));
         tasks.spawn(compact(raft, log.clone()));
         tasks.spawn(complete(proposer.clone(), missing_records));
@@ -203,7 +223,7 @@ impl RaftStore {
             tasks.spawn(joining::run(proposer.clone(), replaces));
         }
         let returned = std::sync::Mutex::default();
-        Ok(Arc::new(Self { proposer, log, returned, tasks: Mutex::new(tasks), storage, contact: contacted }))
+        Ok(Arc::new(Self { proposer, log, returned, tasks: Mutex::new(tasks), storage, contact }))
     }
 
     fn local(&self) -> NodeId {
@@ -229,10 +249,11 @@ impl RaftStore {
     /// Forwards a write to the leader.
     async fn forward(&self, checkpoint: Checkpoint) -> Result<Receipt, StoreError> {
         let bytes = checkpoint.parameters().len() as u64;
-        let timeout = self.proposer.timeout(bytes) + transfer_timeout(bytes);
+        let timeout = self.proposer.timeout(bytes) + stall_timeout(bytes);
         let inline = self.proposer.config.payload == Payload::Inline;
         let to = (self.proposer.transport.as_ref(), wire::FORWARD_PUT);
-        forward::put_within(timeout, to, self.aggregator(), &checkpoint, inline).await
+        forward::put_within((&self.proposer.timers, timeout), to, self.aggregator(), &checkpoint, inline)
+            .await
     }
 
     /// Transfers leadership if this node leads, and asks the leader until this node is no longer a member.
@@ -268,9 +289,16 @@ impl RaftStore {
 
     /// Confirms the leadership of this node and waits until it has applied everything acknowledged before;
     /// returns its term.
-    async fn caught_up(&self, policy: ReadPolicy) -> Result<u64, StoreError> {
+    async fn caught_up(&self, by: Confirmation) -> Result<u64, StoreError> {
         let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let unavailable = |reason: String| StoreError::Unavailable { reason };
+        let lease = self.proposer.config.lease();
+        let max_age = match by {
+            Confirmation::Index => Duration::ZERO,
+            Confirmation::Lease => lease,
+        };
+        let policy = LinearizerOption::new(Some(max_age), true)
+            .with_wait_timeout(self.proposer.timers.reply_timeout(lease));
         match tokio::time::timeout(timeout, self.proposer.raft.ensure_linearizable(policy)).await {
             Ok(Ok(read)) => Ok(read.committed_leader_id().term),
             Ok(Err(error)) => Err(unavailable(error.to_string())),
@@ -354,7 +382,7 @@ impl CheckpointStore for RaftStore {
 
     async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
         if self.current().is_some_and(|epoch| epoch.node == self.local()) {
-            self.caught_up(ReadPolicy::ReadIndex).await?;
+            self.caught_up(Confirmation::Index).await?;
         }
         let newest = self.read_anywhere(Query::Newest(slot)).await?;
         if let Some(id) = newest.as_ref().map(Checkpoint::id) {
@@ -394,23 +422,23 @@ impl CheckpointStore for RaftStore {
         self.proposer.exchange.blobs().get(digest).is_some()
     }
 
+    fn progress(&self) -> u64 {
+        self.proposer.timers.progress(None)
+    }
+
     fn suspicions(&self) -> Vec<Suspicion> {
         let watched = self.current().map(|epoch| epoch.node).filter(|leader| *leader != self.local());
         // The election timeout is drawn from the window, so it has expired at the latest at its end.
-        let timeout = Duration::from_millis(self.proposer.config.window.to_ms);
+        let timeout = self.proposer.election_timeout();
         let silence = self.contact.borrow().elapsed();
         let watched = watched.filter(|_| self.proposer.group.votes());
         watched.map(|leader| Suspicion::of(leader, silence, timeout)).into_iter().collect()
     }
 
     async fn confirm(&self, epoch: Epoch, by: Confirmation) -> Result<(), StoreError> {
-        let policy = match by {
-            Confirmation::Index => ReadPolicy::ReadIndex,
-            Confirmation::Lease => ReadPolicy::LeaseRead,
-        };
         // The read index is at or after the first entry of the leader's term, so its term is that of the
         // leadership.
-        if epoch.node == self.local() && self.caught_up(policy).await? == epoch.counter {
+        if epoch.node == self.local() && self.caught_up(by).await? == epoch.counter {
             return Ok(());
         }
         Err(StoreError::NotAggregator { current: self.current() })
@@ -427,14 +455,26 @@ impl CheckpointStore for RaftStore {
         let to = successor.ok_or_else(|| StoreError::Unavailable {
             reason: "there is no other voter to transfer leadership to".into(),
         })?;
+        // A transfer blocks writes, so it does not start unless it can succeed.
+        if bootstrap::reports(&self.proposer.transport, [to]).await.is_empty() {
+            return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to take over") });
+        }
+        // In the background, because the caller may stop waiting.
+        self.proposer.background().spawn(expire_transfer(
+            self.proposer.clone(),
+            self.log.clone(),
+            current,
+            to,
+        ));
         let closed = |error: &dyn fmt::Display| StoreError::Closed { reason: error.to_string() };
         self.proposer.raft.trigger().transfer_leader(to.0).await.map_err(|error| closed(&error))?;
         let mut aggregator = self.aggregator();
-        let timeout = Duration::from_millis(2 * self.proposer.config.window.to_ms);
+        let timeout = 2 * self.proposer.election_timeout();
         let taken = aggregator.wait_for(|now| now.is_some() && *now > current);
         match tokio::time::timeout(timeout, taken).await {
             Ok(Ok(epoch)) => {
-                epoch.ok_or_else(|| StoreError::Unavailable { reason: "no node took over".into() })
+                let other = epoch.filter(|epoch| epoch.node != self.local());
+                other.ok_or_else(|| StoreError::Unavailable { reason: "no node took over".into() })
             }
             Ok(Err(error)) => Err(closed(&error)),
             Err(_) => {
@@ -476,6 +516,20 @@ impl CheckpointStore for RaftStore {
         if let Some(storage) = &self.storage {
             storage.close().await;
         }
+    }
+}
+
+/// Resigns if this node still leads in `epoch` an election timeout after it began a leadership transfer. openraft
+/// cannot cancel a transfer, and refuses writes until the term ends.
+async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Epoch>, successor: NodeId) {
+    tokio::time::sleep(proposer.election_timeout()).await;
+    let Some(epoch) = epoch.filter(|_| *proposer.aggregator.borrow() == epoch) else { return };
+    // A vote for the successor in the next term ends this one.
+    let vote = types::Vote::new(epoch.counter + 1, successor.0);
+    let resignation = VoteRequest { vote, last_log_id: log.last(), leadership_transfer: true };
+    if proposer.raft.vote(resignation).await.is_ok() {
+        // Fails only when the store is closing.
+        let _ = proposer.raft.trigger().elect(true).await;
     }
 }
 
@@ -528,15 +582,17 @@ async fn send_heartbeats(raft: RaftCore, interval: Duration) {
 async fn complete_one(proposer: &Proposer, record: Record) {
     let mut aggregator = proposer.aggregator.clone();
     let writer = record.id.epoch;
-    // Nobody pushes bytes to a node that does not vote yet.
-    tokio::select! {
-        biased;
-        () = std::future::ready(()), if !proposer.group.votes() => {}
-        _ = proposer.exchange.blobs().arrival(record.digest) => return,
-        _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
-        () = tokio::time::sleep(transfer_timeout(record.bytes)) => {}
+    let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
+    // Bytes are pushed only to voters, and only if the log does not carry them.
+    if proposer.group.votes() && proposer.config.payload == Payload::Digest {
+        let least = stall_timeout(0) + provision_timeout(record.bytes, 1);
+        tokio::select! {
+            biased;
+            _ = proposer.exchange.blobs().is_overdue(&proposer.timers, record.digest, least, needed) => {}
+            _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
+        }
     }
-    while proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest)) {
+    while needed() {
         match proposer.bytes(&record).await {
             Ok(_) => return,
             Err(error) => tracing::debug!(%error, id = %record.id, "no holder serves the bytes yet"),

@@ -6,9 +6,11 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -19,45 +21,51 @@ use openraft::raft::{
 use openraft::{EntryPayload, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+
 use tokio::time::Instant;
 
 use super::config::Electorate;
+use super::lease::Lease;
 use super::machine::{Image, RaftCore, RaftSnapshot};
 use super::notice::Notice;
 use super::proposer::Proposer;
-use super::types::{SnapshotMeta, TypeConfig, Vote};
+use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
+use super::validate;
 use crate::acknowledged::{Acknowledged, Record};
-use crate::blob::{Exchange, transfer_timeout};
+use crate::blob::{Exchange, stall_timeout};
 use crate::checkpoint::{Checkpoint, Digest, MAX_PARAMETER_BYTES, NodeId};
 use crate::event::{Observer, StoreEvent};
 use crate::forward;
 use crate::store::Carrier;
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Upper bound for terms. Otherwise a malicious peer could exhaust the counter.
-const MAX_TERM: u64 = u64::MAX / 2;
-
 /// Creates [`Peer`]s. Does not connect: the transport keeps its connections open, and openraft awaits this in
 /// its core.
 #[derive(Debug, Clone)]
-pub(crate) struct Peers(pub(crate) Arc<dyn Transport>);
+pub(crate) struct Peers {
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) timers: Timers,
+    pub(crate) heartbeat_interval: Duration,
+    /// Shortest timeout of a small message.
+    pub(crate) reply_timeout: Duration,
+}
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> Peer {
-        Peer { transport: self.0.clone(), target: NodeId(target) }
+        Peer { peers: self.clone(), target: NodeId(target) }
     }
 }
 
 /// Sends Raft's messages to one node.
 #[derive(Debug)]
 pub(crate) struct Peer {
-    transport: Arc<dyn Transport>,
+    peers: Peers,
     target: NodeId,
 }
 
@@ -71,18 +79,47 @@ fn rpc_error(error: &TransportError) -> RPCError<TypeConfig> {
 }
 
 impl Peer {
+    /// Sends a request, and returns the response if it passes `check`.
     async fn call<T: DeserializeOwned>(
         &self,
         class: Class,
         frame: Frame,
-        timeout: std::time::Duration,
+        check: impl FnOnce(&T) -> Result<(), Refusal>,
     ) -> Result<T, TransportError> {
-        let peer = self.target;
+        let (peer, Peers { transport, timers, reply_timeout, .. }) = (self.target, &self.peers);
+        let idle = stall_timeout(frame.body_len() as u64);
+        let response = match class {
+            Class::Heartbeat => timers.reply(*reply_timeout, self.heartbeat(frame)).await,
+            Class::Election => timers.reply(*reply_timeout, transport.request(peer, class, frame)).await,
+            _ => timers.transfer(Some(peer), idle, transport.request(peer, class, frame)).await,
+        };
         let interrupted = |reason: String| TransportError::Interrupted { peer, reason };
-        let response = tokio::time::timeout(timeout, self.transport.request(peer, class, frame))
+        let response = response.map_err(|error| interrupted(error.to_string()))??;
+        let checked = wire::decode(&response.head).and_then(|response| check(&response).map(|()| response));
+        checked.map_err(|refusal| interrupted(refusal.0))
+    }
+
+    /// Repeats a heartbeat at every interval until the first reply. openraft sends the next one only after that, and a
+    /// lost packet, a long round trip or a busy disk must not make the follower miss its leader.
+    async fn heartbeat(&self, frame: Frame) -> Result<Frame, TransportError> {
+        let mut sent = FuturesUnordered::new();
+        loop {
+            sent.push(self.peers.transport.request(self.target, Class::Heartbeat, frame.clone()));
+            if let Ok(Some(reply)) = tokio::time::timeout(self.peers.heartbeat_interval, sent.next()).await {
+                return reply;
+            }
+        }
+    }
+
+    async fn request_vote(
+        &self,
+        tag: u8,
+        rpc: &VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let check = |response: &VoteResponse<TypeConfig>| validate::vote(&response.vote);
+        self.call(Class::Election, Frame::new(tag, wire::encode(rpc)), check)
             .await
-            .map_err(|_| interrupted(format!("no answer within {timeout:?}")))??;
-        wire::decode(&response.head).map_err(|refusal| interrupted(refusal.0))
+            .map_err(|error| rpc_error(&error))
     }
 }
 
@@ -92,46 +129,42 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
         rpc: Append,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let heartbeat = rpc.entries.is_empty();
         let frame = encode_append(&rpc);
-        let bytes = frame.body_len() as u64;
-        // The timeout of a message with entries depends on its size. openraft cancels it if the leader
-        // changes.
-        let (class, timeout) = match (heartbeat, bytes) {
-            (true, _) => (Class::Heartbeat, option.hard_ttl()),
-            (false, 0) => (Class::Digest, transfer_timeout(0)),
-            (false, _) => (Class::Log, transfer_timeout(bytes)),
+        let class = match (rpc.entries.len(), frame.body_len()) {
+            (0, _) => Class::Heartbeat,
+            (_, 0) => Class::Digest,
+            _ => Class::Log,
         };
-        self.call(class, frame, timeout).await.map_err(|error| rpc_error(&error))
+        self.call(class, frame, |response| validate::append_response(&rpc, response))
+            .await
+            .map_err(|error| rpc_error(&error))
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let frame = Frame::new(wire::RAFT_VOTE, wire::encode(&rpc));
-        self.call(Class::Election, frame, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
+        self.request_vote(wire::RAFT_VOTE, &rpc).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let frame = Frame::new(wire::RAFT_PRE_VOTE, wire::encode(&rpc));
-        self.call(Class::Election, frame, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
+        self.request_vote(wire::RAFT_PRE_VOTE, &rpc).await
     }
 
     async fn transfer_leader(
         &mut self,
         rpc: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let frame = Frame::new(wire::RAFT_TRANSFER, wire::encode(&rpc));
-        self.call(Class::Election, frame, option.hard_ttl()).await.map_err(|error| rpc_error(&error))
+        self.call(Class::Election, frame, |_| Ok(())).await.map_err(|error| rpc_error(&error))
     }
 
     async fn full_snapshot(
@@ -142,11 +175,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let frame = encode_snapshot(&vote, &snapshot.meta, &snapshot.snapshot);
-        let timeout = transfer_timeout(frame.body_len() as u64);
+        let check = |response: &SnapshotResponse<TypeConfig>| validate::vote(&response.vote);
         tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
-            response = self.call(Class::Log, frame, timeout) => response.map_err(|error| match rpc_error(&error) {
+            response = self.call(Class::Log, frame, check) => response.map_err(|error| match rpc_error(&error) {
                 RPCError::Unreachable(unreachable) => StreamingError::Unreachable(unreachable),
                 _ => StreamingError::Network(NetworkError::new(&error)),
             }),
@@ -244,21 +277,7 @@ pub(crate) struct Inbox {
     pub(crate) exchange: Exchange,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) observer: Arc<dyn Observer>,
-    pub(crate) contact: Contact,
-}
-
-/// Time of the last contact with the leader, or with a candidate that got the vote of this node.
-#[derive(Debug, Clone)]
-pub(crate) struct Contact(pub(crate) watch::Sender<Instant>);
-
-impl Contact {
-    fn record(&self, at: Instant) {
-        self.0.send_if_modified(|last| {
-            let later = at > *last;
-            *last = at.max(*last);
-            later
-        });
-    }
+    pub(crate) lease: Arc<Lease>,
 }
 
 impl Inbox {
@@ -267,12 +286,18 @@ impl Inbox {
         let claimed = NodeId(vote.leader_id.voted_for);
         let reason = if claimed != from {
             format!("node {from} may not speak as node {claimed}")
-        } else if vote.leader_id.term > MAX_TERM {
+        } else if vote.leader_id.term > validate::MAX_COUNTER {
             format!("term {} is out of range", vote.leader_id.term)
         } else {
             return Ok(());
         };
         Err(self.refuse(from, reason))
+    }
+
+    /// Checks a position that a peer calls committed against what this node has applied.
+    fn fits_log(&self, committed: Option<LogId>) -> Result<(), Refusal> {
+        let applied = self.raft.data_metrics().borrow_watched().last_applied;
+        validate::same_log(committed.as_ref(), applied.as_ref())
     }
 
     fn refuse(&self, from: NodeId, reason: String) -> Refusal {
@@ -284,19 +309,23 @@ impl Inbox {
         let received = Instant::now();
         let rpc = decode_append(request).map_err(|refusal| self.refuse(from, refusal.0))?;
         self.authentic(&rpc.vote, from)?;
+        validate::append(&rpc)
+            .and_then(|()| self.fits_log(rpc.leader_commit))
+            .map_err(|refusal| self.refuse(from, refusal.0))?;
         // The contact counts at once: the answer waits for the disk, possibly longer than the election
         // timeout.
-        if rpc.vote >= self.raft.server_metrics().borrow_watched().vote {
-            self.contact.record(received);
+        let own = self.raft.server_metrics().borrow_watched().vote;
+        if rpc.vote.leader_id.term >= own.leader_id.term {
+            self.lease.renew(received).await;
         }
         if !rpc.entries.is_empty() {
             self.exchange.blobs().room().await;
         }
-        let (raft, contact) = (self.raft.clone(), self.contact.clone());
+        let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
             let answer = raft.append_entries(rpc).await;
             if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = answer {
-                contact.record(received);
+                lease.renew(received).await;
             }
             respond(answer)
         })
@@ -307,14 +336,18 @@ impl Inbox {
         let received = Instant::now();
         let rpc: VoteRequest<TypeConfig> = wire::decode(&request.head)?;
         self.authentic(&rpc.vote, from)?;
-        let (raft, contact) = (self.raft.clone(), self.contact.clone());
+        validate::candidacy(&rpc.vote, rpc.last_log_id.as_ref())
+            .map_err(|refusal| self.refuse(from, refusal.0))?;
+        let lease = self.proposer.config.lease().mul_f64(self.proposer.election_scale());
+        self.lease.expire_after(lease).await.map_err(|error| Refusal(error.to_string()))?;
+        let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
             if pre {
                 return respond(raft.pre_vote(rpc).await);
             }
             let answer = raft.vote(rpc).await;
             if matches!(&answer, Ok(answer) if answer.vote_granted) {
-                contact.record(received);
+                lease.renew(received).await;
             }
             respond(answer)
         })
@@ -324,11 +357,14 @@ impl Inbox {
     async fn snapshot(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let (vote, snapshot) = decode_snapshot(request).map_err(|refusal| self.refuse(from, refusal.0))?;
         self.authentic(&vote, from)?;
-        let (raft, contact) = (self.raft.clone(), self.contact.clone());
+        validate::snapshot(&vote, &snapshot.meta)
+            .and_then(|()| self.fits_log(snapshot.meta.last_log_id))
+            .map_err(|refusal| self.refuse(from, refusal.0))?;
+        let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
             let answer = raft.install_full_snapshot(vote, snapshot).await;
             if matches!(&answer, Ok(answer) if answer.vote == vote) {
-                contact.record(Instant::now());
+                lease.renew(Instant::now()).await;
             }
             respond(answer)
         })
@@ -347,7 +383,7 @@ impl Inbox {
             "notices are sent only to nodes outside the group".into()
         } else if notice.epoch.node != from {
             format!("node {from} may not speak as node {}", notice.epoch.node)
-        } else if notice.epoch.counter > MAX_TERM {
+        } else if notice.epoch.counter > validate::MAX_COUNTER {
             format!("term {} is out of range", notice.epoch.counter)
         } else {
             self.proposer.group.update(notice);

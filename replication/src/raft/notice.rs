@@ -179,10 +179,11 @@ pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
             connected.into_iter().filter(|peer| !members.contains(peer)).collect();
         let frame = Frame::new(wire::NOTICE, wire::encode(&notice));
         for peer in outside.difference(&notified).copied() {
-            let (transport, frame) = (proposer.transport.clone(), frame.clone());
+            let (transport, timers, frame) =
+                (proposer.transport.clone(), proposer.timers.clone(), frame.clone());
             proposer.background().spawn(async move {
                 let request = transport.request(peer, Class::Heartbeat, frame);
-                if !matches!(tokio::time::timeout(again, request).await, Ok(Ok(_))) {
+                if !matches!(timers.reply(again, request).await, Ok(Ok(_))) {
                     tracing::debug!(%peer, "a notice was not answered");
                 }
             });

@@ -1,7 +1,7 @@
 //! One write on the leader: push the bytes (payload mode `digest`), propose the entry, wait for the commit.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::machine::{Machine, RaftCore};
 use super::notice::GroupView;
 use super::types::{Answer, Command, LogId};
 use crate::acknowledged::{Record, may_write};
-use crate::blob::{Exchange, transfer_timeout};
+use crate::blob::{Exchange, stall_timeout};
 use crate::checkpoint::{Checkpoint, Epoch, NodeId};
 use crate::config::Payload;
 use crate::distribution::{Distribution, Known};
@@ -24,6 +24,7 @@ use crate::error::StoreError;
 use crate::event::Observer;
 use crate::store::{Carrier, Guarantee, Receipt};
 use crate::suitability::Resources;
+use crate::timers::Timers;
 use crate::transport::Transport;
 
 /// Writes checkpoints on the leader, for itself and for followers. Also holds the state that the other parts
@@ -32,6 +33,7 @@ pub(crate) struct Proposer {
     pub(super) raft: RaftCore,
     pub(super) machine: Machine,
     pub(super) exchange: Exchange,
+    pub(super) timers: Timers,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) aggregator: watch::Receiver<Option<Epoch>>,
     pub(super) config: RaftConfig,
@@ -50,7 +52,7 @@ pub(crate) struct Proposer {
 
 impl Proposer {
     pub(super) fn timeout(&self, bytes: u64) -> Duration {
-        Duration::from_millis(self.config.min_put_timeout_ms).max(transfer_timeout(bytes))
+        Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(bytes))
     }
 
     pub(crate) async fn put(
@@ -70,13 +72,13 @@ impl Proposer {
             let _ = aggregator.wait_for(|now| *now != current).await;
         };
         let timeout = self.timeout(checkpoint.parameters().len() as u64);
-        let lease_expired = AtomicBool::new(false);
+
         tokio::select! {
             biased;
-            receipt = self.replicate(checkpoint, carrier, &lease_expired) => receipt,
+            receipt = self.replicate(checkpoint, carrier) => receipt,
             () = epoch_ended => Err(StoreError::Unavailable { reason: "this node lost its leadership during the write".into() }),
-            () = tokio::time::sleep(timeout) => {
-                let reason = self.timeout_reason(timeout, &lease_expired);
+            () = self.timers.stalled(None, timeout) => {
+                let reason = format!("no majority of {} voters within {timeout:?}", self.voters());
                 // The full disk is the reason even though a majority of the others would have sufficed.
                 let full = self.exchange.blobs().is_full();
                 Err(if full { StoreError::DiskFull { reason } } else { StoreError::Unavailable { reason } })
@@ -102,25 +104,18 @@ impl Proposer {
         };
     }
 
-    fn timeout_reason(&self, timeout: Duration, lease_expired: &AtomicBool) -> String {
-        let voters = self.voters();
-        if lease_expired.load(Ordering::Relaxed) {
-            let heartbeat_ms = self.config.heartbeat_ms;
-            format!(
-                "no majority of {voters} voters answered a heartbeat within its interval of {heartbeat_ms} ms, for {timeout:?}: \
-                 they are unreachable, or the link needs a longer interval"
-            )
-        } else {
-            format!("no majority of {voters} voters within {timeout:?}")
-        }
+    /// The factor by which measured round trips lengthen the election timeout.
+    pub(super) fn election_scale(&self) -> f64 {
+        let leader = self.aggregator.borrow().map(|epoch| epoch.node);
+        self.timers.election_scale(Duration::from_millis(self.config.window.from_ms), leader)
     }
 
-    async fn replicate(
-        &self,
-        checkpoint: Checkpoint,
-        carrier: Carrier,
-        lease_expired: &AtomicBool,
-    ) -> Result<Receipt, StoreError> {
+    /// The longest election timeout at the current round trips.
+    pub(super) fn election_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.window.to_ms).mul_f64(self.election_scale())
+    }
+
+    async fn replicate(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
         self.exchange.blobs().room().await;
         let record = Record::from(&checkpoint);
         let parameters = checkpoint.parameters().clone();
@@ -141,7 +136,7 @@ impl Proposer {
         let inline = holders.is_none();
         let (id, digest) = (record.id, record.digest);
         let command = Command { record, inline, parameters: inline.then_some(parameters) };
-        let (answer, log_id) = self.propose(command, lease_expired).await?;
+        let (answer, log_id) = self.propose(command).await?;
         match answer {
             Answer::Admitted(admission) => admission.into_result(id)?,
             Answer::Fenced => {
@@ -172,18 +167,13 @@ impl Proposer {
 
     /// Proposes until openraft accepts. It rejects proposals, without writing them, while the lease of this
     /// leader has expired or a leadership transfer is in progress. The caller sets the timeout.
-    async fn propose(
-        &self,
-        command: Command,
-        lease_expired: &AtomicBool,
-    ) -> Result<(Answer, LogId), StoreError> {
+    async fn propose(&self, command: Command) -> Result<(Answer, LogId), StoreError> {
         loop {
             match self.raft.client_write(command.clone()).await {
                 Ok(response) => return Ok((response.data, response.log_id)),
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refused)))
                     if refused.reason != ForwardReason::NotLeader =>
                 {
-                    lease_expired.fetch_or(refused.reason == ForwardReason::LeaseExpired, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms.div_ceil(4))).await;
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {

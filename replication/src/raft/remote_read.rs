@@ -6,7 +6,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::proposer::Proposer;
 use crate::acknowledged::{Query, Record};
-use crate::blob::transfer_timeout;
+use crate::blob::stall_timeout;
 use crate::checkpoint::{Checkpoint, CheckpointId, MAX_PARAMETER_BYTES, NodeId};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
@@ -44,12 +44,12 @@ impl Proposer {
         let mut asked = FuturesUnordered::new();
         let hedge_after = Duration::from_millis(self.config.window.to_ms);
         loop {
-            let more = next.next().map(|voter| asked.push(self.ask_one(voter, query)));
+            let more = next.next().inspect(|voter| asked.push(self.ask_one(*voter, query)));
             if more.is_none() && asked.is_empty() {
                 return Err(StoreError::Unavailable { reason: "no voter answers the read".into() });
             }
             let answer = match more {
-                Some(()) => tokio::time::timeout(hedge_after, asked.next()).await.ok().flatten(),
+                Some(_) => self.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten(),
                 None => asked.next().await,
             };
             if let Some(Some(found)) = answer
@@ -64,7 +64,12 @@ impl Proposer {
         let request =
             self.transport.request(voter, Class::Blob, Frame::new(wire::READ, wire::encode(&query)));
         // The checkpoint's size is unknown, so the timeout allows for the largest one.
-        let answer = tokio::time::timeout(transfer_timeout(MAX_PARAMETER_BYTES), request).await.ok()?.ok()?;
+        let answer = self
+            .timers
+            .transfer(Some(voter), stall_timeout(MAX_PARAMETER_BYTES), request)
+            .await
+            .ok()?
+            .ok()?;
         let record: Option<Record> = wire::decode(&answer.head).ok()?;
         let Some(record) = record else { return Some(None) };
         match Checkpoint::verified(record.id, record.digest, answer.into_body(), record.metadata, voter) {

@@ -5,11 +5,12 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::runtime::Supervised;
 use crate::acknowledged::{Admission, Record};
 
 /// The Tokio runtime with a seeded generator for openraft's random choices (the phase of its ticks). Tasks
 /// must be spawned in its scope.
-pub(crate) type Seeded = openraft_rt::deterministic_rng::DeterministicRng<openraft_rt_tokio::TokioRuntime>;
+pub(crate) type Seeded = openraft_rt::deterministic_rng::DeterministicRng<Supervised>;
 
 openraft::declare_raft_types!(
     /// Standard Raft: at most one leader per term, so a term is an epoch.

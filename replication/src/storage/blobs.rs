@@ -32,6 +32,18 @@ impl BlobTable {
         Ok((Self { storage, references: Arc::new(Mutex::new(references)) }, found))
     }
 
+    /// Reads the bytes of `digest` from disk, without verifying them.
+    pub(crate) async fn read(storage: &Storage, digest: Digest) -> Result<Option<Bytes>, StorageError> {
+        storage.writer().read(BLOBS, Storage::encode(&digest)).await
+    }
+
+    /// Writes bytes without a reference.
+    pub(crate) fn write(storage: &Storage, digest: Digest, bytes: Bytes) {
+        let mut batch = Batch::default();
+        batch.put(BLOBS, Storage::encode(&digest), bytes);
+        storage.write(batch);
+    }
+
     fn references(&self) -> MutexGuard<'_, BTreeMap<Digest, u32>> {
         self.references.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -44,9 +56,7 @@ impl BlobTable {
     pub(crate) fn keep(&self, digest: Digest, bytes: &Bytes) {
         let mut references = self.references();
         *references.entry(digest).or_insert_with(|| {
-            let mut batch = Batch::default();
-            batch.put(BLOBS, Storage::encode(&digest), bytes.clone());
-            self.storage.write(batch);
+            Self::write(&self.storage, digest, bytes.clone());
             0
         }) += 1;
     }

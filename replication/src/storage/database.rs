@@ -12,7 +12,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use redb::{DatabaseError, Durability, ReadableDatabase, ReadableTable, TableDefinition, TableError};
+use redb::{
+    DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError,
+};
 
 use super::error::StorageError;
 use super::medium::Medium;
@@ -31,10 +33,15 @@ const FORMAT_KEY: &[u8] = b"format";
 /// is kept.
 pub(super) type Changes = BTreeMap<&'static str, BTreeMap<Bytes, Option<Bytes>>>;
 
+/// The rows of several tables, by table and key. Empty tables are left out.
+pub(crate) type Tables = BTreeMap<String, BTreeMap<Bytes, Bytes>>;
+
 pub(super) struct Database {
     redb: redb::Database,
     file: String,
 }
+
+type Table = redb::ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 fn rows(table: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
     TableDefinition::new(table)
@@ -159,19 +166,41 @@ impl Database {
 
     /// Reads every row of a table, ordered by key.
     pub(super) fn load(&self, table: &str) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
+        Ok(self.dump(&[table])?.into_values().flatten().collect())
+    }
+
+    /// Reads `tables` in one transaction.
+    pub(super) fn dump(&self, tables: &[&str]) -> Result<Tables, StorageError> {
         guarded(&self.file, || {
             let reading = self.redb.begin_read().map_err(|error| self.explain(error))?;
-            let table = match reading.open_table(rows(table)) {
-                Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
-                table => table.map_err(|error| self.explain(error))?,
-            };
-            let rows = table.iter().map_err(|error| self.explain(error))?;
-            rows.map(|row| {
-                let (key, value) = row.map_err(|error| self.explain(error))?;
-                Ok((Bytes::copy_from_slice(key.value()), Bytes::copy_from_slice(value.value())))
-            })
-            .collect()
+            let mut dump = Tables::new();
+            for name in tables {
+                let Some(table) = self.table(&reading, name)? else { continue };
+                for row in table.iter().map_err(|error| self.explain(error))? {
+                    let (key, value) = row.map_err(|error| self.explain(error))?;
+                    let rows = dump.entry((*name).to_owned()).or_default();
+                    rows.insert(Bytes::copy_from_slice(key.value()), Bytes::copy_from_slice(value.value()));
+                }
+            }
+            Ok(dump)
         })
+    }
+
+    /// Reads one row.
+    pub(super) fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        guarded(&self.file, || {
+            let reading = self.redb.begin_read().map_err(|error| self.explain(error))?;
+            let Some(table) = self.table(&reading, table)? else { return Ok(None) };
+            let value = table.get(key).map_err(|error| self.explain(error))?;
+            Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
+        })
+    }
+
+    fn table(&self, reading: &ReadTransaction, name: &str) -> Result<Option<Table>, StorageError> {
+        match reading.open_table(rows(name)) {
+            Err(TableError::TableDoesNotExist(_)) => Ok(None),
+            table => table.map(Some).map_err(|error| self.explain(error)),
+        }
     }
 
     /// Commits the changes atomically. No row may be in two of them. Blocks until the disk has flushed them.

@@ -10,7 +10,7 @@ pub enum StorageError {
     InUse { file: String },
     /// The file is truncated or corrupt, in a way that a power loss does not cause.
     #[error(
-        "{file} is damaged ({reason}): move it away; the node has lost its votes and must come back under a new id"
+        "{file} is damaged ({reason}): move it away and restart the node, which is then refilled from its peers"
     )]
     Damaged { file: String, reason: String },
     #[error(

@@ -33,6 +33,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub(crate) use self::blobs::BlobTable;
+pub(crate) use self::database::Tables;
 use self::database::{Database, META};
 pub use self::error::StorageError;
 use self::medium::Medium;
@@ -43,6 +44,7 @@ use crate::wire;
 
 const OWNER_KEY: &[u8] = b"owner";
 const CLUSTER_KEY: &[u8] = b"cluster";
+const INCARNATION_KEY: &[u8] = b"incarnation";
 
 /// Changes of rows that are written together.
 #[derive(Debug, Clone, Default)]
@@ -51,6 +53,15 @@ pub struct Batch(Vec<(&'static str, Bytes, Option<Bytes>)>);
 impl Batch {
     pub fn put(&mut self, table: &'static str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.0.push((table, key.into(), Some(value.into())));
+    }
+
+    pub(crate) fn append(&mut self, later: Self) {
+        self.0.extend(later.0);
+    }
+
+    /// Sets [`Storage::incarnation`].
+    pub(crate) fn set_incarnation(&mut self, incarnation: u32) {
+        self.put(META, INCARNATION_KEY, wire::encode(&incarnation));
     }
 
     /// Removes a row, if it exists.
@@ -200,6 +211,26 @@ impl Storage {
     /// [`StorageError`]: the file is damaged, not readable, or closed.
     pub fn load(&self, table: &'static str) -> Result<Vec<(Bytes, Bytes)>, StorageError> {
         self.writer().database()?.load(table)
+    }
+
+    /// Reads the rows of `tables` that are on disk, all as of the same moment.
+    pub(crate) fn dump(&self, tables: &[&str]) -> Result<Tables, StorageError> {
+        self.writer().database()?.dump(tables)
+    }
+
+    /// Whether a backend has [claimed](Self::claim) the file.
+    pub(crate) fn is_claimed(&self) -> Result<bool, StorageError> {
+        Ok(self.writer().database()?.get(META, OWNER_KEY)?.is_some())
+    }
+
+    /// How often this node's store was refilled from its peers, in this file or an earlier one.
+    pub(crate) fn incarnation(&self) -> Result<u32, StorageError> {
+        self.writer().database()?.get(META, INCARNATION_KEY)?.map_or(Ok(0), |stored| self.decode(&stored))
+    }
+
+    /// Number of durable transactions since the file was created.
+    pub(crate) fn commits(&self) -> u64 {
+        self.writer().commits()
     }
 
     /// Decodes a key or value that [`encode`](Self::encode) wrote.

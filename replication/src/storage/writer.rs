@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Backlog;
-use super::database::{Changes, Database};
+use super::database::{Changes, Database, META};
 use super::error::StorageError;
 use super::medium::Medium;
 
@@ -30,6 +31,9 @@ const ROW_BYTES: usize = 64;
 
 /// How often writes to a full disk are retried without a new flush.
 const RETRY: Duration = Duration::from_secs(1);
+
+/// Key of the number of commits, in [`META`].
+const COMMITS_KEY: &[u8] = b"commits";
 
 /// Called with the result of a flush.
 pub(super) type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
@@ -142,6 +146,8 @@ pub(super) struct Writer {
     medium: Mutex<Option<Medium>>,
     file: String,
     mode: Mode,
+    /// Transactions that are durable, since the file was created.
+    commits: AtomicU64,
     queue: Mutex<Queue>,
     wake: Condvar,
     drained: Notify,
@@ -160,6 +166,7 @@ impl Writer {
             medium: Mutex::new(Some(medium)),
             file,
             mode,
+            commits: AtomicU64::new(0),
             queue: Mutex::default(),
             wake: Condvar::new(),
             drained: Notify::new(),
@@ -167,6 +174,8 @@ impl Writer {
     }
 
     pub(super) fn start(self) -> Result<Arc<Self>, StorageError> {
+        let stored = self.database()?.get(META, COMMITS_KEY)?.and_then(|count| count[..].try_into().ok());
+        self.commits.store(stored.map_or(0, u64::from_le_bytes), Ordering::Release);
         let writer = Arc::new(self);
         if writer.mode == Mode::Thread {
             let writing = writer.clone();
@@ -202,6 +211,20 @@ impl Writer {
 
     pub(super) fn file(&self) -> &str {
         &self.file
+    }
+
+    pub(super) fn commits(&self) -> u64 {
+        self.commits.load(Ordering::Acquire)
+    }
+
+    /// Reads one row, which may be large, without blocking the runtime.
+    pub(super) async fn read(&self, table: &'static str, key: Bytes) -> Result<Option<Bytes>, StorageError> {
+        let database = self.database()?;
+        if self.mode != Mode::Thread {
+            return database.get(table, &key);
+        }
+        let read = tokio::task::spawn_blocking(move || database.get(table, &key)).await;
+        read.map_err(|_| StorageError::Closed { file: self.file.clone() })?
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -377,7 +400,13 @@ impl Writer {
         if changes.iter().all(|changes| changes.is_empty()) {
             return Ok(());
         }
-        let written = self.database().and_then(|database| database.commit(changes));
+        let commits = self.commits().saturating_add(1);
+        let row = (Bytes::from_static(COMMITS_KEY), Some(Bytes::copy_from_slice(&commits.to_le_bytes())));
+        let counter = Changes::from([(META, BTreeMap::from([row]))]);
+        let written = self.database().and_then(|database| database.commit(&[changes, &[&counter]].concat()));
+        if written.is_ok() {
+            self.commits.store(commits, Ordering::Release);
+        }
         if matches!(written, Err(StorageError::Full { .. })) {
             drop(self.open_database().take());
         }

@@ -33,8 +33,9 @@ use tokio::time::Instant;
 use self::assembly::Assemblies;
 use self::tree::{PIECE_BYTES, Tree, pieces, place, verify};
 use self::turns::Turns;
-use crate::blob::transfer_timeout;
+use crate::blob::stall_timeout;
 use crate::checkpoint::{Blob, Digest, MAX_PARAMETER_BYTES, NodeId};
+use crate::timers::Timers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -51,6 +52,9 @@ const MAX_TURN: Duration = Duration::from_millis(250);
 /// A transfer has come to rest if no piece arrived within this, and within twice the longest time between two of them before: on a slow
 /// link, and on one that all nodes share, pieces are far apart.
 const AT_REST_AFTER: Duration = Duration::from_millis(100);
+/// A receiver is given up after this many passes over its missing pieces that changed nothing.
+const MAX_FUTILE_PASSES: u32 = 8;
+
 /// Pause before an unreachable node is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -99,6 +103,7 @@ pub struct Classes {
 /// One node's part in all transfers of a plane.
 pub struct Swarm {
     transport: Arc<dyn Transport>,
+    timers: Timers,
     classes: Classes,
     keeper: OnceLock<Box<dyn Keeper>>,
     assemblies: Mutex<Assemblies>,
@@ -176,6 +181,7 @@ impl Swarm {
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, classes: Classes, given_at_once: usize) -> Arc<Self> {
         Arc::new(Self {
+            timers: Timers::new(transport.clone()),
             transport,
             classes,
             keeper: OnceLock::new(),
@@ -221,10 +227,10 @@ impl Swarm {
     #[must_use]
     pub fn send(self: &Arc<Self>, blob: Blob, receivers: Vec<NodeId>) -> Transfer {
         let (digest, (reached, watching)) = (blob.digest(), watch::channel(BTreeSet::new()));
-        let timeout = transfer_timeout(blob.bytes().len() as u64) * receivers.len() as u32;
+        let timeout = stall_timeout(blob.bytes().len() as u64) * receivers.len() as u32;
         let swarm = self.clone();
         let task = self.spawn(async move {
-            let _ = tokio::time::timeout(timeout, swarm.spread(blob, &receivers, reached)).await;
+            let _ = swarm.timers.transfer(None, timeout, swarm.spread(blob, &receivers, reached)).await;
         });
         Transfer { digest, reached: watching, task }
     }
@@ -264,10 +270,13 @@ impl Swarm {
 
     /// Sends what `receiver` misses once no more arrives there.
     async fn complete(&self, receiver: NodeId, parcel: &Parcel) {
-        loop {
+        let (mut fewest, mut futile) = (usize::MAX, 0);
+        while futile < MAX_FUTILE_PASSES {
             match self.missing(receiver, parcel, true).await {
                 Ok(missing) if missing.is_empty() => return,
                 Ok(missing) => {
+                    futile = if missing.len() < fewest { 0 } else { futile + 1 };
+                    fewest = fewest.min(missing.len());
                     let turns = Mutex::new(Turns::new(&[receiver]));
                     locked(&turns).misses(receiver, &missing);
                     self.give(receiver, parcel, MAX_AT_ONCE, &turns).await;
@@ -406,18 +415,17 @@ impl Swarm {
         };
         let rest = || {
             let longest_gap = locked(&self.assemblies).longest_gap(digest, bytes);
-            Instant::now() + AT_REST_AFTER.max(2 * longest_gap)
+            AT_REST_AFTER.max(2 * longest_gap)
         };
         let mut arrivals = self.arrivals.subscribe();
-        let (mut now, mut resting) = (missing(), rest());
+        let mut now = missing();
         while at_rest && !now.is_empty() {
-            if !matches!(tokio::time::timeout_at(resting, arrivals.changed()).await, Ok(Ok(()))) {
+            let next_piece =
+                async { while arrivals.changed().await.is_ok() && missing().len() >= now.len() {} };
+            if self.timers.transfer(None, rest(), next_piece).await.is_err() {
                 break;
             }
-            let before = std::mem::replace(&mut now, missing());
-            if now.len() < before.len() {
-                resting = rest();
-            }
+            now = missing();
         }
         Ok(Frame::new(0, wire::encode(&now)))
     }

@@ -110,6 +110,10 @@ impl Transport for Beside {
         self.0.transport.round_trips()
     }
 
+    fn progress(&self, peer: Option<NodeId>) -> u64 {
+        self.0.transport.progress(peer)
+    }
+
     fn signer(&self) -> Arc<dyn Signer> {
         self.0.transport.signer()
     }
@@ -197,6 +201,10 @@ impl CheckpointStore for Carried {
 
     fn holds(&self, digest: Digest) -> bool {
         self.store.holds(digest)
+    }
+
+    fn progress(&self) -> u64 {
+        self.store.progress()
     }
 
     fn suspicions(&self) -> Vec<Suspicion> {

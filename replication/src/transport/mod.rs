@@ -255,6 +255,10 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Smoothed round-trip time to every peer with a live control connection, in ascending order of peers.
     fn round_trips(&self) -> Vec<(NodeId, Duration)>;
 
+    /// A counter that changes while data moves on the bulk lane to or from `peer`, or any peer if that is `None`.
+    /// Only changes are meaningful, not the value.
+    fn progress(&self, peer: Option<NodeId>) -> u64;
+
     fn signer(&self) -> Arc<dyn Signer>;
 
     fn traffic(&self) -> Traffic;

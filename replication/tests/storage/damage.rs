@@ -77,7 +77,7 @@ fn an_empty_file_is_not_a_new_one() {
         std::fs::write(&path, content).unwrap();
         let error = Storage::open(&path).unwrap_err();
         assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
-        assert!(error.to_string().contains("node.redb") && error.to_string().contains("new id"), "{error}");
+        assert!(error.to_string().contains("node.redb") && error.to_string().contains("refilled"), "{error}");
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join;
 use replication::transport::Class;
-use replication::{Carrier, Epoch, Held, Metadata, NodeId, Phase, StoreError};
+use replication::{Carrier, Epoch, Held, Metadata, NodeId, Phase, StoreError, Timers};
 use tokio::time::Instant;
 
 use super::checkpoint::{self, Writer};
@@ -124,7 +124,7 @@ impl Leadership<'_> {
         let learning = &self.aggregator.learning;
         let notice =
             learning.request(to, Class::LearningControl, protocol::frame(protocol::HAND_OVER, &finished));
-        let transferred = match tokio::time::timeout(HAND_OVER_TIMEOUT, notice).await {
+        let transferred = match Timers::new(learning.clone()).reply(HAND_OVER_TIMEOUT, notice).await {
             Ok(Ok(_)) => self.aggregator.store.step_down(Some(to)).await.map_err(|error| error.to_string()),
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("it did not respond within {HAND_OVER_TIMEOUT:?}")),

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{Stream, StreamExt};
 use replication::swarm::{Swarm, Transfer};
 use replication::transport::{Class, Frame, TransportError};
-use replication::{Blob, Digest, NodeId};
+use replication::{Blob, Digest, NodeId, Timers};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -88,7 +88,44 @@ pub(super) struct Fitted {
     pub(super) fitness: BTreeMap<NodeId, Fitness>,
 }
 
+/// The deadline of one phase of a round.
+///
+/// It cuts off stragglers. If too few workers have answered by then and parameters are still moving, it is the links
+/// that are slow, and a new attempt would only send the same bytes again. The phase then lasts until transfers stall.
+struct Deadline {
+    timers: Timers,
+    length: Duration,
+    min_results: u32,
+    /// `None` once the phase is extended.
+    at: Option<Instant>,
+}
+
+impl Deadline {
+    /// The next of `answers`, after so many usable `results`; `None` when the phase is over.
+    async fn next<T>(&mut self, answers: &mut (impl Stream<Item = T> + Unpin), results: u32) -> Option<T> {
+        if let Some(at) = self.at {
+            let progress = (results < self.min_results).then(|| self.timers.progress(None));
+            match tokio::time::timeout_at(at, answers.next()).await {
+                Ok(answer) => return answer,
+                Err(_) if progress.is_none_or(|before| before == self.timers.progress(None)) => return None,
+                Err(_) => self.at = None,
+            }
+        }
+        self.timers.transfer(None, self.length, answers.next()).await.ok()?
+    }
+}
+
 impl Leadership<'_> {
+    fn deadline(&self) -> Deadline {
+        let length = Duration::from_millis(self.config().round_deadline_ms);
+        Deadline {
+            timers: Timers::new(self.aggregator.learning.clone()),
+            length,
+            min_results: self.config().min_fit_clients,
+            at: Some(Instant::now() + length),
+        }
+    }
+
     /// Runs the fit phase until enough workers have trained, and averages their updates. Fails if too many
     /// workers cannot train, or if live workers refuse repeatedly.
     pub(super) async fn fit(&self, round: u64) -> Result<Fitted, Stopped> {
@@ -128,7 +165,7 @@ impl Leadership<'_> {
     /// Instructs `workers` and averages their updates: as they arrive, until all have responded or the deadline has
     /// passed, or in slices after that.
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
-        let deadline = Instant::now() + Duration::from_millis(self.config().round_deadline_ms);
+        let mut deadline = self.deadline();
         let in_slices = self.swarm_for(workers.len()).is_some();
         let spreading = self.spread(&workers);
         let transfer = spreading.as_ref();
@@ -147,7 +184,7 @@ impl Leadership<'_> {
             }
             self.emit(Event::WorkerFailed { epoch: self.epoch, round, worker, reason });
         };
-        while let Ok(Some((worker, fitted))) = tokio::time::timeout_at(deadline, asked.next()).await {
+        while let Some((worker, fitted)) = deadline.next(&mut asked, collected.results.len() as u32).await {
             missing.remove(&worker);
             let added = fitted.and_then(|(result, update)| {
                 collected.fitness.insert(worker, result.fitness);
@@ -174,9 +211,7 @@ impl Leadership<'_> {
         collected.average = if in_slices {
             let mut results = std::mem::take(&mut collected.results);
             let leave_out = |missing: Missing| fail(&mut collected, missing.worker, missing.into());
-            // Updates travel after all results, so the deadline may be too close for that.
-            let enough = Instant::now() + slices::fetch_timeout(self.config().parameter_bytes as usize);
-            let average = self.average_in_slices(&mut results, deadline.max(enough), leave_out).await;
+            let average = self.average_in_slices(&mut results, leave_out).await;
             collected.results = results;
             average
         } else {
@@ -232,7 +267,7 @@ impl Leadership<'_> {
             let _permit = self.uploads.acquire().await.map_err(|error| Failure::Lost(error.to_string()))?;
             let update = Contribution { worker, update: result.update, examples: result.examples };
             let all = 0..self.config().parameters() as u64;
-            let fetched = slices::fetch(self.aggregator.learning.as_ref(), update, &all).await;
+            let fetched = slices::fetch(&self.aggregator.learning, update, &all).await;
             fetched.map_err(|(why, reason)| Failure::from(Missing { worker, why, reason }))?
         };
         if Digest::of(&update) != result.update {
@@ -297,7 +332,7 @@ impl Leadership<'_> {
     /// Results that arrive after the deadline are ignored.
     pub(super) async fn evaluate(&self, round: u64) -> (u32, Evaluation) {
         let Ok(workers) = self.workers(0).await else { return (0, Evaluation::default()) };
-        let deadline = Instant::now() + Duration::from_millis(self.config().round_deadline_ms);
+        let mut deadline = self.deadline();
         let transfer = self.spread(&workers);
         let transfer = transfer.as_ref();
         let mut results: FuturesUnordered<_> = workers
@@ -309,7 +344,7 @@ impl Leadership<'_> {
             })
             .collect();
         let (mut count, mut total) = (0, Evaluation::default());
-        while let Ok(Some((worker, result))) = tokio::time::timeout_at(deadline, results.next()).await {
+        while let Some((worker, result)) = deadline.next(&mut results, count).await {
             match result {
                 Ok(result) => {
                     count += 1;

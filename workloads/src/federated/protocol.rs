@@ -71,8 +71,7 @@ pub(crate) struct SliceOrder {
     pub(crate) epoch: Epoch,
     /// Indices of parameters.
     pub(crate) slice: Range<u64>,
-    /// Milliseconds after which missing updates are reported.
-    pub(crate) within_ms: u64,
+
     /// In ascending order of workers.
     pub(crate) updates: Vec<Contribution>,
 }

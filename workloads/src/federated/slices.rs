@@ -13,15 +13,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use replication::NodeId;
 use replication::transport::{Class, Transport, TransportError};
-use tokio::time::Instant;
+use replication::{NodeId, Timers};
 
 use super::average::Average;
 use super::leadership::{Leadership, RETRY_PAUSE};
@@ -38,38 +37,33 @@ const SLICES_AT_ONCE: usize = 2;
 /// Updates of which a worker fetches a slice at once. More would overflow its receive buffer.
 const FETCHES_AT_ONCE: usize = 2;
 
-/// Timeout of a download, besides the time for its bytes, and number of attempts.
-const FETCH_GRACE: Duration = Duration::from_secs(20);
+/// How long a download may make no progress, and number of attempts.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 const FETCH_ATTEMPTS: u32 = 3;
-/// Assumed least bandwidth of a link: more bytes have a longer timeout.
-const SLOWEST_BYTES_PER_SECOND: u64 = 256 * 1024;
+
 /// How long a worker may take to answer that it is there.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(super) fn fetch_timeout(bytes: usize) -> Duration {
-    FETCH_GRACE + Duration::from_secs(bytes as u64 / SLOWEST_BYTES_PER_SECOND)
-}
 
 /// Downloads a slice of an update. Retries: the request is idempotent.
 ///
 /// # Errors
 /// That of the last attempt.
 pub(super) async fn fetch(
-    learning: &dyn Transport,
+    learning: &Arc<dyn Transport>,
     Contribution { worker, update, .. }: Contribution,
     slice: &Range<u64>,
 ) -> Result<Bytes, (Why, String)> {
     let request = protocol::frame(protocol::FETCH_UPDATE, &(update, slice));
-    let timeout = fetch_timeout((slice.end - slice.start) as usize * size_of::<f32>());
+    let timers = Timers::new(learning.clone());
     let mut failure = (Why::Unreachable, String::new());
     for _ in 0..FETCH_ATTEMPTS {
         let response = learning.request(worker, Class::LearningBulk, request.clone());
-        match tokio::time::timeout(timeout, response).await {
+        match timers.transfer(Some(worker), FETCH_TIMEOUT, response).await {
             Ok(Ok(response)) => return Ok(response.into_body()),
             // Also if the request was damaged on its way.
             Ok(Err(TransportError::Refused { reason, .. })) => failure = (Why::Refused, reason),
             Ok(Err(error)) => failure = (Why::Unreachable, error.to_string()),
-            Err(_) => failure = (Why::Late, format!("the update did not arrive within {timeout:?}")),
+            Err(_) => return Err((Why::Late, format!("its update made no progress for {FETCH_TIMEOUT:?}"))),
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }
@@ -79,8 +73,8 @@ pub(super) async fn fetch(
 impl Worker {
     /// Averages a slice of the parameters; returns it encoded, or whose updates are missing.
     pub(super) async fn average(&self, order: &SliceOrder) -> Result<Bytes, Vec<Missing>> {
-        let SliceOrder { slice, within_ms, updates, .. } = order;
-        let until = Instant::now() + Duration::from_millis(*within_ms);
+        let SliceOrder { slice, updates, .. } = order;
+
         // Every worker begins at another one, or all would ask the same one first.
         let begin = updates.partition_point(|update| update.worker <= self.node());
         let (before, after) = updates.split_at(begin);
@@ -99,9 +93,7 @@ impl Worker {
             .buffer_unordered(FETCHES_AT_ONCE);
         let parameters = (slice.end - slice.start) as usize;
         let (mut average, mut missing) = (Average::new(parameters), Vec::new());
-        let mut awaited: BTreeSet<NodeId> = updates.iter().map(|update| update.worker).collect();
-        while let Ok(Some((of, bytes))) = tokio::time::timeout_at(until, fetched.next()).await {
-            awaited.remove(&of.worker);
+        while let Some((of, bytes)) = fetched.next().await {
             let added = bytes.and_then(|bytes| {
                 let unusable = |error: &dyn std::fmt::Display| (Why::Unusable, error.to_string());
                 let update = model::decode_sized(&bytes, parameters).map_err(|error| unusable(&error))?;
@@ -111,8 +103,7 @@ impl Worker {
                 missing.push(Missing { worker: of.worker, why, reason });
             }
         }
-        let late = || "its update did not arrive in time".to_owned();
-        missing.extend(awaited.into_iter().map(|worker| Missing { worker, why: Why::Late, reason: late() }));
+
         if !missing.is_empty() {
             return Err(missing);
         }
@@ -162,12 +153,12 @@ struct Progress {
 }
 
 impl Leadership<'_> {
-    /// Averages the updates of `results` in slices, the first attempt until `until`. Takes out whose update cannot be had,
+    /// Averages the updates of `results` in slices. Takes out whose update cannot be had,
     /// and says why. Returns the encoded parameters, or nothing if too few updates are left.
     pub(super) async fn average_in_slices(
         &self,
         results: &mut BTreeMap<NodeId, FitResult>,
-        mut until: Instant,
+
         mut leave_out: impl FnMut(Missing),
     ) -> Option<Bytes> {
         let mut able: BTreeSet<NodeId> =
@@ -193,9 +184,8 @@ impl Leadership<'_> {
                 async |worker| {
                     while !progress().missed.contains_key(&worker) {
                         let Some(slice) = progress().waiting.pop_front() else { return };
-                        let within_ms = until.saturating_duration_since(Instant::now()).as_millis() as u64;
-                        let order =
-                            SliceOrder { epoch: self.epoch, slice, within_ms, updates: updates.clone() };
+
+                        let order = SliceOrder { epoch: self.epoch, slice, updates: updates.clone() };
                         let averaged = self.ask_for_slice(worker, &order).await;
                         let mut progress = progress();
                         match averaged {
@@ -238,9 +228,6 @@ impl Leadership<'_> {
                 (progress.waiting, progress.done) = (slices.clone().into(), 0);
             }
             out.into_values().for_each(&mut leave_out);
-            // The aggregator alone fetches all updates by its own link.
-            let copies = if able.is_empty() { results.len() } else { 1 };
-            until = Instant::now() + fetch_timeout(self.config().parameter_bytes as usize * copies);
         }
         None
     }
@@ -250,12 +237,13 @@ impl Leadership<'_> {
             return self.aggregator.worker.average(order).await;
         }
         let request = protocol::frame(protocol::AVERAGE, order);
-        let timeout = Duration::from_millis(order.within_ms) + FETCH_GRACE;
+
         let expected = (order.slice.end - order.slice.start) as usize;
         let in_order = |missing: &Missing| order.updates.iter().any(|update| update.worker == missing.worker);
         for _ in 0..FETCH_ATTEMPTS {
             let response = self.aggregator.learning.request(worker, Class::LearningBulk, request.clone());
-            if let Ok(Ok(response)) = tokio::time::timeout(timeout, response).await
+            // Needs no timeout: the worker gives up stalled downloads, and a silent worker loses its connection.
+            if let Ok(response) = response.await
                 && let Ok(missing) = protocol::head::<Vec<Missing>>(&response)
             {
                 let averaged = response.into_body();
@@ -271,10 +259,11 @@ impl Leadership<'_> {
 
     /// Those of `workers` that answer, and the aggregator.
     async fn reachable(&self, workers: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let timers = Timers::new(self.aggregator.learning.clone());
         let answers = join_all(workers.into_iter().map(async |worker| {
             let request = protocol::frame(protocol::PROBE, &());
             let answer = self.aggregator.learning.request(worker, Class::LearningControl, request);
-            matches!(tokio::time::timeout(PROBE_TIMEOUT, answer).await, Ok(Ok(_))).then_some(worker)
+            matches!(timers.reply(PROBE_TIMEOUT, answer).await, Ok(Ok(_))).then_some(worker)
         }));
         answers.await.into_iter().flatten().chain([self.epoch.node]).collect()
     }

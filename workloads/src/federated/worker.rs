@@ -13,7 +13,7 @@ use bytes::Bytes;
 use replication::swarm::{Keeper, Swarm};
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
-    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Slot,
+    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Slot, Timers,
 };
 use tokio::sync::watch;
 
@@ -160,8 +160,8 @@ impl Worker {
         self.node
     }
 
-    pub(super) fn learning(&self) -> &dyn Transport {
-        self.learning.as_ref()
+    pub(super) fn learning(&self) -> &Arc<dyn Transport> {
+        &self.learning
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -199,7 +199,7 @@ impl Worker {
             }
             let request =
                 learning.request(epoch.node, Class::LearningControl, protocol::frame(protocol::JOIN, &epoch));
-            if let Ok(Ok(_)) = tokio::time::timeout(JOIN_TIMEOUT, request).await {
+            if let Ok(Ok(_)) = Timers::new(self.learning.clone()).reply(JOIN_TIMEOUT, request).await {
                 // Registered. Do so again when the connection was lost and is back.
                 if connected.wait_for(|peers| !peers.contains(&epoch.node)).await.is_err() {
                     return;

@@ -141,7 +141,10 @@ struct Leading {
     version: u64,
     /// Whether the directory is acknowledged as it is. If not, it has to be written just so before it changes.
     written: bool,
+    /// The last write of each job that was acknowledged in this epoch.
     newest: BTreeMap<JobName, Stored>,
+    /// The last write of each job whose outcome is unknown, with the job's round.
+    unsettled: BTreeMap<JobName, (u64, Checkpoint)>,
 }
 
 impl Jobs {
@@ -215,26 +218,58 @@ impl Jobs {
         let leading = self.lead_in(&mut leading, epoch).await?;
         let place = self.place_of(leading, job).await?;
         let blob = Blob::new(bytes);
-        let newest = match leading.newest.get(job) {
-            Some(stored) => Some(stored.clone()),
-            None => self.newest_in(job, place).await?.map(|(stored, _)| stored),
+        let acknowledged = leading.newest.get(job);
+        let newest = match (leading.unsettled.get(job), acknowledged) {
+            (_, Some(stored)) if (stored.round, stored.digest) == (round, blob.digest()) => {
+                return Ok(stored.clone());
+            }
+            (Some((round, checkpoint)), _) => Some((*round, checkpoint.digest())),
+            (None, Some(stored)) => Some((stored.round, stored.digest)),
+            (None, None) => {
+                self.newest_in(job, place).await?.map(|(stored, _)| (stored.round, stored.digest))
+            }
         };
-        if let Some(newest) = newest.filter(|newest| newest.round >= round) {
-            let repeated = newest.round == round && newest.digest == blob.digest();
-            return if repeated { Ok(newest) } else { Err(JobError::OldRound { newest: newest.round }) };
+        // A checkpoint that can be read may be on this node only. Without a receipt it is written again.
+        if let Some((newest, _)) =
+            newest.filter(|newest| newest.0 >= round && *newest != (round, blob.digest()))
+        {
+            self.settle(leading, job).await?;
+            return Err(JobError::OldRound { newest });
         }
-        let size = blob.bytes().len() as u64;
         let metadata = Metadata::from([(JOB.to_owned(), job.to_string())]);
-        let checkpoint = Checkpoint::of_blob(place.id(epoch, round), blob, metadata);
-        let begun = Instant::now();
-        let receipt = self.store.put(checkpoint).await.map_err(|error| refusal(error, place))?;
+        self.write(leading, job, round, Checkpoint::of_blob(place.id(epoch, round), blob, metadata)).await
+    }
+
+    async fn write(
+        &self,
+        leading: &mut Leading,
+        job: &JobName,
+        round: u64,
+        checkpoint: Checkpoint,
+    ) -> Result<Stored, JobError> {
+        let (begun, bytes) = (Instant::now(), checkpoint.parameters().len() as u64);
+        // Recorded first, because the caller may stop waiting.
+        leading.unsettled.insert(job.clone(), (round, checkpoint.clone()));
+        let outcome = self.store.put(checkpoint).await;
+        if !matches!(outcome, Err(StoreError::Unavailable { .. })) {
+            leading.unsettled.remove(job);
+        }
+        let receipt =
+            outcome.map_err(|error| refusal(error, leading.directory.place_of(job).unwrap_or_default()))?;
         let (digest, holders) = (receipt.digest, receipt.holders.clone());
         let put_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        tracing::info!(%job, round, bytes = size, ms = put_ns / 1_000_000, nodes = holders.len(), "stored");
-        (self.observer)(Use::Put { job: job.clone(), receipt, bytes: size, put_ns });
-        let stored = Stored { round, epoch, digest, bytes: size, holders };
+        tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes = holders.len(), "stored");
+        (self.observer)(Use::Put { job: job.clone(), receipt, bytes, put_ns });
+        let stored = Stored { round, epoch: leading.epoch, digest, bytes, holders };
         leading.newest.insert(job.clone(), stored.clone());
         Ok(stored)
+    }
+
+    /// Completes the write of `job` whose outcome is unknown, if there is one. Until then a job can neither resume from
+    /// that round nor write it differently.
+    async fn settle(&self, leading: &mut Leading, job: &JobName) -> Result<(), JobError> {
+        let Some((round, checkpoint)) = leading.unsettled.get(job).cloned() else { return Ok(()) };
+        self.write(leading, job, round, checkpoint).await.map(drop)
     }
 
     /// The newest checkpoint of `job`, as far as this node knows; on the leader there is no newer one.
@@ -242,6 +277,13 @@ impl Jobs {
     /// # Errors
     /// [`JobError::Unavailable`] if no reachable node serves it.
     pub async fn latest(&self, job: &JobName) -> Result<Option<(Stored, Bytes)>, JobError> {
+        // A read does not wait for a write that is still running.
+        if let Ok(mut leading) = self.leading.try_lock()
+            && let Some(leading) = leading.as_mut().filter(|leading| self.own_epoch() == Ok(leading.epoch))
+        {
+            let settled = self.settle(leading, job).await;
+            settled.map_err(|error| JobError::Unavailable { reason: error.to_string() })?;
+        }
         let (_, directory) = self.directory().await?;
         let found = match directory.place_of(job) {
             None => None,
@@ -277,6 +319,7 @@ impl Jobs {
         let mut leading = self.leading.lock().await;
         let leading = self.lead_in(&mut leading, epoch).await?;
         self.write_directory(leading).await?;
+        self.settle(leading, job).await?;
         if leading.directory.remove(job) {
             leading.newest.remove(job);
             leading.change();
@@ -348,7 +391,13 @@ impl Jobs {
         }
         if leading.as_ref().is_none_or(|known| known.epoch != epoch) {
             let (version, directory) = self.directory().await?;
-            *leading = Some(Leading { epoch, directory, version, written: true, newest: BTreeMap::new() });
+            let (newest, unsettled) = (BTreeMap::new(), BTreeMap::new());
+            let leading =
+                leading.insert(Leading { epoch, directory, version, written: true, newest, unsettled });
+            // An inherited directory may never have been acknowledged, and no checkpoint can be found without it.
+            if version > 0 {
+                leading.change();
+            }
         }
         leading.as_mut().ok_or(JobError::NotLeader { current: None })
     }
@@ -380,7 +429,13 @@ impl Jobs {
             slot: DIRECTORY,
         };
         let checkpoint = Checkpoint::new(id, leading.directory.encode(), Metadata::new());
-        self.store.put(checkpoint).await.map_err(|error| refusal(error, Place::default()))?;
+        let outcome = self.store.put(checkpoint).await;
+        if let Err(error @ StoreError::Superseded { latest, .. }) = &outcome {
+            // An earlier leader's unacknowledged version has become known since. The next attempt replaces it.
+            leading.version = latest.round + 1;
+            return Err(JobError::Unavailable { reason: error.to_string() });
+        }
+        outcome.map_err(|error| refusal(error, Place::default()))?;
         leading.written = true;
         Ok(())
     }

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, Bytes};
+use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
 use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, map_request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use replication::MAX_PARAMETER_BYTES;
 use replication::{Epoch, NodeId};
 use serde::Deserialize;
@@ -31,6 +31,8 @@ use super::{JobError, JobName, Jobs, Stored};
 const MAX_ROUND: u64 = 1 << 53;
 /// How often whoever follows the leader hears of it, even if nothing changes.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
+/// How long the body of a request may make no progress.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const OPENAPI: &str = include_str!("openapi.json");
 const JSON: &str = "application/json";
 
@@ -39,6 +41,7 @@ pub fn router(jobs: Arc<Jobs>) -> Router {
         .route("/v1/leader", get(leader))
         .route("/v1/leader/claim", post(claim))
         .route("/v1/leader/step-down", post(step_down))
+        .route("/v1/progress", get(progress))
         .route("/v1/jobs", get(list))
         .route("/v1/jobs/{job}", axum::routing::delete(forget))
         .route("/v1/jobs/{job}/checkpoints/latest", get(latest))
@@ -51,9 +54,16 @@ pub fn router(jobs: Arc<Jobs>) -> Router {
             let reason = "not with this method; see /v1/openapi.json";
             refuse(StatusCode::METHOD_NOT_ALLOWED, "not_found", reason)
         })
+        .layer(map_request(limit_body_silence))
         .layer(DefaultBodyLimit::max(MAX_PARAMETER_BYTES as usize))
         .layer(from_fn(from_this_host))
         .with_state(jobs)
+}
+
+/// The interface of a node whose store is not open yet: every request gets status 503 and the current `reason`.
+pub fn unavailable(reason: impl Fn() -> String + Clone + Send + Sync + 'static) -> Router {
+    let respond = move || std::future::ready(refuse(StatusCode::SERVICE_UNAVAILABLE, "not_ready", reason()));
+    Router::new().fallback(respond).layer(from_fn(from_this_host))
 }
 
 /// Whether `host`, as a request names it, is this host.
@@ -64,6 +74,17 @@ fn is_this_host(host: &str) -> bool {
     };
     let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
     name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+}
+
+/// Fails a body that stops arriving, so that its client does not hold a connection for ever.
+async fn limit_body_silence(request: Request) -> Request {
+    let next = |mut chunks: BodyDataStream| async {
+        let chunk = timeout(BODY_TIMEOUT, chunks.next())
+            .await
+            .unwrap_or_else(|late| Some(Err(axum::Error::new(late))));
+        chunk.map(|chunk| (chunk, chunks))
+    };
+    request.map(|body| Body::from_stream(stream::unfold(body.into_data_stream(), next).fuse()))
 }
 
 async fn from_this_host(request: Request, next: Next) -> Response {
@@ -204,6 +225,10 @@ async fn step_down(State(jobs): State<Arc<Jobs>>, headers: HeaderMap, body: Byte
         Ok(epoch) => answer(StatusCode::OK, &leader_in_words(&jobs, Some(epoch))),
         Err(error) => refused(&jobs, &error),
     }
+}
+
+async fn progress(State(jobs): State<Arc<Jobs>>) -> Response {
+    answer(StatusCode::OK, &json!({ "progress": jobs.store().progress() }))
 }
 
 async fn list(State(jobs): State<Arc<Jobs>>) -> Response {

@@ -181,6 +181,7 @@ mod tests {
     #[tokio::test]
     async fn messages_come_back_as_sent() {
         let start = Start {
+            bootstrap: Default::default(),
             version: VERSION,
             node: NodeId(3),
             plan: schema::example::plan(10),
@@ -272,6 +273,7 @@ mod tests {
             identity,
             peers,
             entry: Entry::Founds,
+            bootstrap: Default::default(),
             model: None,
         }));
         LineWriter::new(Vec::new()).send(&start).await.unwrap();

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use replication::lifeline::LifelineCount;
 use replication::suitability::Resources;
 use replication::transport::Traffic;
-use replication::{Epoch, NodeId, StoreEvent};
+use replication::{Bootstrap, Epoch, NodeId, StoreEvent};
 use schema::plan::Plan;
 use serde::{Deserialize, Serialize};
 use workloads::federated;
@@ -112,6 +112,8 @@ pub struct Start {
     /// Nodes that are there, this one included.
     pub peers: Vec<NodeId>,
     pub entry: Entry,
+    #[serde(default)]
+    pub bootstrap: Bootstrap,
     /// Where the node that leads at the end writes what was learned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<PathBuf>,
@@ -265,6 +267,8 @@ pub enum Lifecycle {
         round: u64,
         failure: Option<String>,
     },
+    /// Parameters or checkpoints have been moving to or from the node for a while.
+    Transferring,
     /// A client asks for one more node; the answer is [`ToNode::Peers`].
     NodeWanted,
     /// The node has left the cluster, and ends.

@@ -298,6 +298,7 @@ mod tests {
             identity: Identity(serde_json::Value::Null),
             peers: vec![NodeId(1), NodeId(2)],
             entry: Entry::Founds,
+            bootstrap: Default::default(),
             model: None,
         }))
     }

@@ -11,16 +11,20 @@ use std::net::SocketAddrV4;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use replication::lifeline::{Lifeline, LifelineCount};
 use replication::suitability::Resources;
 use replication::transport::Transport;
 use replication::work::{self, Spent};
-use replication::{AnyStore, NodeId, Observer, Site, Storage, StoreError, StoreEvent};
-use schema::plan::{CaptureMode, PlacementKind, Plan};
+use replication::{
+    AdmissionState, AnyStore, NodeId, Observer, Site, Storage, StorageError, StoreError, StoreEvent,
+    Supervisor,
+};
+use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use workloads::federated::Profile;
 use workloads::tensors;
 
@@ -35,6 +39,9 @@ use crate::resources;
 
 /// Where all processes of a host meet.
 const LOOPBACK_INTERFACE: &str = "lo";
+
+/// How often a node reports [`Lifecycle::Transferring`]: well within the controller's timeouts.
+const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Begins to capture this node's packets, as the plan says.
 pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<Capture>> {
     let plan = &start.plan;
@@ -86,6 +93,7 @@ pub(crate) struct Node {
     pub(crate) store: AnyStore,
     pub(crate) links: Arc<dyn Links>,
     storage: Option<Storage>,
+    supervisor: Supervisor,
     /// Where to write what was learned, if this node leads at the end.
     model: Option<PathBuf>,
     /// This node's suitability.
@@ -127,6 +135,7 @@ struct Changes {
     outbox: Outbox,
     /// Not that it has one more of the key-value workload's many batches.
     without_batches: bool,
+    admission: watch::Sender<Option<AdmissionState>>,
     observed: Option<Arc<Observed>>,
 }
 
@@ -135,15 +144,55 @@ impl Observer for Changes {
         if let Some(observed) = &self.observed {
             observed.observe(event.clone());
         }
+        if let StoreEvent::Admission { state } = &event {
+            self.admission.send_replace(Some(state.clone()));
+        }
         if !(self.without_batches && matches!(event, StoreEvent::Applied { .. })) {
             self.outbox.observe(event);
         }
     }
 }
 
+/// Carries out commands while the store is not open yet. Returns when the node is to finish.
+async fn obey_without_store(
+    plan: &Plan,
+    links: &dyn Links,
+    outbox: &Outbox,
+    commands: &mut mpsc::Receiver<Command>,
+) -> anyhow::Result<()> {
+    loop {
+        let reason = "the store is not open yet".to_owned();
+        match commands.recv().await {
+            Some(Command::Status { request_id }) => outbox.status(Status { request_id, ..Status::default() }),
+            Some(Command::Impair(impair)) => links.impair(plan, &impair),
+            Some(Command::Peers { nodes, .. }) => links.meet(plan, &nodes)?,
+            Some(Command::Put { round }) => {
+                outbox.event(NodeEvent::Node(Lifecycle::Written { round, failure: Some(reason) }))
+            }
+            Some(Command::Leave) => outbox.event(NodeEvent::Node(Lifecycle::LeaveFailed { reason })),
+            Some(Command::Finish) | None => return Ok(()),
+        }
+    }
+}
+
 impl Node {
-    /// Opens both planes and the store.
-    pub(crate) async fn open(start: &Start, outbox: &Outbox) -> anyhow::Result<Self> {
+    /// Opens both planes and, once the node is admitted to its cluster, the store. Returns `None` if it is told to
+    /// finish before that.
+    pub(crate) async fn open(
+        start: &Start,
+        outbox: &Outbox,
+        commands: &mut mpsc::Receiver<Command>,
+    ) -> anyhow::Result<Option<Self>> {
+        Self::open_observed(start, outbox, commands, watch::Sender::default()).await
+    }
+
+    /// Like [`open`](Self::open), and publishes what it waits for in `admission`.
+    pub(crate) async fn open_observed(
+        start: &Start,
+        outbox: &Outbox,
+        commands: &mut mpsc::Receiver<Command>,
+        admission: watch::Sender<Option<AdmissionState>>,
+    ) -> anyhow::Result<Option<Self>> {
         let plan = &start.plan;
         let simulation = Simulation::current();
         let planes = match &simulation {
@@ -173,6 +222,7 @@ impl Node {
         let observer = Arc::new(Changes {
             outbox: outbox.clone(),
             without_batches: plan.service().is_some(),
+            admission,
             observed: observed.clone(),
         });
         let storage = storage_of(plan, start.node).await?;
@@ -181,6 +231,8 @@ impl Node {
             storage: storage.clone(),
             lifeline,
             exchange: plan.exchange(),
+            carrier: matches!(plan.workload, WorkloadPlan::Federated(_)).then(|| learning.clone()),
+            adaptive: plan.backend.shared.adaptive,
             joins: start.entry != Entry::Founds,
             replaces: match start.entry {
                 Entry::Founds | Entry::Joins => None,
@@ -188,13 +240,25 @@ impl Node {
             },
             ..Site::new(replication.clone(), observer)
         };
+        let supervisor = site.supervisor.clone();
+
+        let site = tokio::select! {
+            biased;
+            site = replication::admit(&backend, site, start.bootstrap, rand::random()) => site?,
+            finished = obey_without_store(plan, links.as_ref(), outbox, commands) => {
+                tokio::join!(learning.close(), replication.close());
+                links.close();
+                return finished.map(|()| None);
+            }
+        };
         let store = replication::open(backend, site).await?;
         tracing::info!(node = %start.node, %store, "store open");
         if let Some(simulation) = simulation {
             simulation.keeps(start.node, store.clone());
         }
-        Ok(Self {
+        Ok(Some(Self {
             id: start.node,
+            supervisor,
             learning,
             replication,
             store,
@@ -204,7 +268,7 @@ impl Node {
             score,
             work_before,
             observed,
-        })
+        }))
     }
 
     /// Does what the controller wants until `job` is over, or the node is told to finish or has left; then closes everything.
@@ -217,7 +281,7 @@ impl Node {
         put: impl Fn(u64),
         job: impl Future<Output = anyhow::Result<()>> + Send,
     ) -> anyhow::Result<()> {
-        let mut job = Box::pin(job);
+        let mut job = Box::pin(self.supervise(outbox, Box::pin(job)));
         // Never ready until it is to leave.
         let mut leaving: Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>> =
             Box::pin(std::future::pending());
@@ -248,6 +312,31 @@ impl Node {
         drop((leaving, job));
         self.close(outbox).await;
         outcome
+    }
+
+    /// Runs `job` until it ends or the store fails. Meanwhile tells the controller of transfers, which it would otherwise
+    /// take for a stall.
+    pub(crate) async fn supervise(
+        &self,
+        outbox: &Outbox,
+        job: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let report_transfers = async {
+            let mut seen = 0;
+            loop {
+                tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
+                let progress = self.learning.progress(None) + self.replication.progress(None);
+                if std::mem::replace(&mut seen, progress) != progress {
+                    outbox.event(NodeEvent::Node(Lifecycle::Transferring));
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            Some(reason) = self.supervisor.failure() => Err(anyhow::Error::msg(reason)),
+            ended = job => ended,
+            never = report_transfers => never,
+        }
     }
 
     /// Shows this node's metrics until what is returned is dropped, if the plan says where. `round` counts where no job does.
@@ -292,7 +381,10 @@ impl Node {
     /// Why the job ended: a store whose disk failed stops, which says less than the disk's own words.
     pub(crate) async fn because_of_its_disk(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         match &self.storage {
-            Some(storage) => storage.flush().await.map_err(anyhow::Error::from).and(ended),
+            Some(storage) => match storage.flush().await {
+                Ok(()) | Err(StorageError::Closed { .. }) => ended,
+                Err(error) => Err(error.into()),
+            },
             None => ended,
         }
     }

@@ -155,6 +155,7 @@ fn store_event(event: &StoreEvent) -> Option<(&'static str, String)> {
         StoreEvent::CorruptBlob { from, digest } => {
             ("corrupt_blob", format!("from={from} digest={}", digest.to_hex()))
         }
+        StoreEvent::Admission { state } => ("admission", state.to_string()),
         StoreEvent::Disk { trouble } => ("disk", trouble.clone().unwrap_or_else(|| "well".into())),
         StoreEvent::FalseClaim { from, digest } => {
             ("false_claim", format!("from={from} digest={}", digest.to_hex()))

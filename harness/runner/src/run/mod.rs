@@ -466,7 +466,16 @@ impl Controller {
         let identity = identity.with_context(|| format!("there are no credentials for node {node}"))?;
         let (plan, peers, entry) = (self.trial.plan.clone(), self.peers(), self.entry(node));
         let model = self.model.clone();
-        let start = Start { version: VERSION, node, plan, identity, peers, entry, model };
+        let start = Start {
+            version: VERSION,
+            node,
+            plan,
+            identity,
+            peers,
+            entry,
+            bootstrap: Default::default(),
+            model,
+        };
         self.links.send(node, ToNode::Start(Box::new(start)));
         let impair = self.timeline.impairment(node);
         if impair != Impair::default() {

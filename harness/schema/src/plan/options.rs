@@ -35,6 +35,7 @@ impl Trial {
         let plan = &self.plan;
         let mut options = Options(Vec::new());
         options.store(&plan.backend);
+        options.flag("adaptive-window", plan.backend.shared.adaptive);
         options.flag("fast-failover", plan.backend.shared.fast_failover);
         let of_hosts = self.inventory.as_ref().map(|inventory| inventory.resources()).unwrap_or_default();
         for given in plan.suitability.iter().filter(|given| !of_hosts.contains(given)) {

@@ -34,6 +34,7 @@
 
 mod model;
 mod overhead;
+mod progress;
 mod tamper;
 
 use std::collections::BTreeMap;
@@ -50,6 +51,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use model::{Interfaces, Model, Pair, Scope, Timer};
 pub use model::{LinkSpec, NodeFaults, PACKET_BYTES};
 use overhead::KeepAlive;
+use progress::Flows;
 use tamper::Tamper;
 
 use super::count::FrameCounters;
@@ -94,6 +96,7 @@ struct Net {
     model: Mutex<Model>,
     endpoints: Mutex<BTreeMap<NodeId, Arc<Endpoint>>>,
     changes: Changes,
+    flows: Flows,
     timers: Mutex<JoinSet<()>>,
     /// Number of frames with a flipped bit that the codec refused, and that it accepted.
     refused: AtomicU64,
@@ -157,6 +160,7 @@ impl ChannelNetwork {
             model: Mutex::new(Model::new(seed, link, nodes, interfaces)),
             endpoints: Mutex::default(),
             changes: Changes::default(),
+            flows: Flows::default(),
             timers: Mutex::default(),
             refused: AtomicU64::new(0),
             undetected: AtomicU64::new(0),
@@ -351,6 +355,7 @@ impl Net {
     /// Delivers one message of `bytes`. Returns when it has arrived, which takes until cut links on its way
     /// are repaired.
     async fn carry(&self, from: &Endpoint, to: NodeId, lane: Lane, bytes: u64) {
+        let in_flight = (lane == Lane::Bulk).then(|| self.flows.begin(from.id, to));
         let departure = lock(&self.model).send(from.id, to, lane, bytes, Instant::now());
         let keep_alive = *lock(&self.keep_alive);
         let cost = match keep_alive {
@@ -386,6 +391,9 @@ impl Net {
             self.changes.until(|| lock(&self.model).carries(from.id, to).then_some(())).await;
             let retransmission = lock(&self.model).link.retransmission_timeout();
             sleep(retransmission).await;
+        }
+        if let Some(in_flight) = in_flight {
+            in_flight.arrived();
         }
         if let Some(to) = lock(&self.endpoints).get(&to) {
             let acknowledgement = match (keep_alive, lane) {
@@ -657,6 +665,11 @@ impl Transport for ChannelTransport {
         let model = lock(&self.net.model);
         let trip = |peer| (peer, model.round_trip(self.endpoint.id, peer));
         model.connected(self.endpoint.id).into_iter().map(trip).collect()
+    }
+
+    fn progress(&self, peer: Option<NodeId>) -> u64 {
+        let (model, local) = (lock(&self.net.model), self.endpoint.id);
+        self.net.flows.progress(local, peer, |peer| model.carries(local, peer) && model.carries(peer, local))
     }
 
     fn signer(&self) -> Arc<dyn Signer> {

@@ -376,12 +376,13 @@ impl Model {
 
     fn delay(&self, from: NodeId, to: NodeId) -> Duration {
         let distance = |node| self.distances.get(&node).copied().unwrap_or_default();
-        self.link.delay + distance(from) + distance(to)
+        let fault = self.faults.get(&from).map(|faults| faults.delay).unwrap_or_default();
+        self.link.delay + distance(from) + distance(to) + fault
     }
 
     /// Round-trip time of a small message on an idle link.
     pub(super) fn round_trip(&self, a: NodeId, b: NodeId) -> Duration {
-        self.delay(a, b) * 2 + self.link.jitter
+        self.delay(a, b) + self.delay(b, a) + self.link.jitter
     }
 
     pub(super) fn send(
@@ -393,8 +394,7 @@ impl Model {
         now: Instant,
     ) -> Departure {
         let LinkSpec { jitter, loss, .. } = self.link;
-        let delay =
-            self.delay(from, to) + self.faults.get(&from).map(|faults| faults.delay).unwrap_or_default();
+        let delay = self.delay(from, to);
         let (leaves, takes) = self.occupy(from, lane, bytes, now);
         let receiving = self.receiving(to, bytes);
         let loss = 1.0 - (1.0 - loss) * (1.0 - self.lost_share(from, to).min(1.0));

@@ -39,8 +39,11 @@ use crate::checkpoint::NodeId;
 use crate::transport::identity::CLIENT;
 use crate::transport::{Lane, frame};
 
-/// Default timeout of a handshake with its greeting. After it the node dials again.
+/// Default time for a peer's first reply in a handshake. After it the node dials again.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A whole handshake with its greeting may take this many times as long as the first reply.
+const HANDSHAKE_ROUND_TRIPS: u32 = 4;
 
 /// How long the node with the higher id waits for a connection before it dials.
 pub const HIGHER_ID_DELAY: Duration = Duration::from_millis(100);
@@ -219,7 +222,8 @@ pub(super) async fn maintain(
         if shared.pool.live(peer, lane).is_some() {
             continue;
         }
-        let result = timeout(shared.config.handshake_timeout, dial(&shared, &endpoint, peer, lane)).await;
+        let limit = shared.config.handshake_timeout * HANDSHAKE_ROUND_TRIPS;
+        let result = timeout(limit, dial(&shared, &endpoint, peer, lane)).await;
         drop(turn);
         match result.unwrap_or_else(|_| Err(Failure::Lost("no answer".into()))) {
             Ok((link, counting)) => {
@@ -260,8 +264,13 @@ async fn dial(
 ) -> Result<(Link, Counting), Failure> {
     let (addr, config) = shared.route_to(peer, lane).ok_or_else(|| Failure::Lost("no address".into()))?;
     let name = shared.config.identity.name_of(peer);
-    let connecting =
+    let mut connecting =
         endpoint.connect_with(config, addr, &name).map_err(|error| Failure::Lost(error.to_string()))?;
+    let connecting = async {
+        let first_reply = timeout(shared.config.handshake_timeout, connecting.handshake_data()).await;
+        first_reply.map_err(|_| Failure::Lost("no answer".into()))??;
+        Ok::<_, Failure>(connecting.await?)
+    };
     let connection = tokio::select! {
         biased;
         // The first packet was lost, because the peer had yet to begin, and the peer has dialled meanwhile. It admits nobody without a
@@ -308,7 +317,8 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
         let shared = shared.clone();
         serving.spawn(async move {
             let addr = incoming.remote_address();
-            let result = timeout(shared.config.handshake_timeout, accept_connection(&shared, incoming)).await;
+            let limit = shared.config.handshake_timeout * HANDSHAKE_ROUND_TRIPS;
+            let result = timeout(limit, accept_connection(&shared, incoming)).await;
             drop(slot);
             match result.unwrap_or_else(|_| Err(Failure::Lost("handshake not completed".into()))) {
                 Ok((admitted, mut answer)) => {

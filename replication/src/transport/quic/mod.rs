@@ -480,6 +480,10 @@ impl Transport for QuicTransport {
         self.shared.pool.round_trips()
     }
 
+    fn progress(&self, peer: Option<NodeId>) -> u64 {
+        self.shared.pool.bulk_stream_frames(peer)
+    }
+
     fn signer(&self) -> Arc<dyn Signer> {
         self.shared.signer.clone()
     }

@@ -123,6 +123,15 @@ impl Pool {
         peers.filter_map(|peer| Some((peer, state.live(peer, Lane::Control)?.connection.rtt()))).collect()
     }
 
+    /// STREAM frames sent and received on the bulk connections to `peer`, or to all peers. Keep-alives do not count,
+    /// and congestion control stops a sender whose frames do not arrive.
+    pub(super) fn bulk_stream_frames(&self, peer: Option<NodeId>) -> u64 {
+        let state = lock(&self.state);
+        let wanted = |link: &&Link| link.lane == Lane::Bulk && peer.is_none_or(|peer| peer == link.peer);
+        let stats = state.links.values().filter(wanted).map(|link| link.connection.stats());
+        stats.map(|stats| stats.frame_tx.stream + stats.frame_rx.stream).sum()
+    }
+
     /// Adds an authenticated connection. Returns its entry, and the connection that it replaces, if that is
     /// still open.
     pub(super) fn admit(

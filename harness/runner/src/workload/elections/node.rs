@@ -26,9 +26,9 @@ const WAITING_WRITES: usize = 16;
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
-    commands: mpsc::Receiver<Command>,
+    mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
-    let node = Node::open(&start, &outbox).await?;
+    let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     let (writes, rounds) = mpsc::channel(WAITING_WRITES);
     let put = |round| {

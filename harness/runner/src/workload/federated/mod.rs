@@ -15,7 +15,7 @@ use workloads::federated::{Config, EngineKind, Event};
 
 use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, list};
-use crate::control::NodeEvent;
+use crate::control::{Lifecycle, NodeEvent};
 use crate::meter::Usage;
 use crate::progress::Progress;
 use crate::record::{FailoverSummary, FinalCheckpoint, RunSummary, Sent, Summary, is_progress};
@@ -50,6 +50,9 @@ pub(crate) struct Federated {
     awake: Option<Awake>,
     /// When something was last heard of the job.
     heard: Duration,
+    /// Rounds that were started since then.
+    attempts: u32,
+    /// When the job completed, or bytes last moved after that.
     completed: Option<Duration>,
 }
 
@@ -128,7 +131,7 @@ impl Workload for Federated {
 
 impl Federated {
     pub(crate) fn new(job: Config) -> Self {
-        Self { job, awake: None, heard: Duration::ZERO, completed: None }
+        Self { job, awake: None, heard: Duration::ZERO, attempts: 0, completed: None }
     }
 
     fn now(&mut self) -> Duration {
@@ -139,9 +142,15 @@ impl Federated {
     /// Takes note of an event; returns how the run ends, if it does.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
         if is_progress(event) {
-            self.heard = self.now();
+            (self.heard, self.attempts) = (self.now(), 0);
         }
         match event {
+            NodeEvent::Federated(Event::RoundStarted { .. }) => self.attempts += 1,
+            // The transfers of a round that is repeated again and again are no progress.
+            NodeEvent::Node(Lifecycle::Transferring) if self.attempts <= 2 => {
+                self.heard = self.now();
+                self.completed = self.completed.map(|_| self.heard);
+            }
             NodeEvent::Federated(Event::JobFailed { reason, .. }) => {
                 return Ok(Some(Ending::Failed(reason.clone())));
             }

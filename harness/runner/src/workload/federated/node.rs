@@ -23,10 +23,10 @@ use crate::node::Node;
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
-    commands: mpsc::Receiver<Command>,
+    mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let job = start.plan.job().context("the plan is of another workload")?;
-    let node = Node::open(&start, &outbox).await?;
+    let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     let participant = participant(&node, &start, job, &outbox).await?;
     let job = async { federated::run(participant).await.map_err(anyhow::Error::from) };

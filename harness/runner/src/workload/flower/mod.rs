@@ -24,6 +24,7 @@ pub(super) mod node;
 mod processes;
 pub mod relay;
 
+use replication::AdmissionState;
 use schema::plan::workload::flower::Flower;
 use tokio::sync::mpsc;
 
@@ -49,4 +50,21 @@ pub(super) async fn run(
     let processes = Processes::of_this_program()?.with("TMPDIR", scratch.path().into());
     let run = prepare(setup, processes, progress, stops).await?;
     Box::pin(run::carry_out(run, Federated::new(flower.job))).await
+}
+
+/// Describes `state` to an operator of `harness serve`, with what to do about it.
+pub(crate) fn with_remedy(state: &AdmissionState) -> String {
+    let remedy = match state {
+AdmissionState::Empty { .. } => "A new cluster starts once all hosts run; to start it with a majority, restart one host with --bootstrap".into(),
+AdmissionState::NoQuorum { intact, unreachable } => {
+let host = intact.first().map_or("the host with the newest store".into(), |node| format!("node {node}"));
+let first = if unreachable.is_empty() { "To" } else { "Start the unreachable hosts. If they are lost, to" };
+format!("Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
+                 restart {host} once with `harness serve --recover` and its usual options")
+}
+AdmissionState::OtherCluster { recovered: true, .. } => "To rejoin, stop this host, move its store away and start it again".into(),
+AdmissionState::OtherBackend { .. } => "Give all hosts the same --backend".into(),
+_ => return state.to_string(),
+};
+    format!("{state}. {remedy}")
 }

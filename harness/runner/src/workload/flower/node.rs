@@ -7,20 +7,23 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use async_trait::async_trait;
 use axum::Router;
+use axum::extract::Request;
 use replication::NodeId;
 use replication::transport::{Frame, Handler, Refusal};
 use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tower::ServiceExt as _;
 use workloads::federated::Event;
 use workloads::jobs::{Jobs, LET_ME_LEAD, rest};
 
 use super::course::Course;
 use super::processes::Programs;
 use super::relay::{RELAYED, Relay};
+use super::with_remedy;
 use crate::control::Start;
 use crate::control::node_end::{Command, Outbox};
 use crate::http::service::accept;
@@ -28,7 +31,7 @@ use crate::node::Node;
 
 /// Connections that are served at once; others wait.
 const MAX_CONNECTIONS: usize = 256;
-/// How long a request may take: a large checkpoint goes over slow links before it is acknowledged.
+/// How long a request of a SuperNode may take.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Answers other nodes.
@@ -56,12 +59,23 @@ impl Handler for Peer {
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
-    commands: mpsc::Receiver<Command>,
+    mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let WorkloadPlan::Flower(flower) = &start.plan.workload else { bail!("the plan is of another workload") };
-    let node = Node::open(&start, &outbox).await?;
-    let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     let at = |port| Flower::address(&start.plan, start.node, port);
+    // Ends with this function.
+    let mut serving = JoinSet::new();
+    let (admission, waiting) = watch::channel(None);
+    let reason = move || waiting.borrow().as_ref().map_or_else(|| "the node is starting".into(), with_remedy);
+    let (routes, current) = watch::channel(rest::unavailable(reason));
+    let route = move |request: Request| current.borrow().clone().oneshot(request);
+    // The store gives up a write that makes no progress, however long it has taken so far.
+    serve(&mut serving, at(flower.http_port), Router::new().fallback(route), Duration::MAX).await?;
+    let Some(node) = Node::open_observed(&start, &outbox, &mut commands, admission).await? else {
+        return Ok(());
+    };
+    let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
+
     let course =
         Arc::new(Course::new(node.clone(), outbox.clone(), flower.job.rounds, start.plan.members.len()));
     let observer = course.clone();
@@ -72,9 +86,7 @@ pub(crate) async fn run(
         node.replication.connected(),
         Arc::new(move |used| observer.used(used)),
     ));
-    // Ends with this function.
-    let mut serving = JoinSet::new();
-    serve(&mut serving, at(flower.http_port), rest::router(jobs.clone())).await?;
+    drop(routes.send_replace(rest::router(jobs.clone())));
     let (mut relay, mut programs) = (None, None);
     if let Some(app) = &flower.app {
         programs = Some(Programs::new(&start.plan, start.node, flower, app)?);
@@ -84,7 +96,7 @@ pub(crate) async fn run(
         let (store, learning) = (node.store.clone(), node.learning.clone());
         let nodes = u32::try_from(start.plan.members.len())?;
         let own = Arc::new(Relay::new(start.node, nodes, store, learning, superlink, course));
-        serve(&mut serving, at(app.fleet_port), own.clone().router()).await?;
+        serve(&mut serving, at(app.fleet_port), own.clone().router(), REQUEST_TIMEOUT).await?;
         relay = Some(own);
     }
     node.learning.serve(Arc::new(Peer { jobs, relay }));
@@ -105,8 +117,13 @@ pub(crate) async fn run(
     programs.as_ref().map_or(Ok(()), Programs::outcome)
 }
 
-async fn serve(serving: &mut JoinSet<()>, at: SocketAddr, service: Router) -> anyhow::Result<()> {
+async fn serve(
+    serving: &mut JoinSet<()>,
+    at: SocketAddr,
+    service: Router,
+    within: Duration,
+) -> anyhow::Result<()> {
     let listener = TcpListener::bind(at).await.with_context(|| format!("cannot serve HTTP at {at}"))?;
-    serving.spawn(accept(listener, service, MAX_CONNECTIONS, REQUEST_TIMEOUT));
+    serving.spawn(accept(listener, service, MAX_CONNECTIONS, within));
     Ok(())
 }

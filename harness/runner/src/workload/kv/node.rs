@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use replication::NodeId;
 use schema::plan::Plan;
 use tokio::runtime::Handle;
@@ -59,7 +60,7 @@ async fn serve(
 ) -> anyhow::Result<()> {
     let plan = &start.plan;
     let service = plan.service().context("the plan is of another workload")?;
-    let node = Node::open(&start, &outbox).await?;
+    let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let (admissions, mut asked) = mpsc::channel(WAITING_ADMISSIONS);
     let configuration = serde_json::to_string(&service.load)?;
     let meter = node.observed.clone().map(|observed| observed as Arc<dyn Meter>);
@@ -81,14 +82,14 @@ async fn serve(
         _ => None,
     };
     let outcome = {
-        let mut serving = pin!(server.run());
+        let mut serving = pin!(node.supervise(&outbox, server.run().map(Ok)));
         loop {
             tokio::select! {
-                () = &mut serving => {
+                ended = &mut serving => {
                     if server.has_left() {
                         outbox.event(NodeEvent::Node(Lifecycle::Left));
                     }
-                    break node.because_of_its_disk(Ok(())).await;
+                    break node.because_of_its_disk(ended).await;
                 }
                 Some(admission) = asked.recv() => {
                     waiting.push_back(admission);

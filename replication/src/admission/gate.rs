@@ -1,0 +1,356 @@
+//! The layer between a backend and its transport. It stamps every message with the sender's cluster and
+//! [`Mark`], keeps other clusters out, and answers peers that are starting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::standing::{ClusterId, Mark, Report, Standing, Ticket};
+use crate::changes::Changes;
+use crate::checkpoint::{Digest, Epoch, NodeId};
+use crate::config::Site;
+use crate::event::{AdmissionState, Observer, StoreEvent};
+use crate::refill::{Donor, Refill};
+use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::transport::signer::Signer;
+use crate::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
+use crate::wire;
+
+/// Table with one row: the [`Standing`].
+const STANDING: &str = "admission";
+/// Table of the highest mark of each peer.
+const WITNESSED: &str = "admission_witnessed";
+
+/// Precedes the head of every frame. `None` from a node that is not admitted.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Stamp {
+    cluster: ClusterId,
+    /// Left out until the sender has asked which mark the receiver saw before, so as not to overwrite that.
+    mark: Option<Mark>,
+}
+
+pub(super) struct State {
+    pub(super) standing: Standing,
+    pub(super) incarnation: u32,
+    pub(super) admitted: bool,
+    /// What this node waits for, once that was reported.
+    pub(super) waiting: Option<AdmissionState>,
+    /// Peers that have confirmed that this store was not rolled back.
+    pub(super) confirmed: BTreeSet<NodeId>,
+    witnessed: BTreeMap<NodeId, Mark>,
+    /// Peers that have turned a request away. They get no bulk data.
+    excluded: BTreeSet<NodeId>,
+    /// The last problem that was reported about each peer.
+    problems: BTreeMap<NodeId, AdmissionState>,
+    leads: Option<Epoch>,
+}
+
+pub(super) struct Gate {
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) storage: Storage,
+    pub(super) backend: Box<dyn Refill>,
+    observer: Arc<dyn Observer>,
+    state: Mutex<State>,
+    changes: Changes,
+}
+
+impl Gate {
+    /// Loads the standing of `storage`. An empty one gets `ticket`.
+    pub(super) async fn open(
+        site: &Site,
+        storage: Storage,
+        backend: Box<dyn Refill>,
+        ticket: Ticket,
+    ) -> Result<Arc<Self>, StorageError> {
+        let standing = match storage.load(STANDING)?.first() {
+            Some((_, standing)) => storage.decode(standing)?,
+            // Written by an earlier version, or by `Survivor::seed`.
+            None if storage.is_claimed()? || !storage.dump(backend.tables())?.is_empty() => {
+                Standing::Member(Default::default())
+            }
+            None => {
+                storage.write(standing_row(Batch::default(), &Standing::Empty(ticket)));
+                storage.flush().await?;
+                Standing::Empty(ticket)
+            }
+        };
+        let decode = |(peer, mark): (Bytes, Bytes)| Ok((storage.decode(&peer)?, storage.decode(&mark)?));
+        let state = State {
+            standing,
+            incarnation: storage.incarnation()?,
+            admitted: false,
+            waiting: None,
+            confirmed: BTreeSet::new(),
+            witnessed: storage
+                .load(WITNESSED)?
+                .into_iter()
+                .map(decode)
+                .collect::<Result<_, StorageError>>()?,
+            excluded: BTreeSet::new(),
+            problems: BTreeMap::new(),
+            leads: None,
+        };
+        let (transport, observer) = (site.transport.clone(), site.observer.clone());
+        Ok(Arc::new(Self {
+            transport,
+            storage,
+            backend,
+            observer,
+            state: Mutex::new(state),
+            changes: Changes::default(),
+        }))
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        Mark { incarnation: self.state().incarnation, commits: self.storage.commits() }
+    }
+
+    /// Commits `standing` together with `rows`. Peers see it only once it is durable.
+    pub(super) async fn commit(&self, standing: Standing, rows: Batch) -> Result<(), StorageError> {
+        self.storage.write(standing_row(rows, &standing));
+        self.storage.flush().await?;
+        let incarnation = self.storage.incarnation()?;
+        let mut state = self.state();
+        (state.standing, state.incarnation) = (standing, incarnation);
+        Ok(())
+    }
+
+    /// Reports what this node waits for, if that has changed.
+    pub(super) fn report(&self, state: AdmissionState) {
+        if self.state().waiting.replace(state.clone()).as_ref() != Some(&state) {
+            self.observe(StoreEvent::Admission { state });
+            self.changes.notify();
+        }
+    }
+
+    /// Reports a problem of `peer`, unless it is known already.
+    fn report_peer(&self, peer: NodeId, problem: AdmissionState) {
+        let mut state = self.state();
+        let news = state.admitted && !state.problems.values().any(|known| *known == problem);
+        if state.admitted {
+            state.problems.insert(peer, problem.clone());
+        }
+        drop(state);
+        if news {
+            self.observe(StoreEvent::Admission { state: problem });
+        }
+    }
+
+    fn stamp(&self, to: NodeId, frame: Frame) -> Frame {
+        let (mark, state) = (self.mark(), self.state());
+        let cluster = state.standing.cluster().filter(|_| state.admitted);
+        let stamp = cluster.map(|cluster| Stamp {
+            cluster: cluster.id,
+            mark: state.confirmed.contains(&to).then_some(mark),
+        });
+        Frame { head: [wire::encode(&stamp), frame.head].concat().into(), ..frame }
+    }
+
+    /// Records the stamp of a message from `peer`. Returns whether both nodes are members of the same cluster.
+    fn witness(&self, peer: NodeId, stamp: Option<Stamp>) -> bool {
+        let mut guard = self.state();
+        let state = &mut *guard;
+        let (Some(stamp), Standing::Member(own), true) = (stamp, &mut state.standing, state.admitted) else {
+            return false;
+        };
+        if stamp.cluster != own.id {
+            let recovered = stamp.cluster.generation > own.id.generation;
+            drop(guard);
+            self.report_peer(peer, AdmissionState::OtherCluster { peer, recovered });
+            return false;
+        }
+        state.excluded.remove(&peer);
+        state.problems.remove(&peer);
+        // These rows cost no fsync of their own: they become durable with the next write.
+        if own.invited.remove(&peer).is_some() {
+            self.storage.write(standing_row(Batch::default(), &state.standing));
+        }
+        if let Some(mark) = stamp.mark.filter(|mark| Some(mark) > state.witnessed.get(&peer)) {
+            state.witnessed.insert(peer, mark);
+            let mut row = Batch::default();
+            row.put(WITNESSED, wire::encode(&peer), wire::encode(&mark));
+            self.storage.write(row);
+        }
+        true
+    }
+
+    /// Sends a stamped request. Returns the response, and whether it is from a member of this node's cluster.
+    pub(super) async fn request(
+        &self,
+        peer: NodeId,
+        class: Class,
+        request: Frame,
+    ) -> Result<(Frame, bool), TransportError> {
+        let response = self.transport.request(peer, class, self.stamp(peer, request)).await?;
+        let (stamp, response) =
+            unstamp(response).map_err(|Refusal(reason)| TransportError::Interrupted { peer, reason })?;
+        Ok((response, self.witness(peer, stamp)))
+    }
+
+    /// A copy of this store with every write so far.
+    pub(super) async fn donor(&self) -> Result<Donor, StorageError> {
+        self.storage.flush().await?;
+        Ok(Donor { tables: self.storage.dump(self.backend.tables())?, leads: self.state().leads })
+    }
+
+    fn on_survey(&self, from: NodeId, waiting: Option<AdmissionState>) -> Frame {
+        // The remedy is a command on an intact host, so it is reported there too.
+        if let Some(problem @ AdmissionState::NoQuorum { .. }) = waiting {
+            self.report_peer(from, problem);
+        }
+        let state = self.state();
+        let report = Report {
+            protocol: self.backend.protocol().into(),
+            standing: state.standing.clone(),
+            witnessed: state.witnessed.get(&from).copied(),
+        };
+        Frame::new(0, wire::encode(&report))
+    }
+}
+
+fn standing_row(mut rows: Batch, standing: &Standing) -> Batch {
+    rows.put(STANDING, STANDING, wire::encode(standing));
+    rows
+}
+
+pub(super) fn unstamp(frame: Frame) -> Result<(Option<Stamp>, Frame), Refusal> {
+    let (stamp, head) = postcard::take_from_bytes(&frame.head)
+        .map_err(|error| Refusal(format!("malformed stamp: {error}")))?;
+    Ok((stamp, Frame { head: frame.head.slice_ref(head), ..frame }))
+}
+
+impl Observer for Gate {
+    fn observe(&self, event: StoreEvent) {
+        if let StoreEvent::AggregatorChanged { epoch } = event {
+            self.state().leads = epoch.filter(|epoch| epoch.node == self.transport.local());
+        }
+        self.observer.observe(event);
+    }
+}
+
+/// Answers admission requests, and passes other requests of members to the backend.
+pub(super) struct Inbox {
+    gate: Arc<Gate>,
+    backend: OnceLock<Arc<dyn Handler>>,
+}
+
+impl Inbox {
+    /// Starts to serve. The transport owns the result, and drops it with the backend's handler when it closes.
+    pub(super) fn serve(gate: &Arc<Gate>) -> Weak<Self> {
+        let inbox = Arc::new(Self { gate: gate.clone(), backend: OnceLock::new() });
+        gate.transport.serve(inbox.clone());
+        Arc::downgrade(&inbox)
+    }
+
+    /// Waits for the backend during an ordinary start. Returns `None` if that will take longer.
+    async fn backend(&self) -> Option<&Arc<dyn Handler>> {
+        let decided = || self.backend.get().is_some() || self.gate.state().waiting.is_some();
+        self.gate.changes.until(|| decided().then(|| self.backend.get())).await
+    }
+}
+
+#[async_trait]
+impl Handler for Inbox {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let (gate, (stamp, request)) = (&self.gate, unstamp(request)?);
+        if request.tag == wire::ADMISSION_SURVEY {
+            gate.witness(from, stamp);
+            return Ok(gate.stamp(from, gate.on_survey(from, wire::decode(&request.head)?)));
+        }
+        let Some(backend) = self.backend().await else {
+            return Ok(Frame::new(0, wire::encode(&None::<Stamp>)));
+        };
+        let unreadable = |error: StorageError| Refusal(error.to_string());
+        let response = match request.tag {
+            wire::ADMISSION_TABLES => {
+                Frame::default().with_segment(wire::encode(&gate.donor().await.map_err(unreadable)?))
+            }
+            wire::ADMISSION_BLOB => {
+                let digest: Digest = wire::decode(&request.head)?;
+                let bytes = BlobTable::read(&gate.storage, digest).await.map_err(unreadable)?;
+                Frame::new(0, wire::encode(&bytes.is_some())).with_segment(bytes.unwrap_or_default())
+            }
+            _ if gate.witness(from, stamp) => backend.handle(from, request).await?,
+            // The stamp tells the sender why.
+            _ => Frame::default(),
+        };
+        Ok(gate.stamp(from, response))
+    }
+}
+
+/// The transport of an admitted backend. Nodes that are not members of its cluster are unreachable.
+pub(super) struct Gated {
+    pub(super) gate: Arc<Gate>,
+    pub(super) inbox: Weak<Inbox>,
+    /// Aborted when the backend drops its transport.
+    pub(super) _tasks: JoinSet<()>,
+}
+
+impl fmt::Debug for Gated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.gate.transport.fmt(f)
+    }
+}
+
+#[async_trait]
+impl Transport for Gated {
+    fn local(&self) -> NodeId {
+        self.gate.transport.local()
+    }
+
+    fn peers(&self) -> Vec<NodeId> {
+        self.gate.transport.peers()
+    }
+
+    async fn request(&self, peer: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError> {
+        if class.lane() == Lane::Control || !self.gate.state().excluded.contains(&peer) {
+            if let (response, true) = self.gate.request(peer, class, request).await? {
+                return Ok(response);
+            }
+            self.gate.state().excluded.insert(peer);
+        }
+        Err(TransportError::Unreachable { peer })
+    }
+
+    fn serve(&self, handler: Arc<dyn Handler>) {
+        if let Some(inbox) = self.inbox.upgrade() {
+            inbox.backend.get_or_init(|| handler);
+            self.gate.changes.notify();
+        }
+    }
+
+    fn connected(&self) -> watch::Receiver<Vec<NodeId>> {
+        self.gate.transport.connected()
+    }
+
+    fn round_trips(&self) -> Vec<(NodeId, Duration)> {
+        self.gate.transport.round_trips()
+    }
+
+    fn progress(&self, peer: Option<NodeId>) -> u64 {
+        self.gate.transport.progress(peer)
+    }
+
+    fn signer(&self) -> Arc<dyn Signer> {
+        self.gate.transport.signer()
+    }
+
+    fn traffic(&self) -> Traffic {
+        self.gate.transport.traffic()
+    }
+
+    async fn close(&self) {
+        self.gate.transport.close().await;
+    }
+}

@@ -1,0 +1,224 @@
+//! What a store knows about its place in the cluster, and what a starting node concludes from its peers. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::Bootstrap;
+use crate::checkpoint::NodeId;
+use crate::event::AdmissionState;
+use crate::settings::majority_of;
+
+/// A random number that identifies a store until it is admitted.
+pub(super) type Ticket = u64;
+
+/// Tells apart clusters of the same hosts. Stores that predate admission have the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct ClusterId {
+    /// Number of disaster recoveries.
+    pub(super) generation: u32,
+    nonce: u32,
+}
+
+/// How far a node's store has come. It only decreases if the store is lost or rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Mark {
+    /// Number of times that the store was refilled.
+    pub(super) incarnation: u32,
+    pub(super) commits: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Cluster {
+    pub(super) id: ClusterId,
+    /// The stores that took part in the bootstrap or recovery, and have not been seen as members yet. They have
+    /// never voted in this cluster, so they need no quorum to join it.
+    pub(super) invited: BTreeMap<NodeId, Ticket>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Standing {
+    Empty(Ticket),
+    /// The store is an old copy of one from this cluster.
+    RolledBack(Ticket, ClusterId),
+    Member(Cluster),
+}
+
+impl Standing {
+    fn ticket(&self) -> Option<Ticket> {
+        match self {
+            Self::Empty(ticket) | Self::RolledBack(ticket, _) => Some(*ticket),
+            Self::Member(_) => None,
+        }
+    }
+
+    pub(super) fn cluster(&self) -> Option<&Cluster> {
+        match self {
+            Self::Member(cluster) => Some(cluster),
+            Self::Empty(_) | Self::RolledBack(..) => None,
+        }
+    }
+}
+
+/// A peer's answer to a starting node.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) protocol: String,
+    pub(super) standing: Standing,
+    /// The highest mark that the peer has seen of the node that asks.
+    pub(super) witnessed: Option<Mark>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Start with the store as it is.
+    Start(Cluster),
+    /// Record that the store was rolled back.
+    Demote(ClusterId),
+    /// Rebuild the store from the members of this cluster.
+    Refill {
+        cluster: Cluster,
+        needs_quorum: bool,
+    },
+    /// Form a new cluster, unless the members of the old one are still a quorum.
+    Recover {
+        old: ClusterId,
+        new: Cluster,
+    },
+    Wait(AdmissionState),
+}
+
+/// What a starting node knows after asking its peers once.
+#[derive(Debug)]
+pub(super) struct Survey<'a> {
+    pub(super) local: NodeId,
+    pub(super) protocol: &'a str,
+    pub(super) standing: Standing,
+    /// The mark with which this node started.
+    pub(super) mark: Mark,
+    /// All other nodes.
+    pub(super) peers: BTreeSet<NodeId>,
+    pub(super) reports: BTreeMap<NodeId, Report>,
+    pub(super) byzantine_nodes: usize,
+    /// Whether every running peer has had time to connect.
+    pub(super) settled: bool,
+}
+
+impl Survey<'_> {
+    /// `joins` is [`Site::joins`](crate::Site::joins), and `nonce` a random number.
+    pub(super) fn decide(&self, bootstrap: Bootstrap, joins: bool, nonce: u64) -> Step {
+        let unreachable = self.unreachable();
+        let heard_enough = self.settled || unreachable.is_empty();
+        let has_majority = heard_enough && self.reports.len() + 1 >= majority_of(self.peers.len() + 1);
+        let newest = self.newest_cluster();
+        let own = match &self.standing {
+            Standing::Empty(_) => None,
+            Standing::RolledBack(_, id) | Standing::Member(Cluster { id, .. }) => Some(*id),
+        };
+        if let Some((own, newest)) = own.zip(newest) {
+            let members = self.members_of(newest);
+            if newest.generation > own.generation && members.len() > self.byzantine_nodes {
+                return Step::Wait(AdmissionState::OtherCluster { peer: members[0], recovered: true });
+            }
+        }
+        if let Standing::Member(cluster) = &self.standing
+            && self.witnessed(cluster.id) > Some(self.mark)
+        {
+            return Step::Demote(cluster.id);
+        }
+        if let Some(old) = own.filter(|_| bootstrap == Bootstrap::Recover) {
+            let id = ClusterId { generation: old.generation.saturating_add(1), nonce: nonce as u32 };
+            let recover = Step::Recover { old, new: Cluster { id, invited: self.tickets() } };
+            return if has_majority {
+                recover
+            } else {
+                Step::Wait(AdmissionState::Connecting { unreachable })
+            };
+        }
+        let ticket = match &self.standing {
+            Standing::Member(cluster) if heard_enough => return Step::Start(cluster.clone()),
+            Standing::Member(_) => return Step::Wait(AdmissionState::Connecting { unreachable }),
+            Standing::Empty(ticket) | Standing::RolledBack(ticket, _) => *ticket,
+        };
+        if let Some((peer, report)) = self.reports.iter().find(|(_, report)| report.protocol != self.protocol)
+        {
+            return Step::Wait(AdmissionState::OtherBackend {
+                peer: *peer,
+                backend: report.protocol.clone(),
+            });
+        }
+        if let Some(id) = own.or(newest) {
+            let mut cluster = self.cluster(id);
+            let invited = cluster.invited.remove(&self.local) == Some(ticket);
+            let is_new = (invited && id.generation == 0) || (joins && self.witnessed(id).is_none());
+            return if is_new && own.is_none() {
+                Step::Start(cluster)
+            } else {
+                Step::Refill { cluster, needs_quorum: !invited }
+            };
+        }
+        if !self.reports.values().all(|report| matches!(report.standing, Standing::Empty(_))) {
+            return Step::Wait(self.no_quorum(ClusterId::default()));
+        }
+        if joins || !(unreachable.is_empty() || (bootstrap == Bootstrap::Majority && has_majority)) {
+            return Step::Wait(AdmissionState::Empty { unreachable });
+        }
+        let invited = self.tickets();
+        // Nodes that get here at the same time choose the same id.
+        let lowest = invited.range(..self.local).next().map_or(ticket, |(_, ticket)| *ticket);
+        Step::Start(Cluster { id: ClusterId { generation: 0, nonce: lowest as u32 }, invited })
+    }
+
+    pub(super) fn unreachable(&self) -> Vec<NodeId> {
+        self.peers.iter().copied().filter(|peer| !self.reports.contains_key(peer)).collect()
+    }
+
+    /// The peers with an intact store of cluster `id`.
+    pub(super) fn members_of(&self, id: ClusterId) -> Vec<NodeId> {
+        let is_member = |report: &Report| report.standing.cluster().is_some_and(|cluster| cluster.id == id);
+        self.reports.iter().filter(|(_, report)| is_member(report)).map(|(peer, _)| *peer).collect()
+    }
+
+    /// The state to report if the members of cluster `id` cannot refill this node.
+    pub(super) fn no_quorum(&self, id: ClusterId) -> AdmissionState {
+        AdmissionState::NoQuorum { intact: self.members_of(id), unreachable: self.unreachable() }
+    }
+
+    /// The incarnation of this store after a refill.
+    pub(super) fn next_incarnation(&self, id: ClusterId) -> u32 {
+        self.witnessed(id).unwrap_or(self.mark).max(self.mark).incarnation.saturating_add(1)
+    }
+
+    /// The highest mark of this node that an honest member of cluster `id` has seen.
+    fn witnessed(&self, id: ClusterId) -> Option<Mark> {
+        let mut marks: Vec<Mark> =
+            self.members_of(id).iter().filter_map(|peer| self.reports[peer].witnessed).collect();
+        marks.sort();
+        marks.into_iter().nth_back(self.byzantine_nodes)
+    }
+
+    fn tickets(&self) -> BTreeMap<NodeId, Ticket> {
+        self.reports.iter().filter_map(|(peer, report)| Some((*peer, report.standing.ticket()?))).collect()
+    }
+
+    fn clusters(&self) -> impl Iterator<Item = &Cluster> {
+        self.reports.values().filter_map(|report| report.standing.cluster())
+    }
+
+    /// The most recently recovered cluster of the peers, preferably one with an honest member.
+    fn newest_cluster(&self) -> Option<ClusterId> {
+        let ids: BTreeSet<ClusterId> = self.clusters().map(|cluster| cluster.id).collect();
+        ids.into_iter().max_by_key(|id| {
+            let members = self.members_of(*id).len();
+            (members > self.byzantine_nodes, id.generation, members)
+        })
+    }
+
+    /// Cluster `id`, with the invitations that no member has seen used.
+    fn cluster(&self, id: ClusterId) -> Cluster {
+        let mut views = self.clusters().filter(|cluster| cluster.id == id);
+        let mut invited = views.next().map(|view| view.invited.clone()).unwrap_or_default();
+        views.for_each(|view| invited.retain(|node, ticket| view.invited.get(node) == Some(ticket)));
+        Cluster { id, invited }
+    }
+}

@@ -1,0 +1,42 @@
+//! Rebuilds a lost store: the highest epoch of all donors, and their checkpoints, merged as in a failover.
+
+use std::collections::BTreeSet;
+
+use super::config::BackupConfig;
+use super::failover::merge;
+use super::node::EPOCH;
+use crate::acknowledged::Acknowledged;
+use crate::archive::{CHECKPOINTS, NODE_STATE};
+use crate::checkpoint::{Digest, Epoch, NodeId};
+use crate::refill::{Donors, Refill, Seed, all_records, includes_leader, intersects_quorums, node_states};
+use crate::transport::Refusal;
+use crate::wire;
+
+impl Refill for BackupConfig {
+    fn protocol(&self) -> &'static str {
+        "backup"
+    }
+
+    fn tables(&self) -> &'static [&'static str] {
+        &[CHECKPOINTS, NODE_STATE]
+    }
+
+    fn seed(&self, _local: NodeId, donors: &Donors, lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal> {
+        let mut seed = Seed::default();
+        if let Some(epoch) = node_states::<Epoch>(donors, EPOCH)?.into_iter().max() {
+            seed.rows.put(NODE_STATE, EPOCH, wire::encode(&epoch));
+            seed.epoch_counter = epoch.counter;
+        }
+
+        let mut records = all_records(donors, CHECKPOINTS)?;
+        records.retain(|record| !lacking.contains(&record.digest));
+        let merged = merge(&Acknowledged::new(self.known()), self.known(), &records);
+        seed.keep(CHECKPOINTS, merged.records().cloned(), self.known());
+
+        let members = seed.keep_members(donors, &self.nodes)?;
+        // The primary is a replica of every write.
+        seed.complete = intersects_quorums(donors, &members, self.backups as usize + 1)
+            || includes_leader(donors, seed.epoch_counter);
+        Ok(seed)
+    }
+}

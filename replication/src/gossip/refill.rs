@@ -1,0 +1,44 @@
+//! Rebuilds a lost store: the highest promise and the newest checkpoints of all donors.
+
+use std::collections::BTreeSet;
+
+use super::config::GossipConfig;
+use super::election::Promises;
+use super::recovery::PROMISES;
+use crate::archive::{CHECKPOINTS, NODE_STATE};
+use crate::checkpoint::{Digest, NodeId};
+use crate::refill::{Donors, Refill, Seed, all_records, includes_leader, intersects_quorums, node_states};
+use crate::settings::majority_of;
+use crate::transport::Refusal;
+use crate::wire;
+
+impl Refill for GossipConfig {
+    fn protocol(&self) -> &'static str {
+        "gossip"
+    }
+
+    fn tables(&self) -> &'static [&'static str] {
+        &[CHECKPOINTS, NODE_STATE]
+    }
+
+    fn seed(&self, _local: NodeId, donors: &Donors, lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal> {
+        let highest = |a: Promises, b: Promises| Promises {
+            promised: a.promised.max(b.promised),
+            counter: a.counter.max(b.counter),
+        };
+        let promises = node_states(donors, PROMISES)?.into_iter().fold(Promises::default(), highest);
+        let mut seed = Seed { epoch_counter: promises.promised.counter, ..Seed::default() };
+        seed.rows.put(NODE_STATE, PROMISES, wire::encode(&promises));
+
+        let mut records = all_records(donors, CHECKPOINTS)?;
+        records.retain(|record| !lacking.contains(&record.digest));
+        seed.keep(CHECKPOINTS, records, self.retained);
+
+        let members = seed.keep_members(donors, &self.nodes)?;
+        let quorum = majority_of(members.len()).min(self.holders_among(members.len()) as usize);
+        // With a minority of holders, the job continues from what its leader has in any case.
+        seed.complete = intersects_quorums(donors, &members, quorum)
+            || (!self.linear() && includes_leader(donors, seed.epoch_counter));
+        Ok(seed)
+    }
+}

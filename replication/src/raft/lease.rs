@@ -1,0 +1,64 @@
+//! A follower's promise not to vote while it hears from its leader.
+//!
+//! In openraft 0.10.0-alpha.37 one fixed duration is both this lease and the greatest age of heartbeat replies
+//! with which a leader accepts writes. The first must be short for a fast failover, and the second must exceed
+//! two round trips. So openraft is configured with a long lease, and this module ends it early.
+
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::raft::TransferLeaderRequest;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
+
+use super::machine::RaftCore;
+use super::types::TypeConfig;
+
+/// An id that no voter has.
+const NO_NODE: u64 = u64::MAX;
+
+pub(crate) struct Lease {
+    raft: RaftCore,
+    /// Time of the last contact with the leader, or with a candidate that got the vote of this node.
+    contact: watch::Sender<Instant>,
+    /// Keeps a renewal from reaching openraft between the check for expiry and the release.
+    expiring: Mutex<()>,
+}
+
+impl Lease {
+    pub(super) fn new(raft: RaftCore) -> Self {
+        Self { raft, contact: watch::Sender::new(Instant::now()), expiring: Mutex::default() }
+    }
+
+    pub(super) fn contact(&self) -> watch::Receiver<Instant> {
+        self.contact.subscribe()
+    }
+
+    /// Records a contact at time `at`.
+    pub(super) async fn renew(&self, at: Instant) {
+        let _expiring = self.expiring.lock().await;
+        self.contact.send_if_modified(|last| {
+            let later = at > *last;
+            *last = at.max(*last);
+            later
+        });
+    }
+
+    /// Releases the lease if the last contact is at least `duration` ago, so that this node can vote and be a
+    /// candidate. Terms, votes and the comparison of logs still apply.
+    pub(super) async fn expire_after(&self, duration: Duration) -> Result<(), Fatal<TypeConfig>> {
+        let _expiring = self.expiring.lock().await;
+        if self.contact.borrow().elapsed() < duration {
+            return Ok(());
+        }
+        // In openraft, a leadership transfer to another node has this effect.
+        let vote = self.raft.server_metrics().borrow_watched().vote;
+        self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await.map(drop)
+    }
+
+    /// Releases the lease now.
+    pub(super) async fn release(&self) -> Result<(), Fatal<TypeConfig>> {
+        self.expire_after(Duration::ZERO).await
+    }
+}

@@ -1,0 +1,145 @@
+//! How a backend rebuilds a lost store from the stores of its peers, the *donors*. Pure;
+//! [`admission`](crate::admission) does the IO.
+//!
+//! The lost store may have been part of any quorum. If the donors intersect every quorum, together they know
+//! every vote and every write that it helped to decide. This is the recovery protocol of Viewstamped
+//! Replication (Liskov and Cowling 2012, section 4.3).
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::acknowledged::Record;
+use crate::archive::NODE_STATE;
+use crate::checkpoint::{Digest, Epoch, NodeId, Slot};
+use crate::members::{self, Members};
+use crate::storage::{Batch, Tables};
+use crate::transport::Refusal;
+use crate::wire;
+
+/// A consistent copy of one store, without the bytes of its checkpoints.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Donor {
+    pub(crate) tables: Tables,
+    /// The epoch in which the node leads, if it does.
+    pub(crate) leads: Option<Epoch>,
+}
+
+pub(crate) type Donors = BTreeMap<NodeId, Donor>;
+
+impl Donor {
+    /// The rows of `table`, ordered by key.
+    pub(crate) fn rows(&self, table: &str) -> impl DoubleEndedIterator<Item = (&Bytes, &Bytes)> {
+        self.tables.get(table).into_iter().flatten()
+    }
+
+    pub(crate) fn get<T: DeserializeOwned>(
+        &self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<T>, Refusal> {
+        let value = self.tables.get(table).and_then(|rows| rows.get(key.as_ref()));
+        value.map(|value| wire::decode(value)).transpose()
+    }
+
+    /// The checkpoints in a table that has a list of them for each slot.
+    pub(crate) fn records(&self, table: &str) -> Result<Vec<Record>, Refusal> {
+        let slots = self.rows(table).map(|(_, records)| wire::decode::<Vec<Record>>(records));
+        Ok(slots.collect::<Result<Vec<_>, _>>()?.concat())
+    }
+}
+
+/// The content of a rebuilt store.
+#[derive(Debug, Default)]
+pub(crate) struct Seed {
+    pub(crate) rows: Batch,
+    /// The checkpoints whose bytes the store needs.
+    pub(crate) records: Vec<Record>,
+    /// Whether the donors intersect every quorum. Otherwise acknowledged writes may be missing.
+    pub(crate) complete: bool,
+    /// The highest epoch counter that a donor knows.
+    pub(crate) epoch_counter: u64,
+}
+
+impl Seed {
+    /// Copies a whole table of `donor`.
+    pub(crate) fn copy(&mut self, donor: &Donor, table: &'static str) {
+        donor.rows(table).for_each(|(key, value)| self.rows.put(table, key.clone(), value.clone()));
+    }
+
+    /// Adds `records`, which are oldest first, to `table`, and keeps the newest `retained` of each slot.
+    pub(crate) fn keep(
+        &mut self,
+        table: &'static str,
+        records: impl IntoIterator<Item = Record>,
+        retained: usize,
+    ) {
+        let mut slots: BTreeMap<Slot, VecDeque<Record>> = BTreeMap::new();
+        for record in records {
+            slots.entry(record.id.slot).or_default().push_back(record);
+        }
+        for (slot, mut records) in slots {
+            records.drain(..records.len().saturating_sub(retained));
+            self.rows.put(table, wire::encode(&slot), wire::encode(&records));
+            self.records.extend(records);
+        }
+    }
+
+    /// Adds the newest configuration of a backend without a log, and returns its nodes.
+    pub(crate) fn keep_members(
+        &mut self,
+        donors: &Donors,
+        initial: &BTreeSet<NodeId>,
+    ) -> Result<BTreeSet<NodeId>, Refusal> {
+        let known = node_states::<Members>(donors, members::STATE_KEY)?;
+        let Some(newest) = known.into_iter().max_by_key(Members::place) else { return Ok(initial.clone()) };
+        self.rows.put(NODE_STATE, members::STATE_KEY, wire::encode(&newest));
+        Ok(newest.nodes().clone())
+    }
+}
+
+/// The values that the donors have under `key` in [`NODE_STATE`].
+pub(crate) fn node_states<T: DeserializeOwned>(donors: &Donors, key: &str) -> Result<Vec<T>, Refusal> {
+    donors.values().filter_map(|donor| donor.get(NODE_STATE, key).transpose()).collect()
+}
+
+/// The checkpoints that any donor has in `table`, oldest first.
+pub(crate) fn all_records(donors: &Donors, table: &str) -> Result<Vec<Record>, Refusal> {
+    let mut all = BTreeMap::new();
+    for donor in donors.values() {
+        all.extend(donor.records(table)?.into_iter().map(|record| (record.id, record)));
+    }
+    Ok(all.into_values().collect())
+}
+
+/// Whether every set of `quorum` nodes of `members` includes a donor.
+pub(crate) fn intersects_quorums(donors: &Donors, members: &BTreeSet<NodeId>, quorum: usize) -> bool {
+    members.iter().filter(|node| !donors.contains_key(node)).count() < quorum
+}
+
+/// Whether a donor leads in an epoch whose counter is at least `epoch_counter`.
+pub(crate) fn includes_leader(donors: &Donors, epoch_counter: u64) -> bool {
+    donors.values().filter_map(|donor| donor.leads).any(|epoch| epoch.counter >= epoch_counter)
+}
+
+/// Implemented by the configuration of every backend that has replicas.
+pub(crate) trait Refill: Send + Sync {
+    /// The name of the protocol. Only stores of the same protocol refill each other.
+    fn protocol(&self) -> &'static str;
+
+    /// All tables of the backend, except that of checkpoint bytes.
+    fn tables(&self) -> &'static [&'static str];
+
+    /// How many nodes may lie. What peers report counts only if more than this many agree.
+    fn byzantine_nodes(&self) -> usize {
+        0
+    }
+
+    /// Builds the store of node `local`. The bytes of `lacking` are not available from any donor.
+    ///
+    /// # Errors
+    /// A donor's rows are malformed.
+    fn seed(&self, local: NodeId, donors: &Donors, lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal>;
+}

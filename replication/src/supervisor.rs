@@ -1,0 +1,68 @@
+//! Turns the death of a task that a store depends on into the failure of its node.
+//!
+//! A store without one of its protocol tasks may still send heartbeats, so its peers would never replace it.
+//! When a [`Supervisor`] reports a failure, [`open`](crate::open) closes the store, and the owner of the node
+//! should exit.
+
+use std::cell::Cell;
+use std::panic::{self, AssertUnwindSafe};
+
+use futures_util::FutureExt;
+use tokio::sync::watch;
+
+tokio::task_local! {
+    static CURRENT: Supervisor;
+}
+
+thread_local! {
+    /// Source location of the panic that is unwinding, if [`silence_supervised_panics`] is in effect.
+    static LOCATION: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// Holds the first fatal failure of a node. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct Supervisor(watch::Sender<Option<String>>);
+
+impl Supervisor {
+    /// The supervisor of the calling task, if it has one.
+    pub(crate) fn current() -> Option<Self> {
+        CURRENT.try_with(Self::clone).ok()
+    }
+
+    /// Records a failure. Later ones are ignored: they are usually its consequences.
+    pub(crate) fn fail(&self, reason: &str) {
+        self.0.send_if_modified(|failure| {
+            let first = failure.is_none();
+            failure.get_or_insert_with(|| reason.split_whitespace().collect::<Vec<_>>().join(" "));
+            first
+        });
+    }
+
+    /// Waits for a failure and returns its reason, in one line. Returns `None` once all clones are dropped.
+    pub fn failure(&self) -> impl Future<Output = Option<String>> + Send + use<> {
+        let mut failure = self.0.subscribe();
+        async move { failure.wait_for(Option::is_some).await.ok()?.clone() }
+    }
+
+    /// Runs `task`, a part of `library`. A panic is recorded as a failure and then continues to unwind.
+    pub async fn supervise<T>(self, library: &'static str, task: impl Future<Output = T>) -> T {
+        let outcome = CURRENT.scope(self.clone(), AssertUnwindSafe(task).catch_unwind()).await;
+        outcome.unwrap_or_else(|payload| {
+            let formatted = payload.downcast_ref::<String>().map(String::as_str);
+            let message = formatted.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or_default();
+            let location = LOCATION.take().map(|location| format!(" at {location}")).unwrap_or_default();
+            self.fail(&format!("a task of {library} panicked{location}: {message}"));
+            panic::resume_unwind(payload)
+        })
+    }
+}
+
+/// Installs a process-wide panic hook that prints nothing for supervised tasks, for programs that log
+/// [`Supervisor::failure`]. Other panics go to the previous hook.
+pub fn silence_supervised_panics() {
+    let previous = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| match Supervisor::current() {
+        Some(_) => LOCATION.set(panic.location().map(ToString::to_string)),
+        None => previous(panic),
+    }));
+}

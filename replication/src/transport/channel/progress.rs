@@ -1,0 +1,62 @@
+//! Progress of bulk messages. The simulated network delivers a message as a whole, so a message counts as
+//! moving for as long as it is in flight on a working link.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use super::lock;
+use crate::checkpoint::NodeId;
+
+#[derive(Default)]
+struct Flow {
+    in_flight: u32,
+    progress: u64,
+}
+
+/// The bulk messages of a network, by node and peer, whichever of them sends.
+#[derive(Default)]
+pub(super) struct Flows(Mutex<BTreeMap<NodeId, BTreeMap<NodeId, Flow>>>);
+
+/// A message that is in flight until this is dropped.
+pub(super) struct InFlight<'a> {
+    flows: &'a Flows,
+    ends: (NodeId, NodeId),
+}
+
+impl Flows {
+    pub(super) fn begin(&self, from: NodeId, to: NodeId) -> InFlight<'_> {
+        self.update((from, to), |flow| flow.in_flight += 1);
+        InFlight { flows: self, ends: (from, to) }
+    }
+
+    /// See [`Transport::progress`](crate::transport::Transport::progress). `works` tells whether the link to a peer does.
+    pub(super) fn progress(&self, node: NodeId, peer: Option<NodeId>, works: impl Fn(NodeId) -> bool) -> u64 {
+        let mut flows = lock(&self.0);
+        let peers = peer.map_or(NodeId(0)..=NodeId(u64::MAX), |peer| peer..=peer);
+        let mut sum = 0;
+        for (peer, flow) in flows.entry(node).or_default().range_mut(peers) {
+            flow.progress += u64::from(flow.in_flight > 0 && works(*peer));
+            sum += flow.progress;
+        }
+        sum
+    }
+
+    fn update(&self, (a, b): (NodeId, NodeId), change: impl Fn(&mut Flow)) {
+        let mut flows = lock(&self.0);
+        for (node, peer) in [(a, b), (b, a)] {
+            change(flows.entry(node).or_default().entry(peer).or_default());
+        }
+    }
+}
+
+impl InFlight<'_> {
+    pub(super) fn arrived(self) {
+        self.flows.update(self.ends, |flow| flow.progress += 1);
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.flows.update(self.ends, |flow| flow.in_flight -= 1);
+    }
+}
