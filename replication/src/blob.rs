@@ -231,13 +231,13 @@ impl Blobs {
         self.held().blobs.values().map(|bytes| bytes.len() as u64).sum()
     }
 
-    /// Waits for bytes that may be on their way to this node: for `least`, and then for as long as data arrives.
+    /// Waits for bytes that may be on their way to this node, until no data has arrived for `idle`.
     /// Returns whether they are still `needed` and missing, so that they have to be pulled.
     pub(crate) async fn is_overdue(
         &self,
         timers: &Timers,
         digest: Digest,
-        least: Duration,
+        mut idle: Duration,
         needed: impl Fn() -> bool,
     ) -> bool {
         let obsolete = async {
@@ -246,8 +246,14 @@ impl Blobs {
             }
         };
         let stalled = async {
-            tokio::time::sleep(least.saturating_sub(HEDGE_AFTER)).await;
-            timers.stalled(None, HEDGE_AFTER).await;
+            // The longer a transfer has lasted, the slower the link, and the longer its retransmissions pause.
+            while idle < TRANSFER_GRACE {
+                if tokio::time::timeout(idle * 2, timers.stalled(None, idle)).await.is_ok() {
+                    return;
+                }
+                idle *= 2;
+            }
+            timers.stalled(None, idle).await;
         };
         tokio::select! {
             biased;

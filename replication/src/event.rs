@@ -124,7 +124,7 @@ impl fmt::Display for AdmissionState {
                 write!(f, "the store must be refilled; waiting for a leader or for {}", list(unreachable))
             }
             Self::Refilling { from } => write!(f, "refilling the store from {}", list(from)),
-            Self::Recovered => f.write_str("recovered the cluster; all other old stores are fenced"),
+            Self::Recovered => f.write_str("recovered the cluster from the reachable stores"),
             Self::OtherCluster { peer, recovered: true } => {
                 write!(f, "this store is fenced: node {peer} is in a cluster that was recovered without it")
             }

@@ -18,7 +18,8 @@ use crate::cli::{ClusterArgs, ServeArgs};
 use crate::preflight;
 
 /// What is logged beside the lines for people, where `RUST_LOG` does not say otherwise.
-const DEFAULT_LOG: &str = "warn,openraft=error,arc_malachitebft=error,workloads::jobs=info";
+const DEFAULT_LOG: &str =
+    "warn,openraft=error,openraft::raft::raft_inner=off,arc_malachitebft=error,workloads::jobs=info";
 const IO_THREADS: usize = 2;
 
 pub(super) fn write_cluster(args: &ClusterArgs) -> anyhow::Result<Exit> {

@@ -19,6 +19,7 @@ use crate::config::Site;
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::refill::{Donor, Refill};
 use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::supervisor::Supervisor;
 use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
 use crate::wire;
@@ -56,6 +57,7 @@ pub(super) struct Gate {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) storage: Storage,
     pub(super) backend: Box<dyn Refill>,
+    pub(super) supervisor: Supervisor,
     observer: Arc<dyn Observer>,
     state: Mutex<State>,
     changes: Changes,
@@ -101,6 +103,7 @@ impl Gate {
         Ok(Arc::new(Self {
             transport,
             storage,
+            supervisor: site.supervisor.clone(),
             backend,
             observer,
             state: Mutex::new(state),
@@ -141,9 +144,15 @@ impl Gate {
         if state.admitted {
             state.problems.insert(peer, problem.clone());
         }
+        let fences =
+            |known: &&AdmissionState| matches!(known, AdmissionState::OtherCluster { recovered: true, .. });
+        let fenced = state.problems.values().filter(fences).count() > self.backend.byzantine_nodes();
         drop(state);
         if news {
             self.observe(StoreEvent::Admission { state: problem });
+        }
+        if fenced {
+            self.supervisor.fail("this store is fenced: move it away and restart the node");
         }
     }
 
@@ -206,8 +215,10 @@ impl Gate {
 
     fn on_survey(&self, from: NodeId, waiting: Option<AdmissionState>) -> Frame {
         // The remedy is a command on an intact host, so it is reported there too.
-        if let Some(problem @ AdmissionState::NoQuorum { .. }) = waiting {
-            self.report_peer(from, problem);
+        if let Some(problem @ AdmissionState::NoQuorum { intact, .. }) = &waiting
+            && intact.contains(&self.transport.local())
+        {
+            self.report_peer(from, problem.clone());
         }
         let state = self.state();
         let report = Report {

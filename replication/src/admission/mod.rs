@@ -37,7 +37,6 @@ use crate::config::{Opening, Site};
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::refill::{Donor, Donors, Seed, includes_leader};
 use crate::storage::{Batch, BlobTable, StorageError};
-use crate::supervisor::Supervisor;
 use crate::timers::Timers;
 use crate::transport::{Class, Frame};
 use crate::wire;
@@ -85,7 +84,7 @@ pub fn admit(backend: &Backend, site: Site, bootstrap: Bootstrap, nonce: u64) ->
         };
         node.apply(&initial, bootstrap, site.joins).await?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(node.check_with_late_peers(site.supervisor.clone()));
+        tasks.spawn(node.check_with_late_peers());
         Ok(Site { observer: gate.clone(), transport: Arc::new(Gated { gate, inbox, _tasks: tasks }), ..site })
     })
 }
@@ -321,7 +320,8 @@ impl Applicant {
 
     /// Asks each peer that was unreachable at the start once it connects. Fails the node if it turns out that its
     /// store was rolled back.
-    async fn check_with_late_peers(self, supervisor: Supervisor) {
+    async fn check_with_late_peers(self) {
+        let supervisor = &self.gate.supervisor;
         let mut connected = self.gate.transport.connected();
         // Tells the other peers that this node is admitted.
         let confirmed = self.gate.state().confirmed.iter().copied().collect();

@@ -14,6 +14,7 @@ use crate::blob::stall_timeout;
 use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, Guarantee, Receipt};
+use crate::swarm;
 use crate::transport::{Class, Frame};
 use crate::wire;
 
@@ -144,7 +145,9 @@ impl Core {
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
             }
-            rumour.carried &= self.timers.progress(None) != progress;
+            // A large checkpoint is worth waiting for even if its transfer pauses.
+            rumour.carried &=
+                announced.bytes >= swarm::LEAST_BYTES as u64 || self.timers.progress(None) != progress;
         }
     }
 

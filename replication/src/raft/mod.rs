@@ -193,6 +193,7 @@ impl RaftStore {
             proposer: proposer.clone(),
             observer: observer.clone(),
             lease: lease.clone(),
+            supervisor: storage.is_some().then(|| supervisor.clone()),
         };
         transport.serve(Arc::new(inbox));
 
@@ -585,10 +586,16 @@ async fn complete_one(proposer: &Proposer, record: Record) {
     let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
     // Bytes are pushed only to voters, and only if the log does not carry them.
     if proposer.group.votes() && proposer.config.payload == Payload::Digest {
-        let least = stall_timeout(0) + provision_timeout(record.bytes, 1);
+        let overdue = async {
+            // The writer gets time to notice a failed delivery first.
+            tokio::time::sleep(stall_timeout(0)).await;
+            let idle = provision_timeout(record.bytes, 1);
+            proposer.exchange.blobs().is_overdue(&proposer.timers, record.digest, idle, needed).await
+        };
         tokio::select! {
             biased;
-            _ = proposer.exchange.blobs().is_overdue(&proposer.timers, record.digest, least, needed) => {}
+            _ = proposer.exchange.blobs().arrival(record.digest) => return,
+            _ = overdue => {}
             _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
         }
     }

@@ -37,6 +37,7 @@ use crate::checkpoint::{Checkpoint, Digest, MAX_PARAMETER_BYTES, NodeId};
 use crate::event::{Observer, StoreEvent};
 use crate::forward;
 use crate::store::Carrier;
+use crate::supervisor::Supervisor;
 use crate::timers::Timers;
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
@@ -278,6 +279,8 @@ pub(crate) struct Inbox {
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) lease: Arc<Lease>,
+    /// Present if the node has storage. Only stores on disk can be rolled back, and so diverge.
+    pub(crate) supervisor: Option<Supervisor>,
 }
 
 impl Inbox {
@@ -294,10 +297,30 @@ impl Inbox {
         Err(self.refuse(from, reason))
     }
 
-    /// Checks a position that a peer calls committed against what this node has applied.
-    fn fits_log(&self, committed: Option<LogId>) -> Result<(), Refusal> {
+    /// Checks that `positions` in the log of the leader with `vote` agree with what this node has applied. They do not if
+    /// that leader was elected with the vote of a rolled-back store.
+    fn fits_log(&self, vote: &Vote, positions: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
         let applied = self.raft.data_metrics().borrow_watched().last_applied;
-        validate::same_log(committed.as_ref(), applied.as_ref())
+        let own = self.raft.server_metrics().borrow_watched().vote;
+        let (term, leader) = (vote.leader_id.term, NodeId(vote.leader_id.voted_for));
+        if term < own.leader_id.term.max(applied.map_or(0, |applied| applied.committed_leader_id().term)) {
+            // openraft rejects a deposed leader.
+            return Ok(());
+        }
+        let by_rival = |record: &Record| record.id.epoch.counter == term && record.id.epoch.node != leader;
+        let has_rival = own != *vote
+            && ((own.committed && own.leader_id.term == term)
+                || self.proposer.machine.read(|acknowledged| acknowledged.records().any(by_rival)));
+        let fits = |position| validate::same_log(Some(&position), applied.as_ref()).is_ok();
+        if !has_rival && positions.into_iter().all(fits) {
+            return Ok(());
+        }
+        let reason = format!("this store has diverged from that of the leader, node {leader}");
+        if let Some(supervisor) = &self.supervisor {
+            supervisor.fail(&format!("{reason}, probably because a store was restored from a backup. It may hold checkpoints that the \
+                 others lack: export them, then move the store away and restart the node"));
+        }
+        Err(Refusal(reason))
     }
 
     fn refuse(&self, from: NodeId, reason: String) -> Refusal {
@@ -309,8 +332,9 @@ impl Inbox {
         let received = Instant::now();
         let rpc = decode_append(request).map_err(|refusal| self.refuse(from, refusal.0))?;
         self.authentic(&rpc.vote, from)?;
+        let entries = rpc.entries.iter().map(|entry| entry.log_id);
         validate::append(&rpc)
-            .and_then(|()| self.fits_log(rpc.leader_commit))
+            .and_then(|()| self.fits_log(&rpc.vote, entries.chain(rpc.prev_log_id).chain(rpc.leader_commit)))
             .map_err(|refusal| self.refuse(from, refusal.0))?;
         // The contact counts at once: the answer waits for the disk, possibly longer than the election
         // timeout.
@@ -358,7 +382,7 @@ impl Inbox {
         let (vote, snapshot) = decode_snapshot(request).map_err(|refusal| self.refuse(from, refusal.0))?;
         self.authentic(&vote, from)?;
         validate::snapshot(&vote, &snapshot.meta)
-            .and_then(|()| self.fits_log(snapshot.meta.last_log_id))
+            .and_then(|()| self.fits_log(&vote, snapshot.meta.last_log_id))
             .map_err(|refusal| self.refuse(from, refusal.0))?;
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {

@@ -178,6 +178,11 @@ impl Jobs {
         current.filter(|epoch| epoch.node != self.node || self.reaches_enough())
     }
 
+    fn reaches_leader(&self) -> bool {
+        self.leader()
+            .is_some_and(|epoch| epoch.node == self.node || self.connected.borrow().contains(&epoch.node))
+    }
+
     /// Whether the store reaches as many nodes as it takes for anything to be acknowledged here.
     fn reaches_enough(&self) -> bool {
         let guarantees = self.store.guarantees();
@@ -254,8 +259,16 @@ impl Jobs {
         if !matches!(outcome, Err(StoreError::Unavailable { .. })) {
             leading.unsettled.remove(job);
         }
-        let receipt =
-            outcome.map_err(|error| refusal(error, leading.directory.place_of(job).unwrap_or_default()))?;
+        let place = leading.directory.place_of(job).unwrap_or_default();
+        if let Err(error @ StoreError::Superseded { latest, .. }) = &outcome
+            && self.newest_in(job, place).await?.is_none()
+        {
+            // A rival leader had given the slot to another job. The next attempt counts on from that job's rounds.
+            leading.directory.insert(job.clone(), place.after(latest.round));
+            leading.change();
+            return Err(JobError::Unavailable { reason: error.to_string() });
+        }
+        let receipt = outcome.map_err(|error| refusal(error, place))?;
         let (digest, holders) = (receipt.digest, receipt.holders.clone());
         let put_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
         tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes = holders.len(), "stored");
@@ -289,6 +302,12 @@ impl Jobs {
             None => None,
             Some(place) => self.newest_in(job, place).await?.map(|found| (found, place)),
         };
+        // "No checkpoint" makes a job start again, so a node that may be out of date does not say it.
+        if found.is_none() && !self.reaches_leader() {
+            return Err(JobError::Unavailable {
+                reason: "this node has no checkpoint of the job, and reaches no leader".into(),
+            });
+        }
         if self.own_epoch().is_ok() {
             let from = found
                 .as_ref()

@@ -29,7 +29,8 @@ pub(super) fn nodes() -> (MemoryCluster, [Arc<Jobs>; 3], Seen) {
     let jobs = ids.map(|node| {
         let (transport, seen) = (network.join(node), seen.clone());
         let observer: Observer = Arc::new(move |used| seen.lock().unwrap().push(used));
-        let (store, connected) = (cluster.store(node), transport.connected());
+        let (store, connected) =
+            (cluster.store(node), watch::channel(ids.into_iter().filter(|peer| *peer != node).collect()).1);
         let jobs = Arc::new(Jobs::new(node, store, transport.clone(), connected, observer));
         transport.serve(Arc::new(Peer(jobs.clone())));
         jobs

@@ -4,7 +4,7 @@ use replication::AdmissionState::{Empty, NoQuorum, OtherCluster, Recovered, Refi
 use replication::conformance::simulate;
 use replication::{Bootstrap, NodeId};
 
-use crate::cluster::{Cluster, STORES};
+use crate::cluster::{Cluster, STORES, job};
 
 #[test]
 fn a_cluster_is_bootstrapped_by_all_hosts_or_on_request() {
@@ -116,6 +116,7 @@ fn a_wiped_host_and_a_stale_one_are_no_quorum() {
         simulate(1, async {
             let cluster = without_the_newest_replica(store).await;
             cluster.refuses(2).await;
+            assert_ne!(cluster.ready(NodeId(3)).await.latest(&job()).await, Ok(None));
             cluster.start(NodeId(1));
             cluster.all_have(2).await;
         });
@@ -166,4 +167,40 @@ fn a_store_from_a_backup_is_detected_and_refilled() {
             cluster.has(node, 4).await;
         });
     }
+}
+
+#[test]
+fn a_running_host_that_a_recovery_left_behind_stops() {
+    simulate(1, async {
+        let cluster = Cluster::running("ledger").await;
+        [1, 2].into_iter().for_each(|node| cluster.wipe(NodeId(node)));
+        cluster.kill(NodeId(3));
+        cluster.start_with(NodeId(3), Bootstrap::Recover);
+        cluster.start_all();
+        let failure = cluster.until("a failure", async || cluster.host(NodeId(4)).failure.clone()).await;
+        assert!(failure.contains("fenced"), "{failure}");
+        cluster.put(2).await;
+    });
+}
+
+/// No host can detect the rollback in time here. The only copy of round 2 must at least be kept and reported.
+#[test]
+fn a_raft_store_that_diverged_through_an_unnoticed_rollback_stops() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let witness = cluster.leader().await;
+        let [restored, stale] = cluster.others(witness).try_into().unwrap();
+        let backup = cluster.host(restored).disk.image();
+        cluster.kill(stale);
+        cluster.put(2).await;
+        cluster.put(3).await;
+        cluster.kill(witness);
+        cluster.replace_disk(restored, backup);
+        [restored, stale].into_iter().for_each(|node| cluster.start(node));
+        cluster.put(4).await;
+
+        cluster.start(witness);
+        let failure = cluster.until("a failure", async || cluster.host(witness).failure.clone()).await;
+        assert!(failure.contains("diverged"), "{failure}");
+    });
 }

@@ -355,3 +355,9 @@ fn backup() {
 fn ledger() {
     check("ledger");
 }
+
+/// Two leaders give the same slot to different jobs.
+#[test]
+fn backup_resumes_both_jobs_after_it_lost_their_directory() {
+    simulate(531, run("backup", 531));
+}

@@ -55,16 +55,32 @@ pub(super) async fn run(
 /// Describes `state` to an operator of `harness serve`, with what to do about it.
 pub(crate) fn with_remedy(state: &AdmissionState) -> String {
     let remedy = match state {
-AdmissionState::Empty { .. } => "A new cluster starts once all hosts run; to start it with a majority, restart one host with --bootstrap".into(),
-AdmissionState::NoQuorum { intact, unreachable } => {
-let host = intact.first().map_or("the host with the newest store".into(), |node| format!("node {node}"));
-let first = if unreachable.is_empty() { "To" } else { "Start the unreachable hosts. If they are lost, to" };
-format!("Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
-                 restart {host} once with `harness serve --recover` and its usual options")
-}
-AdmissionState::OtherCluster { recovered: true, .. } => "To rejoin, stop this host, move its store away and start it again".into(),
-AdmissionState::OtherBackend { .. } => "Give all hosts the same --backend".into(),
-_ => return state.to_string(),
-};
+        AdmissionState::Empty { .. } => {
+            "A new cluster starts once all hosts run; to start it with a majority, restart one host \
+             with --bootstrap (except with raft-subset)"
+                .into()
+        }
+        AdmissionState::NoQuorum { intact, unreachable } => {
+            let host =
+                intact.first().map_or("the host with the newest store".into(), |node| format!("node {node}"));
+            let first = if unreachable.is_empty() {
+                "To"
+            } else {
+                "Start the unreachable hosts. If they are lost, to"
+            };
+            format!(
+                "Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
+                 restart {host} once with `harness serve --recover` and its usual options"
+            )
+        }
+        AdmissionState::OtherCluster { recovered: true, .. } => {
+            "To rejoin, stop this host, move its store away and start it again".into()
+        }
+        AdmissionState::OtherCluster { .. } => {
+            "Stop the hosts whose checkpoints you do not want, move their stores away and restart them".into()
+        }
+        AdmissionState::OtherBackend { .. } => "Give all hosts the same --backend".into(),
+        _ => return state.to_string(),
+    };
     format!("{state}. {remedy}")
 }
