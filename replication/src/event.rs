@@ -131,7 +131,9 @@ impl fmt::Display for AdmissionState {
             Self::OtherCluster { peer, recovered: false } => {
                 write!(f, "ignoring node {peer}: its store belongs to another cluster")
             }
-            Self::OtherBackend { peer, backend } => write!(f, "node {peer} runs another backend ({backend})"),
+            Self::OtherBackend { peer, backend } => {
+                write!(f, "node {peer} runs a backend with another protocol ({backend})")
+            }
         }
     }
 }

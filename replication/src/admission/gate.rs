@@ -350,7 +350,17 @@ impl Transport for Gated {
     }
 
     fn progress(&self, peer: Option<NodeId>) -> u64 {
-        self.gate.transport.progress(peer)
+        let (transport, excluded) = (&self.gate.transport, self.gate.state().excluded.clone());
+        if excluded.is_empty() {
+            return transport.progress(peer);
+        }
+        // A refill does nothing for the backend's transfers.
+        let peers = peer.map_or_else(|| transport.peers(), |peer| vec![peer]);
+        peers
+            .into_iter()
+            .filter(|peer| !excluded.contains(peer))
+            .map(|peer| transport.progress(Some(peer)))
+            .sum()
     }
 
     fn signer(&self) -> Arc<dyn Signer> {

@@ -47,6 +47,9 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before peers are asked again, unless one connects.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The pause grows up to this while a node waits. Each attempt at a refill copies the tables of all peers.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
 /// When a node may form a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -110,6 +113,7 @@ impl Applicant {
     ) -> Result<(), StorageError> {
         let (gate, begun) = (self.gate.clone(), Instant::now());
         let (local, mut connected) = (gate.transport.local(), gate.transport.connected());
+        let mut changed_at = begun;
         loop {
             let settled = begun.elapsed() >= self.timers.reply_timeout(PEER_TIMEOUT);
             let reachable = connected.borrow_and_update().clone();
@@ -133,8 +137,11 @@ impl Applicant {
                 state.confirmed.extend(survey.reports.keys());
                 return Ok(());
             }
-            if let Ok(Err(_closed)) = timeout(RETRY_INTERVAL, connected.changed()).await {
-                sleep(RETRY_INTERVAL).await;
+            let pause = (changed_at.elapsed() / 10).clamp(RETRY_INTERVAL, MAX_RETRY_INTERVAL);
+            match timeout(pause, connected.changed()).await {
+                Ok(Ok(())) => changed_at = Instant::now(),
+                Ok(Err(_closed)) => sleep(pause).await,
+                Err(_elapsed) => {}
             }
         }
     }

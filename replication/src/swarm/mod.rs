@@ -52,6 +52,9 @@ const MAX_TURN: Duration = Duration::from_millis(250);
 /// A transfer has come to rest if no piece arrived within this, and within twice the longest time between two of them before: on a slow
 /// link, and on one that all nodes share, pieces are far apart.
 const AT_REST_AFTER: Duration = Duration::from_millis(100);
+/// Passing a piece on may take this many times as long as receiving it before the next one is taken anyway.
+const MAX_RELAY_SLOWDOWN: u32 = 4;
+
 /// A receiver is given up after this many passes over its missing pieces that changed nothing.
 const MAX_FUTILE_PASSES: u32 = 8;
 
@@ -110,6 +113,8 @@ pub struct Swarm {
     /// Changes with each piece that arrives.
     arrivals: watch::Sender<()>,
     ways: Mutex<BTreeMap<NodeId, Way>>,
+    /// When this node last answered each sender. The next piece shows how fast the link from there is.
+    answered: Mutex<BTreeMap<NodeId, Instant>>,
     sending: Arc<Semaphore>,
     given_at_once: usize,
     /// None once it is closed.
@@ -188,6 +193,7 @@ impl Swarm {
             assemblies: Mutex::default(),
             arrivals: watch::Sender::default(),
             ways: Mutex::default(),
+            answered: Mutex::default(),
             sending: Arc::new(Semaphore::new(MAX_AT_ONCE)),
             given_at_once,
             background: Mutex::new(Some(JoinSet::new())),
@@ -216,11 +222,13 @@ impl Swarm {
     /// # Errors
     /// A message that is invalid, or arrives before there is a keeper.
     pub async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        match request.tag {
+        let answer = match request.tag {
             wire::SWARM_PIECE => self.on_piece(from, request).await,
             wire::SWARM_MISSING => self.on_missing(&request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
-        }
+        };
+        locked(&self.answered).insert(from, Instant::now());
+        answer
     }
 
     /// Sends `blob` to all `receivers` that lack it. There must be [enough of both](Self::pays_for).
@@ -337,6 +345,7 @@ impl Swarm {
 
     /// Takes a piece, and passes it on. Answers once one of those it goes to has it: slow ones are not waited for.
     async fn on_piece(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let took = locked(&self.answered).get(&from).map(Instant::elapsed).unwrap_or_default();
         let piece: Piece = wire::decode(&request.head)?;
         let body = request.into_body();
         let Piece { digest, bytes, index, .. } = piece;
@@ -360,7 +369,8 @@ impl Swarm {
             }
         }
         self.arrivals.send_replace(());
-        passed_on.await;
+        // If all others are far slower than this node, they must not set its pace.
+        let _ = tokio::time::timeout(MAX_TURN.max(took * MAX_RELAY_SLOWDOWN), passed_on).await;
         Ok(Frame::default())
     }
 
@@ -413,16 +423,18 @@ impl Swarm {
             let assemblies = locked(&self.assemblies);
             if keeper.holds(digest) { Vec::new() } else { assemblies.missing(digest, bytes) }
         };
-        let rest = || {
-            let longest_gap = locked(&self.assemblies).longest_gap(digest, bytes);
-            AT_REST_AFTER.max(2 * longest_gap)
-        };
+
         let mut arrivals = self.arrivals.subscribe();
         let mut now = missing();
         while at_rest && !now.is_empty() {
             let next_piece =
                 async { while arrivals.changed().await.is_ok() && missing().len() >= now.len() {} };
-            if self.timers.transfer(None, rest(), next_piece).await.is_err() {
+            let longest_gap = locked(&self.assemblies).longest_gap(digest, bytes);
+            let rest = AT_REST_AFTER.max(2 * longest_gap);
+            // The progress may be that of a slow third node, so it counts only within the pace seen so far.
+            let limit = if longest_gap.is_zero() { stall_timeout(0) } else { rest * 2 };
+            let arrived = tokio::time::timeout(limit, self.timers.transfer(None, rest, next_piece)).await;
+            if !matches!(arrived, Ok(Ok(()))) {
                 break;
             }
             now = missing();

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use replication::conformance::{parameters, simulate};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, value};
+
+/// In bytes per second.
+const QUARTER_MBIT_PER_S: u64 = 31_250;
 
 /// Time between two checkpoints: longer than any lease.
 const TRAINING: Duration = Duration::from_secs(40);
@@ -46,7 +49,6 @@ fn distant_hosts_start_transfer_leadership_and_fail_over() {
 
 #[test]
 fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
-    const QUARTER_MBIT_PER_S: u64 = 31_250;
     for (store, size) in STORES.into_iter().flat_map(|store| [(store, 400_000), (store, 5_000_000)]) {
         simulate(1, async {
             let cluster = Cluster::running(store).await;
@@ -57,6 +59,23 @@ fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
             let needed = size * cluster.ready(cluster.leader().await).await.store().receivers().len();
             let copies = cluster.bulk_bytes() as f64 / needed as f64;
             assert!((1.0..1.05).contains(&copies), "{store} sent {size} bytes {copies} times");
+        });
+    }
+}
+
+#[test]
+fn one_slow_host_does_not_hold_up_a_fast_quorum() {
+    // `backup` has no quorum: it waits for the backup that it has chosen.
+    for store in STORES.into_iter().filter(|store| *store != "backup") {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let slow = cluster.others(cluster.leader().await)[0];
+            cluster.network(|plane| plane.set_bandwidth(slow, QUARTER_MBIT_PER_S));
+            for round in 2..=4 {
+                // The slow host needs 64 s for each.
+                let put = cluster.try_put(round, parameters(round, 2_000_000));
+                timeout(Duration::from_secs(10), put).await.unwrap().unwrap();
+            }
         });
     }
 }

@@ -103,3 +103,15 @@ async fn a_panic_in_a_library_task_fails_its_node() {
         assert_eq!(*cluster.ready(leader).await.store().aggregator().borrow(), None);
     }
 }
+
+#[test]
+fn hosts_that_wait_for_a_refill_do_not_keep_a_write_from_timing_out() {
+    for store in ["raft", "gossip", "ledger"] {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            cluster.others(cluster.leader().await).into_iter().for_each(|node| cluster.wipe(node));
+            cluster.start_all();
+            timeout(Duration::from_secs(20), cluster.try_put(2, value(2))).await.unwrap().unwrap_err();
+        });
+    }
+}
