@@ -47,7 +47,7 @@ const STORED_BYTES_PER_MS: u64 = 500;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longest time to wait for a third party to deliver bytes to a peer.
-const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a third party that delivers `bytes` to `nodes` nodes may make no progress before the store transfers
 /// them itself.

@@ -14,7 +14,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 use crate::acknowledged::{Acknowledged, Record};
-use crate::blob::{Exchange, provision_timeout};
+use crate::blob::{Exchange, MAX_PROVISION_TIMEOUT, provision_timeout, stall_timeout};
 use crate::checkpoint::{Digest, NodeId};
 use crate::store::Carrier;
 use crate::transport::Transport;
@@ -201,11 +201,11 @@ impl Distribution {
         let push = Push::begin(self.pushes.clone(), digest, peer);
         async move {
             let mut received = false;
-            if let Some(timeout) = wait {
+            if let Some(mut timeout) = wait {
                 loop {
                     let (begun, before) = (Instant::now(), exchange.timers().progress(None));
                     received = exchange.wait_for_delivery(peer, digest, timeout).await;
-                    let waited = !timeout.is_zero() && begun.elapsed() >= timeout;
+                    let waited = !timeout.is_zero() && begun.elapsed() >= timeout.min(MAX_PROVISION_TIMEOUT);
                     if received || !waited || exchange.timers().progress(None) == before {
                         break;
                     }
@@ -213,6 +213,8 @@ impl Distribution {
                     if has_quorum.load(Ordering::Relaxed) {
                         return None;
                     }
+                    // The link has proved slow, so its pauses are longer too.
+                    timeout = exchange.timers().reply_timeout(timeout.max(stall_timeout(0)));
                 }
             }
             if !received && !exchange.push(peer, digest, parameters, pause).await {

@@ -132,7 +132,7 @@ impl fmt::Display for AdmissionState {
                 write!(f, "ignoring node {peer}: its store belongs to another cluster")
             }
             Self::OtherBackend { peer, backend } => {
-                write!(f, "node {peer} runs a backend with another protocol ({backend})")
+                write!(f, "node {peer} runs another backend ({backend})")
             }
         }
     }

@@ -150,6 +150,8 @@ impl Journal {
         let mut epoch = Batch::default();
         epoch.put(NODE_STATE, EPOCH_KEY, Storage::encode(&chain.epoch()));
         storage.write_priority(epoch);
+        // Nothing waits for this, but a disaster recovery finds only the blocks on disk.
+        storage.flush_then(drop);
     }
 
     /// Flushes the queue and releases the file.

@@ -13,7 +13,7 @@ use crate::config::{ConfigError, DEFAULT_HEARTBEAT_MS, Window};
 use crate::settings::PUT_TIMEOUT_MS;
 
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
-const ENTRIES_KEPT: u64 = 4;
+pub(super) const ENTRIES_KEPT: u64 = 4;
 
 /// The lease that openraft is configured with, in milliseconds. It only has to exceed two round trips; see
 /// [`super::lease`].

@@ -125,6 +125,11 @@ impl Machine {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Index of the last log entry in the newest snapshot.
+    pub(super) fn snapshot_index(&self) -> Option<u64> {
+        Some(self.state().snapshot.as_ref()?.0.last_log_id?.index)
+    }
+
     /// Reads the acknowledged checkpoints.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Acknowledged) -> T) -> T {
         read(&self.state().acknowledged)

@@ -154,6 +154,8 @@ impl RaftStore {
             timers: timers.clone(),
             heartbeat_interval: Duration::from_millis(config.heartbeat_ms),
             reply_timeout: config.lease(),
+            log: log.clone(),
+            machine: machine.clone(),
         };
         let seed = config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let starting =

@@ -24,9 +24,10 @@ use serde::de::DeserializeOwned;
 
 use tokio::time::Instant;
 
-use super::config::Electorate;
+use super::config::{ENTRIES_KEPT, Electorate};
 use super::lease::Lease;
-use super::machine::{Image, RaftCore, RaftSnapshot};
+use super::log::RaftLog;
+use super::machine::{Image, Machine, RaftCore, RaftSnapshot};
 use super::notice::Notice;
 use super::proposer::Proposer;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
@@ -44,10 +45,15 @@ use crate::wire;
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
+/// Size of the log above which a slow follower no longer delays its compaction, in bytes.
+const MAX_PINNED_LOG_BYTES: usize = 32 * 1024 * 1024;
+
 /// Creates [`Peer`]s. Does not connect: the transport keeps its connections open, and openraft awaits this in
 /// its core.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub(crate) struct Peers {
+    pub(crate) log: RaftLog,
+    pub(crate) machine: Machine,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timers: Timers,
     pub(crate) heartbeat_interval: Duration,
@@ -64,7 +70,6 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
 }
 
 /// Sends Raft's messages to one node.
-#[derive(Debug)]
 pub(crate) struct Peer {
     peers: Peers,
     target: NodeId,
@@ -112,6 +117,15 @@ impl Peer {
         }
     }
 
+    /// Returns once the log is too large and entry `index` is due to be purged. openraft keeps entries for as long as it
+    /// is sending them; after an error it purges them and sends a snapshot instead.
+    async fn blocks_compaction(&self, index: u64) {
+        let Peers { log, machine, heartbeat_interval, .. } = &self.peers;
+        while log.size().1 <= MAX_PINNED_LOG_BYTES || machine.snapshot_index() <= Some(index + ENTRIES_KEPT) {
+            tokio::time::sleep(*heartbeat_interval).await;
+        }
+    }
+
     async fn request_vote(
         &self,
         tag: u8,
@@ -138,9 +152,15 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             (_, 0) => Class::Digest,
             _ => Class::Log,
         };
-        self.call(class, frame, |response| validate::append_response(&rpc, response))
-            .await
-            .map_err(|error| rpc_error(&error))
+        let first = rpc.entries.first().map_or(0, |entry| entry.log_id.index);
+        let response = tokio::select! {
+            biased;
+            response = self.call(class, frame, |response| validate::append_response(&rpc, response)) => response,
+            () = self.blocks_compaction(first), if class == Class::Log => {
+                Err(TransportError::Interrupted { peer: self.target, reason: "it is too far behind".into() })
+            }
+        };
+        response.map_err(|error| rpc_error(&error))
     }
 
     async fn vote(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use openraft::EntryPayload;
 
-use super::config::RaftConfig;
+use super::config::{Electorate, RaftConfig};
 use super::log::{ENTRIES, PURGED, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS};
 use super::types::{Entry, LogId, StoredMembership, Vote};
@@ -41,7 +41,10 @@ impl<'a> Log<'a> {
 
 impl Refill for RaftConfig {
     fn protocol(&self) -> &'static str {
-        "raft"
+        match self.electorate {
+            Electorate::Everyone => "raft",
+            Electorate::MostSuitable { .. } => "raft-subset",
+        }
     }
 
     fn tables(&self) -> &'static [&'static str] {

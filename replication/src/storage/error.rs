@@ -19,7 +19,7 @@ pub enum StorageError {
     )]
     OtherFormat { file: String, found: String, expected: u32 },
     #[error(
-        "{file} belongs to node {found} of {found_cluster}, not to node {node} of {cluster}: give this node its own file"
+        "{file} belongs to node {found} of {found_cluster}, not to node {node} of {cluster}: correct its options, or give this node its own file"
     )]
     OtherOwner {
         file: String,

@@ -367,3 +367,17 @@ async fn a_link_slower_than_the_heartbeat_still_takes_writes() {
     cluster.leader(epoch).store.put(checkpoint).await.unwrap();
     assert_eq!(*cluster.leader(epoch).store.aggregator().borrow(), Some(epoch), "the leader is healthy");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_follower_does_not_make_the_log_grow() {
+    let cluster = Cluster::start(3, Payload::Inline, 9).await;
+    let epoch = cluster.epoch().await;
+    let slow = *cluster.members.keys().find(|node| **node != epoch.node).unwrap();
+    cluster.network.set_bandwidth(slow, 31_250);
+    for round in 1..=100 {
+        cluster.put(epoch, round, parameters(round, 1 << 20)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let (_, bytes) = cluster.leader(epoch).store.log_size();
+        assert!(bytes < 40 << 20, "{bytes} bytes after round {round}");
+    }
+}

@@ -204,3 +204,18 @@ fn a_raft_store_that_diverged_through_an_unnoticed_rollback_stops() {
         assert!(failure.contains("diverged"), "{failure}");
     });
 }
+
+#[test]
+fn a_recovery_keeps_what_the_survivor_served_before_it_lost_power() {
+    for store in STORES {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let survivor = cluster.others(cluster.leader().await)[0];
+            cluster.kill(survivor);
+            cluster.others(survivor).into_iter().for_each(|node| cluster.wipe(node));
+            cluster.start_with(survivor, Bootstrap::Recover);
+            cluster.start_all();
+            cluster.all_have(1).await;
+        });
+    }
+}

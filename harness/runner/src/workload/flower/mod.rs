@@ -70,7 +70,7 @@ pub(crate) fn with_remedy(state: &AdmissionState) -> String {
             };
             format!(
                 "Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
-                 restart {host} once with `harness serve --recover` and its usual options"
+                 keep the empty hosts running and restart {host} once with `harness serve --recover` and its usual options"
             )
         }
         AdmissionState::OtherCluster { recovered: true, .. } => {
