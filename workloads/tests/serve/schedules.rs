@@ -361,3 +361,11 @@ fn ledger() {
 fn backup_resumes_both_jobs_after_it_lost_their_directory() {
     simulate(531, run("backup", 531));
 }
+
+/// A restarted leader hears of its predecessor's epoch, while its peers still follow its own.
+#[test]
+fn gossip_nodes_do_not_follow_each_other_for_ever() {
+    for seed in [115, 1915, 1926] {
+        simulate(seed, run("gossip", seed));
+    }
+}
