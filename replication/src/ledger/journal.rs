@@ -43,7 +43,7 @@ pub(super) struct Opened {
     pub(super) log: Vec<Entry>,
 }
 
-fn key(number: u64) -> Bytes {
+pub(super) fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 

@@ -1,17 +1,21 @@
 //! Rebuilds a lost store: the newest state on which more donors agree than may lie.
 //!
-//! Votes about later blocks are not restored. If the node contradicts one, it counts as one of the Byzantine nodes
-//! for that block.
+//! Its log gets all signed messages about the next block that the donors have, its own earlier votes among them. If it
+//! contradicts a vote nevertheless, it counts as one of the Byzantine nodes for that block.
 
 use std::collections::BTreeSet;
 
+use arc_malachitebft_core_types::{NilOrVal, Timeout, VoteType};
+
 use super::chain::{Position, quorum_of};
 use super::config::LedgerConfig;
-use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY};
+use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY, key};
+use super::message::{Entry, Message};
 use crate::archive::{CHECKPOINTS, NODE_STATE};
 use crate::checkpoint::{Digest, NodeId};
 use crate::refill::{Donors, Refill, Seed};
 use crate::transport::Refusal;
+use crate::wire;
 
 impl Refill for LedgerConfig {
     fn protocol(&self) -> &'static str {
@@ -26,7 +30,7 @@ impl Refill for LedgerConfig {
         self.nodes.len() - quorum_of(self.nodes.len())
     }
 
-    fn seed(&self, _local: NodeId, donors: &Donors, _lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal> {
+    fn seed(&self, local: NodeId, donors: &Donors, _lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal> {
         let mut states = Vec::new();
         for donor in donors.values() {
             states
@@ -42,9 +46,54 @@ impl Refill for LedgerConfig {
             seed.copy(donor, table);
         }
         seed.keep(CHECKPOINTS, records.iter().cloned(), usize::MAX);
+        let height = position.as_ref().map_or(0, |(height, ..)| *height);
+        for (number, entry) in (0..).zip(log(local, donors, height.saturating_add(1))?) {
+            if let Entry::Checked { proposal, .. } = &entry {
+                seed.records.extend_from_slice(&proposal.value.block().content.puts);
+            }
+            seed.rows.put(LOG, key(number), wire::encode(&entry));
+        }
         let members = position.as_ref().map_or(&self.nodes, |(.., members)| members);
         let answered = members.iter().filter(|node| donors.contains_key(node)).count();
         seed.complete = agreed(state) && answered >= quorum_of(members.len());
         Ok(seed)
     }
+}
+
+/// The donors' messages about the block at `height`, with the verdicts and timeouts that led `local` to its prevotes.
+/// Malachite does not repeat logged votes: it derives them again from these.
+fn log(local: NodeId, donors: &Donors, height: u64) -> Result<Vec<Entry>, Refusal> {
+    let rows: BTreeSet<_> = donors.values().flat_map(|donor| donor.rows(LOG)).map(|(_, row)| row).collect();
+    let mut messages = Vec::new();
+    for row in rows {
+        if let Entry::Message(message) = wire::decode(row)?
+            && message.is_sound()
+            && message.height() == height
+        {
+            messages.push(message);
+        }
+    }
+    messages.sort_by_key(|message| (message.round(), !matches!(message, Message::Proposal(..))));
+
+    let mut log = Vec::new();
+    for round in messages.chunk_by(|a, b| a.round() == b.round()) {
+        let prevoted = round.iter().find_map(|message| match message {
+            Message::Vote(vote, _) if vote.node == local && vote.kind == VoteType::Prevote => {
+                Some(vote.value)
+            }
+            _ => None,
+        });
+        if prevoted == Some(NilOrVal::Nil) {
+            log.push(Entry::Timeout(Timeout::propose(round[0].round())));
+        }
+        for message in round {
+            log.push(Entry::Message(message.clone()));
+            if let Message::Proposal(proposal, _) = message
+                && prevoted == Some(NilOrVal::Val(proposal.value.id()))
+            {
+                log.push(Entry::Checked { proposal: proposal.clone(), valid: true });
+            }
+        }
+    }
+    Ok(log)
 }

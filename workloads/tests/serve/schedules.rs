@@ -369,3 +369,9 @@ fn gossip_nodes_do_not_follow_each_other_for_ever() {
         simulate(seed, run("gossip", seed));
     }
 }
+
+/// A member is wiped after it has voted for a block that is not decided yet.
+#[test]
+fn a_refilled_ledger_member_keeps_its_votes() {
+    simulate(1312, run("ledger", 1312));
+}
