@@ -6,15 +6,25 @@ use clap::Parser as _;
 use harness::{cli::Cli, cmd};
 use schema::exit;
 
-/// A small operation is some dozens of allocations on its way through a node: with glibc's allocator a fifth of a key-value run's
-/// processor time.
 #[cfg(target_pointer_width = "64")]
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: runner::allocator::Allocator = runner::allocator::Allocator;
+
+/// Rust's runtime may allocate before `main`.
+#[cfg(target_pointer_width = "64")]
+#[used]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_MAIN: extern "C" fn() = runner::allocator::before_main;
 
 fn main() -> ExitCode {
     replication::supervisor::silence_supervised_panics();
-    let outcome = cmd::run(Cli::parse());
+    let cli = Cli::parse();
+    #[cfg(target_pointer_width = "64")]
+    if matches!(cli.command, harness::cli::Command::Node | harness::cli::Command::Serve(_)) {
+        // SAFETY: no thread has been started yet.
+        unsafe { runner::allocator::configure_for_node() };
+    }
+    let outcome = cmd::run(cli);
     if let Err(error) = &outcome {
         exit::print_error(error);
     }

@@ -3,29 +3,27 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::time::Duration;
 
-use replication::raft::RaftConfig;
-use replication::transport::identity::{Authority, Plane};
-use replication::transport::quic::{QuicConfig, QuicTransport};
+use replication::node::{Network, QuicNetwork};
+use replication::transport::identity::Authority;
 use replication::{
-    Backend, Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, NodeId, Silent, Site,
+    Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Scheme, Settings,
+    StoreConfig,
 };
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let node = NodeId(std::env::args().nth(1).ok_or("which node is this: 1, 2 or 3?")?.parse()?);
-    let nodes =
-        BTreeMap::from([1, 2, 3].map(|n| (NodeId(n), SocketAddr::from(([127, 0, 0, n as u8], 5001)))));
-    let own = *nodes.get(&node).ok_or("there are nodes 1, 2 and 3")?;
+    let hosts = BTreeMap::from([1, 2, 3].map(|n: u8| (NodeId(n.into()), IpAddr::from([127, 0, 0, n]))));
+    let raft = StoreConfig::new(Settings::new(Scheme::Raft), hosts.keys().copied());
 
     // Whoever has the secret belongs to the cluster.
     let identity = Authority::shared("three-nodes", &[7; 32])?.issue(node)?;
-    let network = QuicConfig { peers: nodes.clone(), ..QuicConfig::new(identity, Plane::Replication, own) };
-    let site = Site::new(QuicTransport::bind(network)?, Arc::new(Silent));
-    let store = replication::open(Backend::Raft(RaftConfig::new(nodes.into_keys())), site).await?;
+    let network = Network::Quic(Box::new(QuicNetwork::new(identity, hosts, 5002, 5001)));
+    let running = Node::start(NodeConfig::new(raft, network)).await?;
+    let store = &running.store;
 
     loop {
         let epoch = store.await_aggregator().await?;

@@ -101,6 +101,13 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// `scheme` with its default timers for a small cluster on fast links. Bytes travel by digest.
+    #[must_use]
+    pub fn new(scheme: Scheme) -> Self {
+        let defaults = Shared::of(scheme.parts().0, &Conditions::default());
+        Self { scheme, shared: Shared { payload: Payload::Digest, ..defaults } }
+    }
+
     #[must_use]
     pub fn description(&self) -> &'static Description {
         self.scheme.parts().0
@@ -152,6 +159,7 @@ impl Settings {
     /// # Errors
     /// The first that cannot be.
     pub fn check(&self, nodes: u64) -> Result<(), Refusal> {
+        self.shared.check_timers(self.rules())?;
         self.rules().check(&self.shared, nodes)
     }
 
@@ -176,6 +184,37 @@ impl Settings {
     #[must_use]
     pub fn shortfall(&self, membership: &Membership) -> Option<Shortfall> {
         self.rules().quorum(membership).shortfall(membership)
+    }
+}
+
+/// The store of one cluster: the [`Settings`] that a user chooses, and what follows from the cluster and its workload.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreConfig {
+    /// The backend and its timers.
+    pub settings: Settings,
+    /// The founding nodes. A node that joins later lists the nodes that it knows, and itself.
+    pub nodes: BTreeSet<NodeId>,
+    /// Checkpoints kept per slot; see [`Settings::retained`].
+    pub retained: usize,
+    /// Seed of timers and other random choices. Each node mixes in its id.
+    pub seed: u64,
+}
+
+impl StoreConfig {
+    /// A store among `nodes`, with defaults for the other fields.
+    #[must_use]
+    pub fn new(settings: Settings, nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        Self { settings, nodes: nodes.into_iter().collect(), retained: DEFAULT_RETAINED, seed: 0 }
+    }
+
+    /// Sets [`retained`](Self::retained).
+    #[must_use]
+    pub fn retaining(self, retained: usize) -> Self {
+        Self { retained, ..self }
+    }
+
+    pub(crate) fn backend(&self) -> Backend {
+        self.settings.backend(&Vec::from_iter(self.nodes.clone()), self.seed).retaining(self.retained)
     }
 }
 

@@ -4,6 +4,7 @@
 //! ```text
 //!   workloads, harness            callers: use [`CheckpointStore`] and [`Guarantees`], never a backend's name
 //!   ------------------------------------------------------------------------------------------------
+//!   node       Node::start(NodeConfig): network, disk, admission and store of one node
 //!   admission  admit(): bootstraps a cluster once, and refills a lost store before its node votes
 //!   backend    the list of backends; open() -> Arc<dyn CheckpointStore>
 //!   raft       Raft on openraft             gossip     chitchat; bytes are pulled from any holder
@@ -69,6 +70,7 @@ pub mod lifeline;
 pub mod local;
 mod members;
 pub mod memory;
+pub mod node;
 pub mod raft;
 pub mod recover;
 mod refill;
@@ -86,7 +88,7 @@ mod wire;
 pub mod work;
 
 pub use admission::{Bootstrap, admit};
-pub use backend::{BACKENDS, Backend, Scheme, Settings, described, open};
+pub use backend::{BACKENDS, Backend, Scheme, Settings, StoreConfig, described, open};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Held, MAX_PARAMETER_BYTES, Metadata,
     NodeId, Phase, Slot,
@@ -94,6 +96,7 @@ pub use checkpoint::{
 pub use config::{ConfigError, Exchange, Payload, Site, Window};
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};
+pub use node::{Node, NodeConfig, NodeError};
 pub use recover::Survivor;
 pub use storage::{Storage, StorageError};
 pub use store::{

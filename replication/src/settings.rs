@@ -163,6 +163,28 @@ impl Shared {
         }
     }
 
+    /// Checks that the window and the heartbeat fit each other.
+    pub(crate) fn check_timers(&self, rules: &dyn Rules) -> Result<(), Refusal> {
+        let Self { window_lo_ns: low, window_hi_ns: high, heartbeat_ns: heartbeat, .. } = *self;
+        let window = format!("{}-{}", exact_ms(low), exact_ms(high));
+        if low == 0 || low >= high {
+            let wrong = "the low end must be greater than 0 and below the high end";
+            return Err(Refusal::new("window", window, wrong, "use for example 1000-2000ms"));
+        }
+        if heartbeat < NS_PER_MS {
+            return Err(Refusal::new("heartbeat", exact_ms(heartbeat), "below 1ms", "use for example 100ms"));
+        }
+        // A backend that suspects after a number of heartbeats checks that number itself.
+        if rules.suspects_within_window() && heartbeat >= low / 2 {
+            let wrong = format!(
+                "not below half of the low end of --window {window}: one late heartbeat would start an election"
+            );
+            let remedy = format!("use less than {} or a later --window", exact_ms(low / 2));
+            return Err(Refusal::new("heartbeat", exact_ms(heartbeat), wrong, remedy));
+        }
+        Ok(())
+    }
+
     pub(crate) fn window(&self) -> Window {
         Window { from_ms: self.window_lo_ns / NS_PER_MS, to_ms: self.window_hi_ns / NS_PER_MS }
     }

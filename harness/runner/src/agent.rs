@@ -36,7 +36,6 @@ use crate::clock;
 use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
 use crate::control::{Captured, FromNode, Lifecycle, NodeEvent, Signal, Start, ToNode};
 use crate::meter::usage_of;
-use crate::place::process::{FRUGAL, THRIFTY};
 
 /// A controller that says nothing for so long is gone: it asks for the time every other second.
 pub const SILENCE: Duration = Duration::from_secs(20);
@@ -51,15 +50,15 @@ const WAITING_LINES: usize = 1024;
 /// Orders that wait for the node to read them; beyond that, orders are dropped.
 const WAITING_ORDERS: usize = 64;
 
-/// Supervises one node from its start to its end; its exit code, or 128 and the signal that ended it. A `thrifty` one gives back at
-/// once what it frees. Call it on the main thread: the node dies with the thread that started it. Exit when it returns: threads may be
+/// Supervises one node from its start to its end; its exit code, or 128 and the signal that ended it.
+/// Call it on the main thread: the node dies with the thread that started it. Exit when it returns: threads may be
 /// left in reads and writes that never end.
 ///
 /// # Errors
 /// If the node cannot be started.
-pub async fn run(program: &Path, thrifty: bool, stdin: Stdin) -> anyhow::Result<u8> {
+pub async fn run(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     let told_to_end = told_to_end()?;
-    let (mut child, node_in, node_out) = start(program, thrifty)?;
+    let (mut child, node_in, node_out) = start(program)?;
     let (lines, waiting) = mpsc::channel(WAITING_LINES);
     let (ended, all_written) = oneshot::channel();
     let writer = tokio::spawn(write(tokio::io::stdout(), waiting, ended));
@@ -112,10 +111,9 @@ fn told_to_end() -> anyhow::Result<mpsc::Receiver<()>> {
 }
 
 /// Starts the node, which dies with this thread.
-fn start(program: &Path, thrifty: bool) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
+fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
     let mut command = Command::new(program);
     command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-    command.env(FRUGAL.0, FRUGAL.1).envs(thrifty.then_some(THRIFTY));
     let parent = getpid();
     // SAFETY: between fork and exec only async-signal-safe calls are allowed; prctl and getppid are system calls, and
     // making an error from a number does not allocate.

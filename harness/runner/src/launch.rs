@@ -11,7 +11,7 @@ use crate::capability::CAPTURE_SETCAP;
 use crate::doctor::{self, Checked, Finding, Wanted};
 use crate::place::hosts::Hosts;
 use crate::place::netns::Namespaces;
-use crate::place::process::{Processes, THRIFTY, are_thrifty};
+use crate::place::process::Processes;
 use crate::place::{HostRecord, Placement};
 use crate::progress::Progress;
 use crate::reach::{Reach, Trouble};
@@ -28,8 +28,6 @@ pub(crate) async fn prepare(
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Controller> {
     let plan = &setup.trial.plan;
-    let (name, value) = THRIFTY;
-    let processes = if are_thrifty(plan) { processes.with(name, value.into()) } else { processes };
     let placement: Box<dyn Placement> = match plan.placement {
         PlacementKind::Process => Box::new(processes),
         PlacementKind::Netns => Box::new(Namespaces::build(plan, processes)?),
@@ -77,5 +75,5 @@ async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     if !refusals.is_empty() {
         return Err(Usage(format!("nothing was started:\n  {}", refusals.join("\n  "))).into());
     }
-    Ok(Hosts::new(hosts.to_vec(), reach, records, are_thrifty(plan)))
+    Ok(Hosts::new(hosts.to_vec(), reach, records))
 }

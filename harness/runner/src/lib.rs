@@ -14,6 +14,8 @@
 //! It deliberately does not know how a checkpoint is replicated or what a round computes: it sees events.
 
 pub mod agent;
+#[cfg(target_pointer_width = "64")]
+pub mod allocator;
 pub mod board;
 pub mod capability;
 pub mod capture;
@@ -31,7 +33,7 @@ mod launch;
 pub mod machine;
 pub mod meter;
 pub mod metrics;
-pub mod node;
+mod node;
 pub mod offload;
 pub mod place;
 pub mod probe;

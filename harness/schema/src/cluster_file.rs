@@ -4,11 +4,13 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use replication::NodeId;
+use replication::{NodeId, Settings};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Usage;
+use crate::plan::validate::{is_of_host, validate_ports, validate_suitability};
 use crate::plan::{MAX_NODES, Member};
+use crate::resources::Override;
 
 /// UDP port of the learning plane, unless the file says otherwise.
 pub const LEARNING_PORT: u16 = 8080;
@@ -133,6 +135,21 @@ impl ClusterFile {
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         (1..).zip(&self.nodes).map(|(node, ip)| Member { node: NodeId(node), ip: *ip }).collect()
+    }
+
+    /// Checks that these hosts can run a store with `settings` and `suitability`.
+    ///
+    /// # Errors
+    /// The first contradiction, with its remedy.
+    pub fn validate(&self, settings: &Settings, suitability: &[Override]) -> Result<(), Usage> {
+        let nodes: Vec<NodeId> = self.members().iter().map(|member| member.node).collect();
+        settings.check(nodes.len() as u64).map_err(|refusal| Usage(refusal.to_string()))?;
+        validate_suitability(suitability, &nodes)?;
+        validate_ports(self.learning_port, self.replication_port)?;
+        let invalid = self.nodes.iter().find(|ip| !is_of_host(ip));
+        invalid.map_or(Ok(()), |ip| {
+            Err(Usage(format!("{ip}: no address of a host; correct the cluster's file")))
+        })
     }
 
     fn check(&self) -> Result<(), String> {

@@ -13,12 +13,12 @@
 //! The parameters themselves are no part of the first: the workers are sent them for the next round anyway, and stores take them from
 //! there. Processors take no time here.
 
+use replication::node::IdleTimeouts;
 use replication::settings::Messages;
 use replication::swarm;
 use replication::transport::BULK_IDLE_FACTOR;
 use replication::transport::quic::MAX_BULK_MESH;
 use replication::{Exchange, Settings};
-use runner::node::IdleTimeouts;
 use schema::link::Link;
 
 /// What a message costs beside its own bytes: the headers of UDP, IP and QUIC, and its share of the acknowledgements. Fitted to

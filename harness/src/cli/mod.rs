@@ -91,11 +91,7 @@ pub enum Command {
     Export(ExportArgs),
     /// Start a node on this host and stand between it and its controller, at the other end of ssh.
     #[command(hide = true)]
-    Agent {
-        /// Have the node give back at once what it frees.
-        #[arg(long)]
-        thrifty: bool,
-    },
+    Agent,
     /// Be a node: controlled over stdin and stdout, started by `run`.
     #[command(hide = true)]
     Node,

@@ -5,17 +5,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use replication::{Bootstrap, NodeId};
+use runner::daemon::Daemon;
 use schema::cluster_file::ClusterFile;
 use schema::exit::Usage;
 use schema::link::Link;
-use schema::plan::workload::flower::{FLEET_PORT, Flower, FlowerApp, HTTP_PORT, SUPERLINK_PORT};
-use schema::plan::{CaptureMode, DiskStore, MAX_ROUNDS, Member, PlacementKind, Plan, WorkloadPlan};
+use schema::plan::workload::flower::{FLEET_PORT, FlowerApp, HTTP_PORT, SUPERLINK_PORT};
+use schema::plan::{DiskStore, Member};
 use workloads::federated::Policy;
 
 use super::BackendArgs;
-
-/// Jobs come by themselves, with checkpoints of any size: as few are kept as of large ones.
-const LARGE_BYTES: u64 = 16_000_000;
 
 /// `harness cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -107,8 +105,7 @@ impl AppArgs {
 
 impl ServeArgs {
     /// When this host may form a cluster.
-    #[must_use]
-    pub fn bootstrap(&self) -> Bootstrap {
+    fn bootstrap(&self) -> Bootstrap {
         match (self.recover, self.bootstrap) {
             (true, _) => Bootstrap::Recover,
             (_, true) => Bootstrap::Majority,
@@ -116,11 +113,11 @@ impl ServeArgs {
         }
     }
 
-    /// What every node of `cluster` is told, and which of them this host is.
+    /// The configuration of this host of `cluster`.
     ///
     /// # Errors
     /// The first contradiction, by option, with its remedy.
-    pub fn to_plan(&self, cluster: &ClusterFile) -> Result<(Plan, NodeId), Usage> {
+    pub fn to_daemon(&self, cluster: ClusterFile) -> Result<Daemon, Usage> {
         let members = cluster.members();
         let node = self.own_node(&members)?;
         let (policy, stateless) = (self.store.policy.0, self.store.stateless);
@@ -141,28 +138,17 @@ impl ServeArgs {
         let app = self.flower.as_ref().map(|dir| self.app(dir)).transpose()?;
         let here = self.cluster.parent().unwrap_or(Path::new(""));
         let dir = self.store_dir.clone().unwrap_or_else(|| here.join("store"));
-        let loopback = members.iter().all(|member| member.ip.is_loopback());
-        let plan = Plan {
-            workload: WorkloadPlan::Flower(Flower {
-                job: Flower::job(MAX_ROUNDS, LARGE_BYTES, 0),
-                http_port: self.http_port,
-                app,
-            }),
-            backend,
-            suitability: self.store.suitability.clone(),
-            placement: if loopback { PlacementKind::Process } else { PlacementKind::Ssh },
-            founders: members.len() as u64,
-            members,
-            spares: 0,
-            learning_port: cluster.learning_port,
-            replication_port: cluster.replication_port,
-            link: Link::default(),
-            capture: CaptureMode::Off,
-            disk: Some(DiskStore { dir, cluster: cluster.name() }),
-            metrics: None,
-        };
-        plan.validate()?;
-        Ok((plan, node))
+        cluster.validate(&backend, &self.store.suitability)?;
+        Ok(Daemon {
+            node,
+            settings: backend,
+            disk: DiskStore { dir, cluster: cluster.name() },
+            cluster,
+            bootstrap: self.bootstrap(),
+            suitability: self.store.suitability.iter().find(|given| given.node == node).copied(),
+            http_port: self.http_port,
+            app,
+        })
     }
 
     fn app(&self, dir: &Path) -> Result<FlowerApp, Usage> {

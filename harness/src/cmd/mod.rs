@@ -39,7 +39,7 @@ pub fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Export(args) => export::run(&args),
         Command::Recover(args) => recover::run(&args),
         Command::Node => node::run(),
-        Command::Agent { thrifty } => agent::run(thrifty),
+        Command::Agent => agent::run(),
         Command::Doctor(args) => doctor::run(&args),
         Command::Probe => {
             probe::serve(std::io::stdin().lock(), std::io::stdout().lock())?;

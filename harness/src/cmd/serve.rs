@@ -5,11 +5,8 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::Context as _;
-use runner::daemon;
 use schema::cluster_file::{ClusterFile, Secret};
 use schema::exit::{Exit, Usage};
-use schema::plan::WorkloadPlan;
-use schema::plan::workload::flower::Flower;
 use tracing_subscriber::EnvFilter;
 
 use super::print;
@@ -40,35 +37,22 @@ pub(super) fn write_cluster(args: &ClusterArgs) -> anyhow::Result<Exit> {
 pub(super) fn serve(args: &ServeArgs) -> anyhow::Result<Exit> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
-    let cluster = ClusterFile::read(&args.cluster)?;
-    let (plan, node) = args.to_plan(&cluster)?;
-    let WorkloadPlan::Flower(flower) = &plan.workload else {
-        anyhow::bail!("the plan is of another workload")
-    };
-    if let Some(disk) = &plan.disk {
-        if args.recover && !disk.file(node).exists() {
-            let wrong = format!("there is no store in {}", disk.dir.display());
-            return Err(Usage::option("--recover", "", wrong, "use it on a host with an intact store").into());
-        }
-        std::fs::create_dir_all(&disk.dir).map_err(|error| {
-            let wrong = format!("cannot be made ({error})");
-            Usage::option("--store", disk.dir.display(), wrong, "name a folder that can be written")
-        })?;
+    let daemon = args.to_daemon(ClusterFile::read(&args.cluster)?)?;
+    let disk = &daemon.disk;
+    if args.recover && !disk.file(daemon.node).exists() {
+        let wrong = format!("there is no store in {}", disk.dir.display());
+        return Err(Usage::option("--recover", "", wrong, "use it on a host with an intact store").into());
     }
-    if let Some(app) = &flower.app {
+    std::fs::create_dir_all(&disk.dir).map_err(|error| {
+        let wrong = format!("cannot be made ({error})");
+        Usage::option("--store", disk.dir.display(), wrong, "name a folder that can be written")
+    })?;
+    if let Some(app) = &daemon.app {
         preflight::check_flower(app, "--flower")?;
-    }
-    tell(format!("node {node} of {}: {}", plan.members.len(), plan.backend.describe()));
-    tell(format!("jobs of this host use http://{}", Flower::address(&plan, node, flower.http_port)));
-    if let Some(app) = &flower.app {
-        let fleet = Flower::address(&plan, node, app.fleet_port);
-        tell(format!("SuperNodes of this host: flower-supernode --insecure --superlink {fleet}"));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
-    runtime.block_on(async {
-        daemon::serve(plan, node, args.bootstrap(), &cluster.secret, stop_signals()?, tell).await
-    })?;
+    runtime.block_on(async { daemon.serve(stop_signals()?, tell).await })?;
     Ok(Exit::Success)
 }
 

@@ -29,6 +29,14 @@ pub trait Lifeline: fmt::Debug + Send + Sync + 'static {
     /// Connects a lifeline to `node`, with retries, and returns when an established one ends. Dropping the
     /// future closes it.
     async fn ended(&self, node: NodeId);
+
+    /// The traffic so far, if it is counted.
+    fn count(&self) -> LifelineCount {
+        LifelineCount::default()
+    }
+
+    /// Ends the lifelines to this node. Idempotent.
+    fn close(&self);
 }
 
 /// Elections that a node starts after the end of a lifeline, before it returns to its normal election

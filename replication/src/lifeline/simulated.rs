@@ -58,6 +58,10 @@ struct End {
 
 #[async_trait]
 impl Lifeline for End {
+    fn close(&self) {
+        self.all.crash(self.node);
+    }
+
     async fn ended(&self, node: NodeId) {
         let (end, ended) = oneshot::channel();
         self.all.made().push((self.node, node, end));

@@ -97,19 +97,6 @@ impl TcpLifeline {
         self.local
     }
 
-    #[must_use]
-    pub fn count(&self) -> LifelineCount {
-        self.counters.snapshot()
-    }
-
-    /// Closes incoming lifelines and stops listening. Idempotent.
-    pub fn close(&self) {
-        self.listening.abort();
-        for lifeline in std::mem::take(&mut *lock(&self.held)).into_values() {
-            lifeline.abort();
-        }
-    }
-
     /// Connects a lifeline to `node` and waits until it ends.
     async fn once(&self, node: NodeId) -> io::Result<()> {
         let address = self.peers.get(&node).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
@@ -143,6 +130,18 @@ impl Drop for TcpLifeline {
 
 #[async_trait]
 impl Lifeline for TcpLifeline {
+    fn count(&self) -> LifelineCount {
+        self.counters.snapshot()
+    }
+
+    /// Closes incoming lifelines and stops listening. Idempotent.
+    fn close(&self) {
+        self.listening.abort();
+        for lifeline in std::mem::take(&mut *lock(&self.held)).into_values() {
+            lifeline.abort();
+        }
+    }
+
     async fn ended(&self, node: NodeId) {
         while let Err(error) = self.once(node).await {
             tracing::debug!(%error, %node, "no lifeline yet");

@@ -1,4 +1,4 @@
-//! Hosts that are put together like those of `harness serve`.
+//! Hosts that start like those of `harness serve`, on a simulated network and simulated disks.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::conformance::parameters;
+use replication::node::{Disk, Network, Planes};
 use replication::settings::{Conditions, Given, Shared};
 use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Frame, Handler, Lane, Refusal, Transport};
 use replication::{
-    AdmissionState, BACKENDS, Bootstrap, Epoch, Exchange, MAX_PARAMETER_BYTES, NodeId, Observer, Payload,
-    Settings, Site, StoreEvent, admit, open,
+    AdmissionState, BACKENDS, Bootstrap, Epoch, Exchange, MAX_PARAMETER_BYTES, Node, NodeConfig, NodeError,
+    NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
 };
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -199,28 +200,29 @@ impl Cluster {
     }
 
     /// Runs `node` until it fails.
-    async fn serve(
-        &self,
-        node: NodeId,
-        bootstrap: Bootstrap,
-        nonce: u64,
-    ) -> Result<String, replication::ConfigError> {
+    async fn serve(&self, node: NodeId, bootstrap: Bootstrap, nonce: u64) -> Result<String, NodeError> {
         let [transport, learning] = self.planes.each_ref().map(|plane| plane.join(node));
         self.host(node).transport = Some(transport.clone());
-        let backend = self.settings.backend(&self.nodes, self.seed).retaining(2);
-        let site = Site {
-            storage: Some(self.host(node).disk.open()?),
-            exchange: self.settings.shared.exchange,
-            ..Site::new(transport.clone(), Arc::new(Events(self.clone(), node)))
+        let store = StoreConfig {
+            seed: self.seed,
+            retained: 2,
+            ..StoreConfig::new(self.settings.clone(), self.nodes.clone())
         };
-        let supervisor = site.supervisor.clone();
-        let site = admit(&backend, site, bootstrap, nonce).await?;
-        let store = open(backend, site).await?;
+        let planes = Planes::new(learning.clone(), transport.clone(), None);
+        let config = NodeConfig {
+            disk: Some(Disk::Simulated(self.host(node).disk.clone())),
+            bootstrap,
+            observer: Arc::new(Events(self.clone(), node)),
+            nonce: Some(nonce),
+            ..NodeConfig::new(store, Network::Provided(planes))
+        };
+        let running = Node::start(config).await?;
+        let store = running.store.clone();
         let jobs = Arc::new(Jobs::new(node, store, learning.clone(), transport.connected(), Arc::new(drop)));
         learning.serve(Arc::new(Peer(jobs.clone())));
         self.host(node).jobs = Some(jobs);
         self.host(node).lost = false;
-        Ok(supervisor.failure().await.unwrap())
+        Ok(running.failure().await)
     }
 
     /// Cuts the power of `node`.

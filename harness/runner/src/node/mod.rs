@@ -1,38 +1,33 @@
-//! What every node has, whatever runs over its store: its ends of the two planes, the store, metrics, faults.
+//! A [`replication::Node`] under a controller: its configuration from the plan, its commands, status and metrics.
 //!
 //! Knows no stream and no controller: commands come in over a channel, news go out through an [`Outbox`].
 
+mod links;
 pub(crate) mod simulated;
-mod sockets;
 
-use std::collections::BTreeSet;
-use std::fmt;
 use std::net::SocketAddrV4;
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use replication::lifeline::{Lifeline, LifelineCount};
+use replication::node::{Disk, Planes};
 use replication::suitability::Resources;
-use replication::transport::Transport;
 use replication::work::{self, Spent};
-use replication::{
-    AdmissionState, AnyStore, NodeId, Observer, Site, Storage, StorageError, StoreError, StoreEvent,
-    Supervisor,
-};
+use replication::{NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use workloads::federated::Profile;
 use workloads::tensors;
 
+use self::links::Links;
 use self::simulated::Simulation;
-pub use self::sockets::IdleTimeouts;
 use crate::capture::{Capture, Settings};
 use crate::control::node_end::{Command, Outbox};
-use crate::control::{Captured, Counted, Entry, Impair, Lifecycle, NodeEvent, Start, Status, UNASKED};
+use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Status, UNASKED};
 use crate::meter;
 use crate::metrics::{self, Observed};
 use crate::resources;
@@ -61,39 +56,11 @@ pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<C
     started.map(Some).context("no capture, which --capture required asks for")
 }
 
-/// A node's ends of the network.
-pub(crate) struct Planes {
-    pub(crate) learning: Arc<dyn Transport>,
-    pub(crate) replication: Arc<dyn Transport>,
-    /// To whoever aggregates, if the plan has them.
-    pub(crate) lifeline: Option<Arc<dyn Lifeline>>,
-    pub(crate) links: Arc<dyn Links>,
-}
-
-/// What changes about the links of a node while it runs.
-pub(crate) trait Links: fmt::Debug + Send + Sync {
-    /// From now on what it sends is impaired like this.
-    fn impair(&self, plan: &Plan, impair: &Impair);
-
-    /// From now on `nodes` are there.
-    fn meet(&self, plan: &Plan, nodes: &[NodeId]) -> anyhow::Result<()>;
-
-    fn lifeline_count(&self) -> LifelineCount;
-
-    /// Ends the lifelines. The planes close by themselves.
-    fn close(&self);
-}
-
-/// A node's ends of the two planes, and its store.
+/// A running node, with what its controller needs of it.
 #[derive(Clone)]
 pub(crate) struct Node {
-    id: NodeId,
-    pub(crate) learning: Arc<dyn Transport>,
-    pub(crate) replication: Arc<dyn Transport>,
-    pub(crate) store: AnyStore,
-    pub(crate) links: Arc<dyn Links>,
-    storage: Option<Storage>,
-    supervisor: Supervisor,
+    inner: replication::Node,
+    pub(crate) links: Links,
     /// Where to write what was learned, if this node leads at the end.
     model: Option<PathBuf>,
     /// This node's suitability.
@@ -102,6 +69,14 @@ pub(crate) struct Node {
     work_before: Spent,
     /// What metrics need, if they are shown.
     pub(crate) observed: Option<Arc<Observed>>,
+}
+
+impl Deref for Node {
+    type Target = replication::Node;
+
+    fn deref(&self) -> &Self::Target {
+        &self.inner
+    }
 }
 
 /// What this node has to offer: measured, except for what the plan says.
@@ -117,17 +92,18 @@ async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
     Ok(given.map_or(measured, |given| given.apply(measured)))
 }
 
-/// This node's file, if stores are on disk.
-async fn storage_of(plan: &Plan, node: NodeId) -> anyhow::Result<Option<Storage>> {
-    let Some(disk) = &plan.disk else { return Ok(None) };
-    let file = disk.file(node);
-    let failed = || format!("cannot use the store in {}", disk.dir.display());
-    let storage = match Simulation::current() {
-        Some(simulation) => simulation.disk(node).open()?,
-        None => tokio::task::spawn_blocking(|| Storage::open(file)).await?.with_context(failed)?,
-    };
-    storage.identify(node, &disk.cluster).await.with_context(failed)?;
-    Ok(Some(storage))
+/// The store as the plan describes it.
+fn store_of(start: &Start) -> StoreConfig {
+    let plan = &start.plan;
+    // A node that joins knows the founders and itself.
+    let mut store = StoreConfig::new(plan.backend.clone(), plan.founders().into_iter().chain([start.node]));
+    store.seed = plan.seed();
+    store.settings.shared.exchange = plan.exchange();
+    // The index of profile `prototype` names parts that later epochs write again.
+    if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
+        store.retained = plan.backend.retained(job.parameter_bytes, plan.disk.is_some());
+    }
+    store
 }
 
 /// Tells of what a store does.
@@ -135,7 +111,6 @@ struct Changes {
     outbox: Outbox,
     /// Not that it has one more of the key-value workload's many batches.
     without_batches: bool,
-    admission: watch::Sender<Option<AdmissionState>>,
     observed: Option<Arc<Observed>>,
 }
 
@@ -143,9 +118,6 @@ impl Observer for Changes {
     fn observe(&self, event: StoreEvent) {
         if let Some(observed) = &self.observed {
             observed.observe(event.clone());
-        }
-        if let StoreEvent::Admission { state } = &event {
-            self.admission.send_replace(Some(state.clone()));
         }
         if !(self.without_batches && matches!(event, StoreEvent::Applied { .. })) {
             self.outbox.observe(event);
@@ -156,7 +128,7 @@ impl Observer for Changes {
 /// Carries out commands while the store is not open yet. Returns when the node is to finish.
 async fn obey_without_store(
     plan: &Plan,
-    links: &dyn Links,
+    (planes, links): (&Planes, &Links),
     outbox: &Outbox,
     commands: &mut mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
@@ -165,7 +137,7 @@ async fn obey_without_store(
         match commands.recv().await {
             Some(Command::Status { request_id }) => outbox.status(Status { request_id, ..Status::default() }),
             Some(Command::Impair(impair)) => links.impair(plan, &impair),
-            Some(Command::Peers { nodes, .. }) => links.meet(plan, &nodes)?,
+            Some(Command::Peers { nodes, .. }) => planes.set_peers(&nodes)?,
             Some(Command::Put { round }) => {
                 outbox.event(NodeEvent::Node(Lifecycle::Written { round, failure: Some(reason) }))
             }
@@ -183,92 +155,65 @@ impl Node {
         outbox: &Outbox,
         commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Option<Self>> {
-        Self::open_observed(start, outbox, commands, watch::Sender::default()).await
+        Self::open_observed(start, outbox, commands, |observer| observer).await
     }
 
-    /// Like [`open`](Self::open), and publishes what it waits for in `admission`.
+    /// Like [`open`](Self::open), with the observer of the store wrapped by `observing`.
     pub(crate) async fn open_observed(
         start: &Start,
         outbox: &Outbox,
         commands: &mut mpsc::Receiver<Command>,
-        admission: watch::Sender<Option<AdmissionState>>,
+        observing: impl FnOnce(Arc<dyn Observer>) -> Arc<dyn Observer>,
     ) -> anyhow::Result<Option<Self>> {
         let plan = &start.plan;
         let simulation = Simulation::current();
-        let planes = match &simulation {
-            Some(simulation) => simulation.join(start),
-            None => sockets::open(start).await?,
-        };
-        let Planes { learning, replication, lifeline, links } = planes;
-        let address = |at: Option<SocketAddrV4>| at.map(|at| at.to_string()).unwrap_or_default();
-        outbox.event(NodeEvent::Node(Lifecycle::Listening {
-            learning: address(plan.learning_address(start.node)),
-            replication: address(plan.replication_address(start.node)),
-        }));
         let resources = resources_of(start).await?;
         // Measuring the processor hashes, too, which is nobody's work.
         let work_before = work::spent();
-        let score = resources.score();
-        outbox.event(NodeEvent::Node(Lifecycle::Resources { resources, score }));
-        // Whoever joins knows of those that were there first, and of itself.
-        let nodes: BTreeSet<NodeId> = plan.founders().into_iter().chain([start.node]).collect();
-        let nodes: Vec<NodeId> = nodes.into_iter().collect();
-        let mut backend = plan.backend.backend(&nodes, plan.seed());
-        // The index of profile `prototype` names parts that later epochs write again.
-        if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
-            backend = backend.retaining(plan.backend.retained(job.parameter_bytes, plan.disk.is_some()));
-        }
         let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
-        let observer = Arc::new(Changes {
-            outbox: outbox.clone(),
-            without_batches: plan.service().is_some(),
-            admission,
-            observed: observed.clone(),
-        });
-        let storage = storage_of(plan, start.node).await?;
-        let site = Site {
-            resources,
-            storage: storage.clone(),
-            lifeline,
-            exchange: plan.exchange(),
-            carrier: matches!(plan.workload, WorkloadPlan::Federated(_)).then(|| learning.clone()),
-            adaptive: plan.backend.shared.adaptive,
+        let (network, links) = links::network(start)?;
+        let config = NodeConfig {
+            store: store_of(start),
+            network,
+            disk: plan.disk.as_ref().map(|disk| match &simulation {
+                Some(simulation) => Disk::Simulated(simulation.disk(start.node)),
+                None => Disk::File(disk.file(start.node)),
+            }),
+            cluster: plan.disk.as_ref().map(|disk| disk.cluster.clone()).unwrap_or_default(),
+            bootstrap: start.bootstrap,
             joins: start.entry != Entry::Founds,
             replaces: match start.entry {
                 Entry::Founds | Entry::Joins => None,
                 Entry::Replaces { node, .. } => Some(node),
             },
-            ..Site::new(replication.clone(), observer)
+            resources,
+            carries_checkpoints: matches!(plan.workload, WorkloadPlan::Federated(_)),
+            observer: observing(Arc::new(Changes {
+                outbox: outbox.clone(),
+                without_batches: plan.service().is_some(),
+                observed: observed.clone(),
+            })),
+            // This generator is seeded in simulations.
+            nonce: Some(rand::random()),
         };
-        let supervisor = site.supervisor.clone();
+        let starting = replication::Node::bind(config).await?;
+        let address = |at: Option<SocketAddrV4>| at.map(|at| at.to_string()).unwrap_or_default();
+        outbox.event(NodeEvent::Node(Lifecycle::Listening {
+            learning: address(plan.learning_address(start.node)),
+            replication: address(plan.replication_address(start.node)),
+        }));
+        let score = resources.score();
+        outbox.event(NodeEvent::Node(Lifecycle::Resources { resources, score }));
 
-        let site = tokio::select! {
-            biased;
-            site = replication::admit(&backend, site, start.bootstrap, rand::random()) => site?,
-            finished = obey_without_store(plan, links.as_ref(), outbox, commands) => {
-                tokio::join!(learning.close(), replication.close());
-                links.close();
-                return finished.map(|()| None);
-            }
-        };
-        let store = replication::open(backend, site).await?;
-        tracing::info!(node = %start.node, %store, "store open");
+        let (planes, mut obeyed) = (starting.planes.clone(), Ok(()));
+        let finish = Box::pin(async {
+            obeyed = obey_without_store(plan, (&planes, &links), outbox, commands).await;
+        });
+        let Some(inner) = starting.open_unless(finish).await? else { return obeyed.map(|()| None) };
         if let Some(simulation) = simulation {
-            simulation.keeps(start.node, store.clone());
+            simulation.keeps(start.node, inner.store.clone());
         }
-        Ok(Some(Self {
-            id: start.node,
-            supervisor,
-            learning,
-            replication,
-            store,
-            links,
-            storage,
-            model: start.model.clone(),
-            score,
-            work_before,
-            observed,
-        }))
+        Ok(Some(Self { inner, links, model: start.model.clone(), score, work_before, observed }))
     }
 
     /// Does what the controller wants until `job` is over, or the node is told to finish or has left; then closes everything.
@@ -300,7 +245,7 @@ impl Node {
                     Some(Command::Put { round }) => put(round),
                     Some(Command::Status { request_id }) => outbox.status(self.status(request_id)),
                     Some(Command::Impair(impair)) => self.links.impair(plan, &impair),
-                    Some(Command::Peers { nodes, .. }) => self.links.meet(plan, &nodes)?,
+                    Some(Command::Peers { nodes, .. }) => self.planes.set_peers(&nodes)?,
                     Some(Command::Leave) => {
                         let store = self.store.clone();
                         leaving = Box::pin(async move { store.leave().await });
@@ -325,7 +270,7 @@ impl Node {
             let mut seen = 0;
             loop {
                 tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
-                let progress = self.learning.progress(None) + self.replication.progress(None);
+                let progress = self.planes.learning.progress(None) + self.planes.replication.progress(None);
                 if std::mem::replace(&mut seen, progress) != progress {
                     outbox.event(NodeEvent::Node(Lifecycle::Transferring));
                 }
@@ -333,7 +278,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            Some(reason) = self.supervisor.failure() => Err(anyhow::Error::msg(reason)),
+            reason = self.failure() => Err(anyhow::Error::msg(reason)),
             ended = job => ended,
             never = report_transfers => never,
         }
@@ -347,15 +292,17 @@ impl Node {
         round: impl Fn() -> u64 + Send + Sync + 'static,
     ) -> anyhow::Result<Option<metrics::Serving>> {
         let (Some(at), Some(observed)) = (start.plan.metrics, &self.observed) else { return Ok(None) };
-        let at = at.of(&start.plan, self.id).with_context(|| format!("the plan has no node {}", self.id))?;
+        let at =
+            at.of(&start.plan, self.id()).with_context(|| format!("the plan has no node {}", self.id()))?;
         let node = self.clone();
         let source = Arc::new(move || metrics::Snapshot {
             status: node.status(UNASKED),
             round: round(),
             suspicions: node.store.suspicions(),
-            connected: [&node.learning, &node.replication].map(|plane| plane.connected().borrow().len()),
+            connected: [&node.planes.learning, &node.planes.replication]
+                .map(|plane| plane.connected().borrow().len()),
         });
-        let shown = metrics::shown(&start.plan, self.id, source, observed.clone());
+        let shown = metrics::shown(&start.plan, self.id(), source, observed.clone());
         metrics::serve(at, shown, runtime).map(Some)
     }
 
@@ -372,27 +319,22 @@ impl Node {
             latest: self.store.held(),
             epoch: *self.store.aggregator().borrow(),
             usage: meter::usage(self.work_before),
-            learning: self.learning.traffic(),
-            replication: self.replication.traffic(),
-            lifeline: self.links.lifeline_count(),
+            learning: self.planes.learning.traffic(),
+            replication: self.planes.replication.traffic(),
+            lifeline: self.planes.lifeline_count(),
         }
     }
 
     /// Why the job ended: a store whose disk failed stops, which says less than the disk's own words.
     pub(crate) async fn because_of_its_disk(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
-        match &self.storage {
-            Some(storage) => match storage.flush().await {
-                Ok(()) | Err(StorageError::Closed { .. }) => ended,
-                Err(error) => Err(error.into()),
-            },
-            None => ended,
-        }
+        self.check_disk().await?;
+        ended
     }
 
     /// Writes the newest parameters to the new `file`, if this node leads.
     async fn write_model(&self, file: &Path) -> anyhow::Result<()> {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
-        if leader != Some(self.id) {
+        if leader != Some(self.id()) {
             return Ok(());
         }
         // By name: that needs no majority, which may have ended by now.
@@ -412,13 +354,11 @@ impl Node {
         {
             tracing::warn!("{} is not written: {error:#}", file.display());
         }
-        self.store.close().await;
-        tokio::join!(self.learning.close(), self.replication.close());
-        self.links.close();
+        self.inner.close().await;
         outbox.status(Status {
-            learning: self.learning.traffic(),
-            replication: self.replication.traffic(),
-            lifeline: self.links.lifeline_count(),
+            learning: self.planes.learning.traffic(),
+            replication: self.planes.replication.traffic(),
+            lifeline: self.planes.lifeline_count(),
             ..before
         });
     }

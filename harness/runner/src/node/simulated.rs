@@ -8,15 +8,14 @@ use std::time::Duration;
 
 use replication::MAX_PARAMETER_BYTES;
 use replication::lies::falsify;
-use replication::lifeline::{LifelineCount, SimulatedLifelines};
+use replication::lifeline::SimulatedLifelines;
+use replication::node::{IdleTimeouts, Planes};
 use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec, NodeFaults};
 use replication::transport::identity::Plane;
 use replication::{AnyStore, NodeId};
 use schema::plan::Plan;
 
-use super::sockets::idle_timeouts;
-use super::{Links, Planes};
 use crate::clock;
 use crate::control::{Impair, Start};
 
@@ -60,9 +59,10 @@ impl Simulation {
         };
         let founders = plan.founders();
         let seed = plan.seed();
-        let most = plan.workload.settings().learning_plane().max_body_bytes;
-        let [of_learning, of_replication] =
-            [Plane::Learning, Plane::Replication].map(|plane| idle_timeouts(plan, plane));
+        let needs = plan.workload.settings().learning_plane();
+        let (most, nodes) = (needs.max_body_bytes, plan.members.len() as u64);
+        let [of_learning, of_replication] = [Plane::Learning, Plane::Replication]
+            .map(|plane| IdleTimeouts::of(plane, needs, &plan.backend, nodes));
         let learning = ChannelNetwork::with_limits(seed, spec, founders, of_learning.idle_timeout, most);
         let replication =
             learning.beside(seed ^ REPLICATION_SEED, of_replication.idle_timeout, MAX_PARAMETER_BYTES);
@@ -97,12 +97,19 @@ impl Simulation {
     /// A node's ends of it.
     pub(crate) fn join(&self, start: &Start) -> Planes {
         let node = start.node;
-        Planes {
-            learning: self.learning.join(node),
-            replication: self.replication.join(node),
-            lifeline: start.plan.backend.shared.fast_failover.then(|| self.lifelines.of(node)),
-            links: Arc::new(Ends { node, simulation: self.clone() }),
-        }
+        let lifeline = start.plan.backend.shared.fast_failover.then(|| self.lifelines.of(node));
+        Planes::new(self.learning.join(node), self.replication.join(node), lifeline)
+    }
+
+    /// Replaces the faults in what `node` sends by `impair`.
+    pub(super) fn impair(&self, node: NodeId, impair: &Impair) {
+        let faults = NodeFaults {
+            losses: impair.losses.iter().map(|loss| (loss.to, loss.share)).collect(),
+            delay: Duration::from_nanos(impair.delay_ns),
+            corruption: impair.corrupt,
+        };
+        self.planes().for_each(|plane| plane.set_faults(node, faults.clone()));
+        self.replication.set_byzantine(node, impair.lie, falsify);
     }
 
     /// Takes note of a node's store: its tasks end with the node.
@@ -141,36 +148,5 @@ impl Simulation {
 
     fn planes(&self) -> impl Iterator<Item = &ChannelNetwork> {
         [&self.learning, &self.replication].into_iter()
-    }
-}
-
-#[derive(Debug)]
-struct Ends {
-    node: NodeId,
-    simulation: Simulation,
-}
-
-impl Links for Ends {
-    fn impair(&self, _plan: &Plan, impair: &Impair) {
-        let faults = NodeFaults {
-            losses: impair.losses.iter().map(|loss| (loss.to, loss.share)).collect(),
-            delay: Duration::from_nanos(impair.delay_ns),
-            corruption: impair.corrupt,
-        };
-        self.simulation.planes().for_each(|plane| plane.set_faults(self.node, faults.clone()));
-        self.simulation.replication.set_byzantine(self.node, impair.lie, falsify);
-    }
-
-    /// The network knows who is there.
-    fn meet(&self, _plan: &Plan, _nodes: &[NodeId]) -> anyhow::Result<()> {
-        Ok(())
-    }
-
-    fn lifeline_count(&self) -> LifelineCount {
-        LifelineCount::default()
-    }
-
-    fn close(&self) {
-        self.simulation.lifelines.crash(self.node);
     }
 }

@@ -44,8 +44,6 @@ pub struct Hosts {
     hosts: Vec<Host>,
     reach: Reach,
     records: Vec<HostRecord>,
-    /// Whether nodes give back at once what they free.
-    thrifty: bool,
     remotes: BTreeMap<NodeId, Remote>,
     /// Connections of nodes that were killed and started again. The first one of each node keeps its store until the run is over;
     /// the others end by themselves.
@@ -80,11 +78,10 @@ enum Fate {
 }
 
 impl Hosts {
-    /// Node i on the i-th of `hosts`, whose records tell what was found there. If nodes are `thrifty`, they give back at once what they
-    /// free.
+    /// Node i on the i-th of `hosts`, whose records tell what was found there.
     #[must_use]
-    pub fn new(hosts: Vec<Host>, reach: Reach, records: Vec<HostRecord>, thrifty: bool) -> Self {
-        Self { hosts, reach, records, thrifty, remotes: BTreeMap::new(), keepers: Vec::new() }
+    pub fn new(hosts: Vec<Host>, reach: Reach, records: Vec<HostRecord>) -> Self {
+        Self { hosts, reach, records, remotes: BTreeMap::new(), keepers: Vec::new() }
     }
 
     fn host(&self, node: NodeId) -> anyhow::Result<&Host> {
@@ -109,8 +106,7 @@ impl Hosts {
 impl Placement for Hosts {
     fn start(&mut self, node: NodeId, log: &Path) -> anyhow::Result<Pipes> {
         let host = self.host(node)?;
-        let words: &[&str] = if self.thrifty { &["agent", "--thrifty"] } else { &["agent"] };
-        let words = self.reach.session(host, words);
+        let words = self.reach.session(host, &["agent"]);
         let (program, arguments) = words.split_first().context("the launcher is empty")?;
         let child = child_command(Path::new(program), arguments, log, None)?.spawn();
         let mut command = child.with_context(|| format!("cannot start {program} for {}", host.name))?;

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use replication::NodeId;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
-use schema::plan::Plan;
 use tokio::process::{Child, Command};
 
 use super::netns::namespace::{Namespace, enter};
@@ -145,20 +144,6 @@ impl Drop for Processes {
     }
 }
 
-/// An option of mimalloc, which a node's memory comes from: without it a node holds 20 to 30 MB that it never uses.
-pub(crate) const FRUGAL: (&str, &str) = ("MIMALLOC_ARENA_EAGER_COMMIT", "0");
-
-/// Another one: what is freed goes back to the system at once. Without it a node with large parameters holds up to a copy of them that
-/// nobody uses. With small ones it costs a fifth more processor time.
-pub(crate) const THRIFTY: (&str, &str) = ("MIMALLOC_PURGE_DELAY", "0");
-/// From so many bytes on parameters are large.
-const LARGE_BYTES: u64 = 1_000_000;
-
-/// Whether nodes of `plan` are to be [`THRIFTY`].
-pub(crate) fn are_thrifty(plan: &Plan) -> bool {
-    plan.job().is_some_and(|job| job.parameter_bytes >= LARGE_BYTES)
-}
-
 /// A command whose process dies with this thread, with pipes, and standard error appended to `log`; in `namespace`, if one is
 /// given.
 pub(crate) fn child_command(
@@ -178,7 +163,6 @@ pub(crate) fn child_command(
 pub(crate) fn dependent_command(program: &Path, namespace: Option<OwnedFd>) -> Command {
     let mut command = Command::new(program);
     command.kill_on_drop(true);
-    command.env(FRUGAL.0, FRUGAL.1);
     // Its own group: Ctrl-C in a terminal reaches the controller alone, which then ends the nodes in order.
     command.process_group(0);
     let controller = getpid();
@@ -307,14 +291,6 @@ mod tests {
         });
         assert_eq!(runtime.block_on(ended(&mut placement, NodeId(1))), "killed (SIGKILL)");
         drop(pipes);
-    }
-
-    #[test]
-    fn only_nodes_with_large_parameters_are_thrifty() {
-        let mut plan = schema::example::plan(3);
-        assert!(!are_thrifty(&plan));
-        schema::example::job(&mut plan).parameter_bytes = LARGE_BYTES;
-        assert!(are_thrifty(&plan));
     }
 
     #[test]

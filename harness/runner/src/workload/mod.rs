@@ -82,7 +82,7 @@ pub fn serve_controller() -> LocalBoxFuture<'static, anyhow::Result<()>> {
 ///
 /// # Errors
 /// As [`serve_controller`].
-pub(crate) fn serve_over(
+fn serve_over(
     stdin: impl AsyncBufRead + Unpin + 'static,
     stdout: impl AsyncWrite + Unpin + Send + 'static,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {

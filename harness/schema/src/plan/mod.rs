@@ -7,7 +7,7 @@ mod file;
 pub mod metrics_at;
 pub mod options;
 mod trial;
-mod validate;
+pub(crate) mod validate;
 pub mod workload;
 
 use std::net::{Ipv4Addr, SocketAddrV4};

@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
-use replication::settings::Shared;
+use replication::NodeId;
 
 use super::{MAX_SIMULATED_NODES, PlacementKind, Plan};
 use crate::exit::Usage;
-use crate::units::exact_ms;
+use crate::resources::Override;
 
 impl Plan {
     /// Checks everything that can be checked without asking the machine.
@@ -17,82 +17,13 @@ impl Plan {
         if let Some(wrong) = self.link.contradiction() {
             return Err(Usage::option("--link", "of the plan", wrong, "correct it"));
         }
-        self.validate_window()?;
-        self.validate_heartbeat()?;
         self.backend.check(self.founders).map_err(|refusal| Usage(refusal.to_string()))?;
-        self.validate_suitability()?;
+        validate_suitability(&self.suitability, &self.devices())?;
         self.validate_addresses()
     }
 
-    fn validate_window(&self) -> Result<(), Usage> {
-        let Shared { window_lo_ns: low, window_hi_ns: high, .. } = self.backend.shared;
-        if low == 0 || low >= high {
-            let window = format!("{}-{}", exact_ms(low), exact_ms(high));
-            let wrong = "the low end must be greater than 0 and below the high end";
-            return Err(Usage::option("--window", window, wrong, "use for example 1000-2000ms"));
-        }
-        Ok(())
-    }
-
-    fn validate_heartbeat(&self) -> Result<(), Usage> {
-        let Shared { window_lo_ns: low, window_hi_ns: high, heartbeat_ns: heartbeat, .. } =
-            self.backend.shared;
-        if heartbeat < 1_000_000 {
-            return Err(Usage::option(
-                "--heartbeat",
-                exact_ms(heartbeat),
-                "below 1ms",
-                "use for example 100ms",
-            ));
-        }
-        // Who suspects after a number of heartbeats has a bound on that number.
-        if self.backend.rules().suspects_within_window() && heartbeat >= low / 2 {
-            let window = format!("{}-{}", exact_ms(low), exact_ms(high));
-            return Err(Usage::option(
-                "--heartbeat",
-                exact_ms(heartbeat),
-                format_args!(
-                    "not below half of the low end of --window {window}: one late heartbeat would start an election"
-                ),
-                format_args!("use less than {} or a later --window", exact_ms(low / 2)),
-            ));
-        }
-        Ok(())
-    }
-
-    fn validate_suitability(&self) -> Result<(), Usage> {
-        for (index, given) in self.suitability.iter().enumerate() {
-            let devices = self.devices();
-            if !devices.contains(&given.node) {
-                let remedy = format!("nodes are 1 to {}", devices.len());
-                let wrong = format!("there is no node {}", given.node);
-                return Err(Usage::option("--suitability", given, wrong, remedy));
-            }
-            if self.suitability[..index].iter().any(|other| other.node == given.node) {
-                let wrong = format!("node {} was given before", given.node);
-                return Err(Usage::option("--suitability", given, wrong, "give all of a node in one option"));
-            }
-        }
-        Ok(())
-    }
-
     fn validate_addresses(&self) -> Result<(), Usage> {
-        for (option, port) in
-            [("--learning-port", self.learning_port), ("--replication-port", self.replication_port)]
-        {
-            if port == 0 {
-                return Err(Usage::option(option, 0, "not a port that peers can know", "use 1 to 65535"));
-            }
-        }
-        if self.learning_port == self.replication_port {
-            let remedy = "give the two planes different ports";
-            return Err(Usage::option(
-                "--learning-port",
-                self.learning_port,
-                "also the --replication-port",
-                remedy,
-            ));
-        }
+        validate_ports(self.learning_port, self.replication_port)?;
         let (fits, wrong, remedy): (fn(&Ipv4Addr) -> bool, _, _) = match self.placement {
             PlacementKind::Process => (
                 Ipv4Addr::is_loopback,
@@ -104,11 +35,9 @@ impl Plan {
                 "not a private network, which --placement netns needs",
                 "use for example 10.X.Y.0",
             ),
-            PlacementKind::Ssh | PlacementKind::Command => (
-                |ip| !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast(),
-                "no address of a host",
-                "correct harness_address in the inventory, or --hosts",
-            ),
+            PlacementKind::Ssh | PlacementKind::Command => {
+                (is_of_host, "no address of a host", "correct harness_address in the inventory, or --hosts")
+            }
             PlacementKind::Simulated => (|_| true, "", ""),
         };
         match self.members.iter().find(|member| !fits(&member.ip)) {
@@ -142,6 +71,38 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+pub(crate) fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<(), Usage> {
+    for (index, given) in overrides.iter().enumerate() {
+        if !devices.contains(&given.node) {
+            let remedy = format!("nodes are 1 to {}", devices.len());
+            let wrong = format!("there is no node {}", given.node);
+            return Err(Usage::option("--suitability", given, wrong, remedy));
+        }
+        if overrides[..index].iter().any(|other| other.node == given.node) {
+            let wrong = format!("node {} was given before", given.node);
+            return Err(Usage::option("--suitability", given, wrong, "give all of a node in one option"));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn validate_ports(learning_port: u16, replication_port: u16) -> Result<(), Usage> {
+    for (option, port) in [("--learning-port", learning_port), ("--replication-port", replication_port)] {
+        if port == 0 {
+            return Err(Usage::option(option, 0, "not a port that peers can know", "use 1 to 65535"));
+        }
+    }
+    if learning_port == replication_port {
+        let remedy = "give the two planes different ports";
+        return Err(Usage::option("--learning-port", learning_port, "also the --replication-port", remedy));
+    }
+    Ok(())
+}
+
+pub(crate) fn is_of_host(ip: &Ipv4Addr) -> bool {
+    !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast()
 }
 
 /// Checks the number of nodes, before anything is derived from it.

@@ -36,7 +36,7 @@ pub(crate) async fn run(
             tracing::warn!(round, "ignored an order to write");
         }
     };
-    let keeping = keep(node.store.clone(), node.replication.clone(), outbox.clone(), rounds);
+    let keeping = keep(node.store.clone(), node.planes.replication.clone(), outbox.clone(), rounds);
     node.work(&start.plan, &outbox, commands, put, keeping).await
 }
 

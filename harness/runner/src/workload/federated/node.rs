@@ -64,7 +64,7 @@ async fn participant(
     Ok(Participant {
         config: job.clone(),
         store: node.store.clone(),
-        learning: node.learning.clone(),
+        learning: node.planes.learning.clone(),
         exchange: start.plan.exchange(),
         learner,
         score: node.score,

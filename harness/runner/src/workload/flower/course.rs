@@ -14,7 +14,7 @@ use crate::control::node_end::Outbox;
 use crate::node::Node;
 
 /// Tells the controller how far the job is.
-pub(super) struct Course {
+pub(crate) struct Course {
     node: Node,
     outbox: Outbox,
     rounds: u64,

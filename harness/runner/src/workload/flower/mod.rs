@@ -15,14 +15,16 @@
 //! The controller sees a federated job like any other.
 //!
 //! ```text
-//!   node       what a node serves and starts          relay      requests of SuperNodes, to whoever leads
+//!   service    what a host serves and starts          relay      requests of SuperNodes, to whoever leads
 //!   processes  the programs of Flower                 course     what happens, as events of a federated job
+//!   node       the service under a controller; `harness serve` runs it without one
 //! ```
 
 mod course;
 pub(super) mod node;
 mod processes;
 pub mod relay;
+pub(crate) mod service;
 
 use replication::AdmissionState;
 use schema::plan::workload::flower::Flower;

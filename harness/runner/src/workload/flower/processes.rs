@@ -10,13 +10,12 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use replication::NodeId;
-use schema::plan::Plan;
-use schema::plan::workload::flower::{Flower, FlowerApp};
+use schema::plan::workload::flower::FlowerApp;
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
+use super::service::Host;
 use crate::place::process::dependent_command;
 
 /// Pause before a program that ended is started again; it doubles while it ends at once.
@@ -76,28 +75,26 @@ pub(super) struct Programs {
 }
 
 impl Programs {
-    pub(super) fn new(plan: &Plan, node: NodeId, flower: &Flower, app: &FlowerApp) -> anyhow::Result<Self> {
+    pub(super) fn new(host: &Host, app: &FlowerApp) -> anyhow::Result<Self> {
         // A mere name is on the PATH already.
         let folder = app.python.parent().filter(|folder| !folder.as_os_str().is_empty());
         let others = std::env::var_os("PATH").unwrap_or_default();
         let folders = folder.map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&others));
         let path = std::env::join_paths(folders)
             .with_context(|| format!("{} cannot be on the PATH", app.python.display()))?;
-        let at = |port| Flower::address(plan, node, port);
+        let (node, at) = (host.node, |port| host.address(port));
         let (mut superlink, mut fleet) = (Some(at(app.superlink_port)), at(app.fleet_port));
-        let is_plain = Flower::is_plain(plan);
-        if is_plain {
-            let server = plan.members.iter().min_by_key(|member| member.node).context("no members")?;
-            // Where packets count as the learning plane's.
-            fleet = SocketAddr::from((server.ip, plan.learning_port));
+        if let Some(port) = host.plain_port {
+            let server = host.members.iter().min_by_key(|member| member.node).context("no members")?;
+            fleet = SocketAddr::from((server.ip, port));
             superlink = Some(fleet).filter(|_| server.node == node);
         }
-        let place = plan.members.iter().position(|member| member.node == node).unwrap_or(0);
+        let place = host.members.iter().position(|member| member.node == node).unwrap_or(0);
         let home = tempfile::tempdir().context("no temporary folder for Flower")?;
         let mut app = app.clone();
         if app.is_built_in() {
             app.dir = home.path().join("built-in");
-            for (path, text) in BUILT_IN.into_iter().chain(is_plain.then_some(PLAIN)) {
+            for (path, text) in BUILT_IN.into_iter().chain(host.plain_port.map(|_| PLAIN)) {
                 let file = app.dir.join(path);
                 fs::create_dir_all(file.parent().unwrap_or(&app.dir))?;
                 fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
@@ -106,11 +103,11 @@ impl Programs {
         Ok(Self {
             home,
             path,
-            http: format!("http://{}", at(flower.http_port)),
+            http: format!("http://{}", at(host.http_port)),
             own: at(SUPERNODE_PORT).ip().to_string(),
             superlink,
             fleet,
-            partition: format!("partition-id={place} num-partitions={}", plan.founders),
+            partition: format!("partition-id={place} num-partitions={}", host.partitions),
             refused: OnceLock::new(),
             app,
         })

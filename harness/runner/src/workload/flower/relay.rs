@@ -85,7 +85,7 @@ pub(super) struct Relay {
     message_interval: Duration,
     /// Changes with every message. A ServerApp sends to all nodes at once: what one of them gets, the others wait for.
     message: watch::Sender<()>,
-    course: Arc<Course>,
+    course: Option<Arc<Course>>,
 }
 
 impl Relay {
@@ -95,7 +95,7 @@ impl Relay {
         store: AnyStore,
         transport: Arc<dyn Transport>,
         superlink: SocketAddr,
-        course: Arc<Course>,
+        course: Option<Arc<Course>>,
     ) -> Self {
         let message = watch::Sender::new(());
         let message_interval = MESSAGE_INTERVAL * nodes;
@@ -149,7 +149,9 @@ impl Relay {
         let answer = self.ask_superlink(&asked, request.into_body()).await;
         let answer = answer.map_err(|error| Refusal(format!("no answer of the SuperLink: {error:#}")))?;
         let trains = asked.path == PULL && is_to_train(&answer.body);
-        self.course.served(epoch, from, trains);
+        if let Some(course) = &self.course {
+            course.served(epoch, from, trains);
+        }
         let answered = Answered { status: answer.status.as_u16(), headers: pack(&answer.headers) };
         Ok(Frame::new(RELAYED, head::encode(&answered)).with_segment(answer.body))
     }
@@ -200,8 +202,11 @@ async fn pass_on(State(relay): State<Arc<Relay>>, request: Request) -> Response<
     };
     match response(answer) {
         Ok((response, body)) => {
-            if pulls && is_to_train(&body) {
-                relay.course.trains(epoch);
+            if let Some(course) = &relay.course
+                && pulls
+                && is_to_train(&body)
+            {
+                course.trains(epoch);
             }
             response.map(|()| Body::from(body))
         }

@@ -69,7 +69,7 @@ async fn serve(
     let counted = server.clone();
     let _metrics = node.show_metrics(&start, others, move || counted.status().batches)?;
     node.begins_job(&outbox);
-    node.learning.serve(Arc::new(server.clone()));
+    node.planes.learning.serve(Arc::new(server.clone()));
     let mut peers: BTreeSet<NodeId> = start.peers.iter().copied().collect();
     let mut waiting: VecDeque<Admission> = VecDeque::new();
     // Ends with this function.
@@ -77,7 +77,7 @@ async fn serve(
         (Some(_), Some(at)) => {
             // A life of its own for the keys it gives: a restarted node must not give them again.
             let nonce = random_nonce();
-            Some(leaderboard::node::serve(server.clone(), node.learning.clone(), at, nonce).await?)
+            Some(leaderboard::node::serve(server.clone(), node.planes.learning.clone(), at, nonce).await?)
         }
         _ => None,
     };
@@ -99,7 +99,7 @@ async fn serve(
                     Some(Command::Status { request_id }) => outbox.status(node.status(request_id)),
                     Some(Command::Impair(impair)) => node.links.impair(plan, &impair),
                     Some(Command::Peers { nodes, asked_by }) => {
-                        node.links.meet(plan, &nodes)?;
+                        node.planes.set_peers(&nodes)?;
                         let added = nodes.iter().copied().find(|node| !peers.contains(node));
                         peers = nodes.into_iter().collect();
                         // Each request has an answer of its own, in the order in which they were made.

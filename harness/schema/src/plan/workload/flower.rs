@@ -1,9 +1,7 @@
 //! Jobs of other frameworks as a part of a plan: what a node serves beside its store, and the Flower app that runs over it.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use replication::NodeId;
 use replication::settings::Medium;
 use serde::{Deserialize, Serialize};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
@@ -15,12 +13,15 @@ use crate::plan::{Plan, Trial, estimate};
 
 /// Flower cuts arrays into pieces of 5 MiB, and a request holds one of them.
 const MAX_RELAYED_BYTES: u64 = 32 * 1024 * 1024;
+/// What jobs and Flower's relay need of the learning plane.
+pub const LEARNING_PLANE: LearningPlane =
+    LearningPlane { peers: true, clients: false, max_body_bytes: MAX_RELAYED_BYTES, detects_failures: false };
 /// What a round of Flower takes at least: nodes and server look for messages every few seconds.
 const ROUND_NS: u64 = 4_000_000_000;
 /// Processor time of a node in a round: each of two messages has a process of its own.
 const NODE_NS: u64 = 6_000_000_000;
 /// How long Flower waits for the replies of a round.
-const ROUND_DEADLINE_MS: u64 = 3_600_000;
+pub const ROUND_DEADLINE_MS: u64 = 3_600_000;
 /// What its processes need to start.
 const START_NS: u64 = 15_000_000_000;
 
@@ -99,14 +100,6 @@ impl Flower {
     pub fn is_plain(plan: &Plan) -> bool {
         !plan.backend.description().elects
     }
-
-    /// Where `node` serves TCP on `port`: for processes of its own host only.
-    #[must_use]
-    pub fn address(plan: &Plan, node: NodeId, port: u16) -> SocketAddr {
-        let member = plan.members.iter().find(|member| member.node == node);
-        let ip = member.map(|member| member.ip).filter(Ipv4Addr::is_loopback);
-        SocketAddr::new(IpAddr::V4(ip.unwrap_or(Ipv4Addr::LOCALHOST)), port)
-    }
 }
 
 impl WorkloadSettings for Flower {
@@ -153,12 +146,7 @@ impl WorkloadSettings for Flower {
     }
 
     fn learning_plane(&self) -> LearningPlane {
-        LearningPlane {
-            peers: true,
-            clients: false,
-            max_body_bytes: MAX_RELAYED_BYTES,
-            detects_failures: false,
-        }
+        LEARNING_PLANE
     }
 
     /// Flower by itself keeps its model to itself.

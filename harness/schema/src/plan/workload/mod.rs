@@ -6,6 +6,7 @@ mod federated;
 pub mod flower;
 pub mod kv;
 
+use replication::node::LearningPlane;
 use serde::{Deserialize, Serialize};
 use workloads::federated::Config;
 
@@ -63,19 +64,6 @@ impl TryFrom<Stored> for WorkloadPlan {
         // Older plans have a job beside what replaces it.
         other.or(job.map(Self::Federated)).ok_or("it has no job, and no other workload")
     }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LearningPlane {
-    /// Whether they talk to each other there.
-    pub peers: bool,
-    /// Whether they serve clients there, who have certificates of their own.
-    pub clients: bool,
-    /// Most bytes of a body that one of them takes.
-    pub max_body_bytes: u64,
-    /// Whether the job has to notice there, and soon, that a node is gone. If not, its rounds take minutes, and connections
-    /// between stores may be quiet for longer, too.
-    pub detects_failures: bool,
 }
 
 /// A column of an experiment's table that says what a trial was.

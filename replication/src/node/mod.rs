@@ -1,0 +1,284 @@
+//! A complete node: a [`NodeConfig`] in, a running [`Node`] out.
+//!
+//! Starting a node binds its network, opens its disk, waits for [admission](crate::admission) to the cluster and opens the
+//! store. The daemon, the benchmark and the simulation all take this path; they differ in [`Network`] and [`Disk`] only.
+
+mod network;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+pub use self::network::{Faults, IdleTimeouts, LearningPlane, Network, Planes, QuicNetwork};
+use crate::admission::{Bootstrap, admit};
+use crate::backend::{StoreConfig, open};
+use crate::checkpoint::NodeId;
+use crate::config::{ConfigError, Site};
+use crate::event::{Observer, Silent};
+use crate::lifeline::LifelineError;
+use crate::settings::Refusal;
+use crate::storage::{SimulatedDisk, Storage, StorageError};
+use crate::store::AnyStore;
+use crate::suitability::Resources;
+use crate::supervisor::Supervisor;
+use crate::transport::identity::{self, IdentityError};
+use crate::transport::quic::BindError;
+
+/// Everything that is needed to start a node.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The store, the same on every node.
+    pub store: StoreConfig,
+    /// The network, which also determines the id of this node.
+    pub network: Network,
+    /// Where the store persists its state. With `None`, the state is lost with the process.
+    pub disk: Option<Disk>,
+    /// The name of the cluster. A disk that was used under another name, or by another node, is refused.
+    pub cluster: String,
+    /// When this node may form a new cluster.
+    pub bootstrap: Bootstrap,
+    /// Whether this node joins a running cluster; see [`Site::joins`].
+    pub joins: bool,
+    /// The failed node that a joining node replaces; see [`Site::replaces`].
+    pub replaces: Option<NodeId>,
+    /// What this node has to offer, for backends that rank nodes.
+    pub resources: Resources,
+    /// Whether the caller sends checkpoint bytes over the learning plane itself; see [`Site::carrier`].
+    pub carries_checkpoints: bool,
+    /// Receives the events of admission and of the store.
+    pub observer: Arc<dyn Observer>,
+    /// Distinguishes this start from all others. `None` draws a random number; simulations pass one to stay repeatable.
+    pub nonce: Option<u64>,
+}
+
+impl NodeConfig {
+    /// A founding member that keeps its state in memory and reports no events.
+    #[must_use]
+    pub fn new(store: StoreConfig, network: Network) -> Self {
+        Self {
+            store,
+            network,
+            disk: None,
+            cluster: String::new(),
+            bootstrap: Bootstrap::default(),
+            joins: false,
+            replaces: None,
+            resources: Resources::default(),
+            carries_checkpoints: false,
+            observer: Arc::new(Silent),
+            nonce: None,
+        }
+    }
+}
+
+impl fmt::Debug for NodeConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeConfig")
+            .field("store", &self.store)
+            .field("network", &self.network)
+            .field("disk", &self.disk)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Where a node persists its state.
+#[derive(Debug, Clone)]
+pub enum Disk {
+    /// The path for [`Storage::open`]. Its parent directory must exist.
+    File(PathBuf),
+    /// A disk in memory, for simulations.
+    Simulated(SimulatedDisk),
+}
+
+impl Disk {
+    async fn open(self, node: NodeId, cluster: &str) -> Result<Storage, NodeError> {
+        let (dir, opened) = match self {
+            Self::File(file) => {
+                let dir = file.parent().map(Path::to_path_buf).unwrap_or_default();
+                let opened = tokio::task::spawn_blocking(|| Storage::open(file)).await;
+                (dir, opened.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
+            }
+            Self::Simulated(disk) => ("a simulated disk".into(), disk.open()),
+        };
+        let failed = |source| NodeError::Storage { dir: dir.clone(), source };
+        let storage = opened.map_err(failed)?;
+        storage.identify(node, cluster).await.map_err(failed)?;
+        Ok(storage)
+    }
+}
+
+/// Why a node did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeError {
+    /// The settings are invalid for this number of nodes.
+    #[error(transparent)]
+    Settings(#[from] Refusal),
+    /// [`QuicNetwork::hosts`] lacks this node.
+    #[error("node {0} has no address")]
+    NoAddress(NodeId),
+    /// A UDP socket could not be bound.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The TCP socket of the lifelines could not be bound.
+    #[error(transparent)]
+    Lifeline(#[from] LifelineError),
+    /// The system provides no random numbers.
+    #[error(transparent)]
+    Random(#[from] IdentityError),
+    /// The disk is in use, damaged, inaccessible, or belongs to another node or cluster.
+    #[error("cannot use the store in {}", dir.display())]
+    Storage { dir: PathBuf, source: StorageError },
+    /// Admission or the backend failed.
+    #[error(transparent)]
+    Store(#[from] ConfigError),
+}
+
+/// A running node. Clones are handles to the same node.
+#[derive(Clone)]
+pub struct Node {
+    /// Its transports. The store serves the replication plane; the learning plane is the caller's to serve.
+    pub planes: Planes,
+    /// Its replica of the store.
+    pub store: AnyStore,
+    storage: Option<Storage>,
+    supervisor: Supervisor,
+}
+
+impl Node {
+    /// Starts a node, and returns once it is admitted to its cluster and its store is open.
+    ///
+    /// There is no timeout: [`StoreEvent::Admission`](crate::StoreEvent::Admission) reports what the node waits for. To use the
+    /// network meanwhile, or to stop waiting gracefully, call [`Node::bind`] and [`Starting::open_unless`] instead.
+    ///
+    /// # Errors
+    /// See [`NodeError`].
+    pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
+        // Boxed for the same reason as `Opening`.
+        Box::pin(async {
+            let starting = Self::bind(config).await?;
+            let site = starting.admit(starting.site().await?).await?;
+            starting.open(site).await
+        })
+    }
+
+    /// The first half of [`Node::start`]: validates the settings and binds the network.
+    ///
+    /// # Errors
+    /// Invalid settings, or an address that cannot be bound.
+    pub fn bind(config: NodeConfig) -> BoxFuture<'static, Result<Starting, NodeError>> {
+        Box::pin(async {
+            config.store.settings.check(config.store.nodes.len() as u64)?;
+            let planes = match &config.network {
+                Network::Quic(network) => network.bind(&config.store).await?,
+                Network::Provided(planes) => planes.clone(),
+            };
+            Ok(Starting { planes, config })
+        })
+    }
+
+    /// The id of this node.
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.planes.replication.local()
+    }
+
+    /// Waits until a task that the store depends on has failed, and returns the reason. The store is then closed, and the
+    /// process should exit.
+    pub async fn failure(&self) -> String {
+        // `None` means that all supervisors are dropped, but `self` holds one.
+        self.supervisor.failure().await.unwrap_or_default()
+    }
+
+    /// Flushes the disk. A store stops when its disk fails, so call this to find the cause of an unexpected stop.
+    ///
+    /// # Errors
+    /// The failure of the disk.
+    pub async fn check_disk(&self) -> Result<(), StorageError> {
+        let Some(storage) = &self.storage else { return Ok(()) };
+        match storage.flush().await {
+            Err(StorageError::Closed { .. }) => Ok(()),
+            flushed => flushed,
+        }
+    }
+
+    /// Closes the store, then the network. Idempotent.
+    pub async fn close(&self) {
+        self.store.close().await;
+        self.planes.close().await;
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("planes", &self.planes).finish_non_exhaustive()
+    }
+}
+
+/// A node whose network is bound, but whose store is not open yet.
+#[derive(Debug)]
+pub struct Starting {
+    /// Its transports.
+    pub planes: Planes,
+    config: NodeConfig,
+}
+
+impl Starting {
+    /// The second half of [`Node::start`]. If `stop` completes while the node waits for admission, closes the network and
+    /// returns `None`.
+    ///
+    /// # Errors
+    /// A disk that cannot be used, or a backend that does not start.
+    pub fn open_unless<'a>(self, stop: BoxFuture<'a, ()>) -> BoxFuture<'a, Result<Option<Node>, NodeError>> {
+        Box::pin(async move {
+            let site = self.site().await?;
+            let site = tokio::select! {
+                biased;
+                site = self.admit(site) => site?,
+                () = stop => {
+                    self.planes.close().await;
+                    return Ok(None);
+                }
+            };
+            self.open(site).await.map(Some)
+        })
+    }
+
+    async fn site(&self) -> Result<Site, NodeError> {
+        let Self { planes, config } = self;
+        let storage = match config.disk.clone() {
+            Some(disk) => Some(disk.open(planes.replication.local(), &config.cluster).await?),
+            None => None,
+        };
+        Ok(Site {
+            resources: config.resources,
+            storage,
+            joins: config.joins,
+            replaces: config.replaces,
+            lifeline: planes.lifeline.clone(),
+            exchange: config.store.settings.shared.exchange,
+            carrier: config.carries_checkpoints.then(|| planes.learning.clone()),
+            adaptive: config.store.settings.shared.adaptive,
+            ..Site::new(planes.replication.clone(), config.observer.clone())
+        })
+    }
+
+    async fn admit(&self, site: Site) -> Result<Site, NodeError> {
+        let nonce = match self.config.nonce {
+            Some(nonce) => nonce,
+            None => {
+                let random = identity::secret()?;
+                u64::from_le_bytes(std::array::from_fn(|index| random[index]))
+            }
+        };
+        Ok(admit(&self.config.store.backend(), site, self.config.bootstrap, nonce).await?)
+    }
+
+    async fn open(self, site: Site) -> Result<Node, NodeError> {
+        let (storage, supervisor) = (site.storage.clone(), site.supervisor.clone());
+        let store = open(self.config.store.backend(), site).await?;
+        tracing::info!(node = %self.planes.replication.local(), %store, "store open");
+        Ok(Node { planes: self.planes, store, storage, supervisor })
+    }
+}
