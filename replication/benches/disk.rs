@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 
 use common::{HEARTBEAT_MS, PUT_TIMEOUT_MS, WINDOW};
 use criterion::Criterion;
-use replication::backup::BackupConfig;
+use replication::backup::Backup;
 use replication::conformance::parameters;
-use replication::gossip::{Detector, GossipConfig};
+use replication::gossip::{Detector, Gossip};
 use replication::transport::Transport as _;
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::{
-    AnyStore, Backend, CheckpointStoreExt, DEFAULT_RETAINED, Epoch, NodeId, Payload, Silent, Site, Storage,
-    open,
+    AnyStore, CheckpointStoreExt, Epoch, NodeId, Payload, Scheme, Settings, Silent, Site, Storage,
+    StoreConfig, open,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -36,36 +36,30 @@ fn nodes() -> BTreeSet<NodeId> {
     (1..=NODES).map(NodeId).collect()
 }
 
-fn raft(payload: Payload) -> Backend {
-    Backend::Raft(common::raft(nodes(), payload))
+fn raft(payload: Payload) -> StoreConfig {
+    common::raft(nodes(), payload)
 }
 
-fn backends() -> [(&'static str, Backend); 4] {
-    let gossip = GossipConfig {
-        nodes: nodes(),
+fn backends() -> [(&'static str, StoreConfig); 4] {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders: 2,
-        interval_ms: HEARTBEAT_MS,
         fan_out: 2,
         phi_milli: 15_000,
         detector: Detector::Phi,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    };
-    let backup = BackupConfig {
-        nodes: nodes(),
-        backups: 1,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    };
+    }))
+    .with_heartbeat_ms(HEARTBEAT_MS);
+    let gossip =
+        StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
+    let settings = Settings::new(Scheme::Backup(Backup { backups: 1 }))
+        .with_window(WINDOW)
+        .with_heartbeat_ms(HEARTBEAT_MS);
+    let backup =
+        StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
     [
         ("raft_inline", raft(Payload::Inline)),
         ("raft_digest", raft(Payload::Digest)),
-        ("gossip", Backend::Gossip(gossip)),
-        ("backup", Backend::Backup(backup)),
+        ("gossip", gossip),
+        ("backup", backup),
     ]
 }
 
@@ -80,7 +74,7 @@ struct Cluster {
 
 impl Cluster {
     /// Three nodes with their files in a folder below `dir`; in memory without it.
-    async fn start(name: String, backend: &Backend, dir: Option<&Path>) -> Self {
+    async fn start(name: String, backend: &StoreConfig, dir: Option<&Path>) -> Self {
         let authority = Authority::new("bench").expect("a certificate authority");
         let bind = |node: &NodeId| {
             let identity = authority.issue(*node).expect("a certificate");

@@ -6,15 +6,17 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backup::{self, BackupConfig, BackupStore};
+use crate::backup::{self, BackupStore};
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
-use crate::config::{ConfigError, Opening, Payload, Site};
-use crate::gossip::{self, GossipConfig, GossipStore};
-use crate::ledger::{self, LedgerConfig, LedgerStore};
-use crate::local::{self, LocalConfig, LocalStore};
-use crate::raft::{self, Electorate, RaftConfig, RaftStore};
+use crate::config::{ConfigError, Opening, Payload, Resolved, Site, Window};
+use crate::gossip::{self, GossipStore};
+use crate::ledger::{self, LedgerStore};
+use crate::local::{self, LocalStore};
+use crate::raft::{self, Electorate, RaftStore, Voting};
 use crate::refill::Refill;
-use crate::settings::{Conditions, Description, Given, Membership, Refusal, Rules, Shared, Shortfall};
+use crate::settings::{
+    Conditions, Description, Given, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Refusal, Rules, Shared, Shortfall,
+};
 use crate::storage::Storage;
 use crate::store::AnyStore;
 use crate::swarm;
@@ -108,6 +110,28 @@ impl Settings {
         Self { scheme, shared: Shared { payload: Payload::Digest, ..defaults } }
     }
 
+    /// Sets how the bytes of checkpoints travel.
+    #[must_use]
+    pub fn with_payload(mut self, payload: Payload) -> Self {
+        self.shared.payload = payload;
+        self
+    }
+
+    /// Sets the election timeout.
+    #[must_use]
+    pub fn with_window(mut self, window: Window) -> Self {
+        self.shared.window_lo_ns = window.from_ms.saturating_mul(NS_PER_MS);
+        self.shared.window_hi_ns = window.to_ms.saturating_mul(NS_PER_MS);
+        self
+    }
+
+    /// Sets the interval between heartbeats, or between rounds of gossip.
+    #[must_use]
+    pub fn with_heartbeat_ms(mut self, heartbeat_ms: u64) -> Self {
+        self.shared.heartbeat_ns = heartbeat_ms.saturating_mul(NS_PER_MS);
+        self
+    }
+
     #[must_use]
     pub fn description(&self) -> &'static Description {
         self.scheme.parts().0
@@ -121,22 +145,6 @@ impl Settings {
     #[must_use]
     pub fn rules(&self) -> &dyn Rules {
         self.scheme.parts().1
-    }
-
-    /// The backend among `nodes`, with the seed of its random choices.
-    #[must_use]
-    pub fn backend(&self, nodes: &[NodeId], seed: u64) -> Backend {
-        let (shared, nodes) = (&self.shared, nodes.iter().copied().collect());
-        match self.scheme {
-            Scheme::None | Scheme::Local => Backend::Local(LocalConfig::of(shared, nodes)),
-            Scheme::Raft => Backend::Raft(RaftConfig::of(shared, nodes, Electorate::Everyone, seed)),
-            Scheme::RaftSubset(subset) => {
-                Backend::Raft(RaftConfig::of(shared, nodes, subset.electorate(), seed))
-            }
-            Scheme::Gossip(gossip) => Backend::Gossip(gossip.config(shared, nodes, seed)),
-            Scheme::Backup(backup) => Backend::Backup(backup.config(shared, nodes, seed)),
-            Scheme::Ledger => Backend::Ledger(LedgerConfig::of(shared, nodes, seed)),
-        }
     }
 
     /// How many checkpoints of a slot a node should keep if each has so many `bytes`.
@@ -194,6 +202,8 @@ pub struct StoreConfig {
     pub settings: Settings,
     /// The founding nodes. A node that joins later lists the nodes that it knows, and itself.
     pub nodes: BTreeSet<NodeId>,
+    /// How long a `put` may make no progress, in milliseconds. A large checkpoint is given more time. Reads wait as long.
+    pub min_put_timeout_ms: u64,
     /// Checkpoints kept per slot; see [`Settings::retained`].
     pub retained: usize,
     /// Seed of timers and other random choices. Each node mixes in its id.
@@ -204,7 +214,13 @@ impl StoreConfig {
     /// A store among `nodes`, with defaults for the other fields.
     #[must_use]
     pub fn new(settings: Settings, nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        Self { settings, nodes: nodes.into_iter().collect(), retained: DEFAULT_RETAINED, seed: 0 }
+        Self {
+            settings,
+            nodes: nodes.into_iter().collect(),
+            min_put_timeout_ms: PUT_TIMEOUT_MS,
+            retained: DEFAULT_RETAINED,
+            seed: 0,
+        }
     }
 
     /// Sets [`retained`](Self::retained).
@@ -213,90 +229,100 @@ impl StoreConfig {
         Self { retained, ..self }
     }
 
-    pub(crate) fn backend(&self) -> Backend {
-        self.settings.backend(&Vec::from_iter(self.nodes.clone()), self.seed).retaining(self.retained)
-    }
-}
-
-/// A backend with its parameters, the same on every node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "backend", rename_all = "snake_case")]
-pub enum Backend {
-    /// Raft among all nodes or the most suitable ones.
-    Raft(RaftConfig),
-    /// Gossip: nodes pull checkpoints from any holder.
-    Gossip(GossipConfig),
-    /// Primary-backup replication, without consensus.
-    Backup(BackupConfig),
-    /// Byzantine agreement on every checkpoint.
-    Ledger(LedgerConfig),
-    /// No replication: the lowest node stores everything, and there is no failover.
-    Local(LocalConfig),
-}
-
-/// Memory for the checkpoints of a slot, in bytes.
-const RETAINED_BYTES: u64 = 16 << 20;
-
-impl Backend {
-    /// What all of them have: the nodes, how many checkpoints of a slot are kept, and after how many milliseconds the outcome of a
-    /// write is unknown.
-    fn common(&mut self) -> (&mut BTreeSet<NodeId>, &mut usize, u64) {
-        match self {
-            Self::Raft(config) => (&mut config.nodes, &mut config.retained, config.min_put_timeout_ms),
-            Self::Gossip(config) => (&mut config.nodes, &mut config.retained, config.min_put_timeout_ms),
-            Self::Backup(config) => (&mut config.nodes, &mut config.retained, config.min_put_timeout_ms),
-            Self::Ledger(config) => (&mut config.nodes, &mut config.retained, config.min_put_timeout_ms),
-            Self::Local(config) => (&mut config.nodes, &mut config.retained, config.min_put_timeout_ms),
+    fn resolve<Own>(&self, own: Own) -> Resolved<Own> {
+        let shared = &self.settings.shared;
+        Resolved {
+            own,
+            nodes: self.nodes.clone(),
+            payload: shared.payload,
+            window: shared.window(),
+            heartbeat_ms: shared.heartbeat_ms(),
+            min_put_timeout_ms: self.min_put_timeout_ms,
+            retained: self.retained,
+            seed: self.seed,
         }
     }
 
     /// How a lost store is rebuilt; `None` without replicas.
     pub(crate) fn refill(&self) -> Option<Box<dyn Refill>> {
-        match self.clone() {
-            Self::Raft(config) => Some(Box::new(config)),
-            Self::Gossip(config) => Some(Box::new(config)),
-            Self::Backup(config) => Some(Box::new(config)),
-            Self::Ledger(config) => Some(Box::new(config)),
-            Self::Local(_) => None,
-        }
+        Some(match self.settings.scheme {
+            Scheme::None | Scheme::Local => return None,
+            Scheme::Raft => Box::new(self.resolve(ALL_VOTE)),
+            Scheme::RaftSubset(subset) => Box::new(self.resolve(subset.voting())),
+            Scheme::Gossip(gossip) => Box::new(self.resolve(gossip)),
+            Scheme::Backup(backup) => Box::new(self.resolve(backup)),
+            Scheme::Ledger => Box::new(self.resolve(ledger::Everyone)),
+        })
     }
 
-    /// The nodes that it begins with. One that joins adds itself to those that it knows.
-    pub fn nodes(&mut self) -> &mut BTreeSet<NodeId> {
-        self.common().0
-    }
-
-    /// The same, with so many of the newest checkpoints of a slot kept.
-    #[must_use]
-    pub fn retaining(mut self, checkpoints: usize) -> Self {
-        *self.common().1 = checkpoints;
-        self
+    fn other_backend<S: Send + 'static>(&self) -> Opening<S> {
+        Box::pin(std::future::ready(Err(ConfigError::OtherBackend(self.settings.name()))))
     }
 }
 
-/// Opens this node's store of `backend`. With storage, pass the site that [`admit`](crate::admit) returns:
+/// Memory for the checkpoints of a slot, in bytes.
+const RETAINED_BYTES: u64 = 16 << 20;
+const ALL_VOTE: Voting = Voting { electorate: Electorate::Everyone };
+
+impl RaftStore {
+    /// Opens the bare backend, without the swarm and the supervision that [`open`] adds.
+    ///
+    /// # Errors
+    /// As [`open`], and [`ConfigError::OtherBackend`].
+    pub fn open(config: StoreConfig, site: Site) -> Opening<Arc<Self>> {
+        match config.settings.scheme {
+            Scheme::Raft => Self::open_with(config.resolve(ALL_VOTE), site),
+            Scheme::RaftSubset(subset) => Self::open_with(config.resolve(subset.voting()), site),
+            _ => config.other_backend(),
+        }
+    }
+}
+
+impl GossipStore {
+    /// Opens the bare backend, without the swarm and the supervision that [`open`] adds.
+    ///
+    /// # Errors
+    /// As [`open`], and [`ConfigError::OtherBackend`].
+    pub fn open(config: StoreConfig, site: Site) -> Opening<Arc<Self>> {
+        let Scheme::Gossip(own) = config.settings.scheme else { return config.other_backend() };
+        Self::open_with(config.resolve(own), site)
+    }
+}
+
+impl BackupStore {
+    /// Opens the bare backend, without the swarm and the supervision that [`open`] adds.
+    ///
+    /// # Errors
+    /// As [`open`], and [`ConfigError::OtherBackend`].
+    pub fn open(config: StoreConfig, site: Site) -> Opening<Arc<Self>> {
+        let Scheme::Backup(own) = config.settings.scheme else { return config.other_backend() };
+        Self::open_with(config.resolve(own), site)
+    }
+}
+
+/// Opens this node's store. With storage, pass the site that [`admit`](crate::admit) returns:
 /// otherwise a node that has lost its store votes as if it were intact.
 ///
 /// # Errors
 /// An invalid configuration, or a storage that cannot be used.
-pub fn open(backend: Backend, site: Site) -> Opening<AnyStore> {
-    Box::pin(start(backend, site))
+pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
+    Box::pin(start(config, site))
 }
 
-async fn start(mut backend: Backend, mut site: Site) -> Result<AnyStore, ConfigError> {
+async fn start(config: StoreConfig, mut site: Site) -> Result<AnyStore, ConfigError> {
     let failure = site.supervisor.failure();
     let disk = site.storage.as_ref().map(Storage::disk);
-    let (observer, timeout) = (site.observer.clone(), Duration::from_millis(backend.common().2));
+    let (observer, timeout) = (site.observer.clone(), Duration::from_millis(config.min_put_timeout_ms));
     let swarm = site.exchange.given_at_once().map(|at_once| swarm::store::open(&site.transport, at_once));
     if let Some(swarm) = &swarm {
         site.transport = swarm::store::transport(swarm);
     }
-    let store: AnyStore = match backend {
-        Backend::Raft(config) => RaftStore::open(config, site).await?,
-        Backend::Gossip(config) => GossipStore::open(config, site).await?,
-        Backend::Backup(config) => BackupStore::open(config, site).await?,
-        Backend::Ledger(config) => LedgerStore::open(config, site).await?,
-        Backend::Local(config) => LocalStore::open(config, site).await?,
+    let store: AnyStore = match config.settings.scheme {
+        Scheme::None | Scheme::Local => LocalStore::open_with(config.resolve(local::Alone), site).await?,
+        Scheme::Raft | Scheme::RaftSubset(_) => RaftStore::open(config, site).await?,
+        Scheme::Gossip(_) => GossipStore::open(config, site).await?,
+        Scheme::Backup(_) => BackupStore::open(config, site).await?,
+        Scheme::Ledger => LedgerStore::open_with(config.resolve(ledger::Everyone), site).await?,
     };
     if let Some(disk) = disk {
         tokio::spawn(watchdog::run(disk, Arc::downgrade(&store), observer.clone(), timeout));
@@ -466,7 +492,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scheme_becomes_its_backend_and_is_read_back() {
+    fn every_scheme_is_read_back() {
         let backup = Scheme::Backup(Backup { backups: 2 });
         for scheme in [Scheme::None, Scheme::Local, Scheme::Raft, SUBSET, GOSSIP, backup, Scheme::Ledger] {
             let plan = plan(scheme);
@@ -474,16 +500,6 @@ mod tests {
             assert_eq!(serde_json::from_str::<Settings>(&text).unwrap(), plan, "{text}");
             let word = plan.name().replace('-', "_");
             assert!(text.contains(&format!("\"backend\":\"{word}\"")), "{text}");
-            let matches = match plan.backend(&ids(1..=4), 7) {
-                Backend::Raft(config) => {
-                    (config.electorate == Electorate::Everyone) == (scheme == Scheme::Raft)
-                }
-                Backend::Gossip(config) => scheme == GOSSIP && config.holders == 6,
-                Backend::Backup(config) => config.backups == 2,
-                Backend::Ledger(config) => scheme == Scheme::Ledger && config.nodes.len() == 4,
-                Backend::Local(_) => !plan.description().elects,
-            };
-            assert!(matches, "{scheme:?}");
         }
     }
 }

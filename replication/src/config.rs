@@ -1,7 +1,9 @@
 //! Configuration shared by all backends: the node's environment, how bytes travel, the election window, and
 //! configuration errors.
 
+use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
@@ -73,6 +75,45 @@ impl fmt::Debug for Site {
     }
 }
 
+/// A backend's view of a [`StoreConfig`](crate::StoreConfig): timers in milliseconds, and its own settings `Own`, to which it
+/// dereferences. It has no defaults and no options of its own.
+#[derive(Debug, Clone)]
+pub(crate) struct Resolved<Own> {
+    pub(crate) own: Own,
+    pub(crate) nodes: BTreeSet<NodeId>,
+    pub(crate) payload: Payload,
+    pub(crate) window: Window,
+    pub(crate) heartbeat_ms: u64,
+    pub(crate) min_put_timeout_ms: u64,
+    pub(crate) retained: usize,
+    pub(crate) seed: u64,
+}
+
+impl<Own> Deref for Resolved<Own> {
+    type Target = Own;
+
+    fn deref(&self) -> &Own {
+        &self.own
+    }
+}
+
+#[cfg(any(test, feature = "bench"))]
+impl<Own> Resolved<Own> {
+    /// A configuration of nodes 1 to `nodes`, for tests and benchmarks of a backend's parts.
+    pub(crate) fn example(own: Own, nodes: u64) -> Self {
+        Self {
+            own,
+            nodes: (1..=nodes).map(NodeId).collect(),
+            payload: Payload::Digest,
+            window: Window { from_ms: 300, to_ms: 600 },
+            heartbeat_ms: 100,
+            min_put_timeout_ms: 1000,
+            retained: crate::checkpoint::DEFAULT_RETAINED,
+            seed: 1,
+        }
+    }
+}
+
 /// A store that is being opened. The future is boxed where it is made: a crate that awaits the `async fn` of another one
 /// compiles its body again, and with it whole stores.
 pub type Opening<S> = BoxFuture<'static, Result<S, ConfigError>>;
@@ -136,16 +177,6 @@ pub struct Window {
     pub to_ms: u64,
 }
 
-/// Interval of heartbeats that fits the default window, in milliseconds.
-pub const DEFAULT_HEARTBEAT_MS: u64 = 100;
-
-impl Default for Window {
-    /// One to two seconds: a board under load is not suspected.
-    fn default() -> Self {
-        Self { from_ms: 1000, to_ms: 2000 }
-    }
-}
-
 impl Window {
     /// Checks that a node that receives a heartbeat every `heartbeat_ms` never suspects a healthy aggregator.
     ///
@@ -192,6 +223,9 @@ pub enum ConfigError {
     },
     #[error("{what} must be from {least} to {most}")]
     OutOfBounds { what: &'static str, least: u64, most: u64 },
+    /// The `open` of one backend was given the settings of another.
+    #[error("these settings are for the backend {0}")]
+    OtherBackend(&'static str),
     /// chitchat did not start.
     #[error("chitchat: {0}")]
     Chitchat(String),

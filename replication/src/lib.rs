@@ -88,7 +88,7 @@ mod wire;
 pub mod work;
 
 pub use admission::{Bootstrap, admit};
-pub use backend::{BACKENDS, Backend, Scheme, Settings, StoreConfig, described, open};
+pub use backend::{BACKENDS, Scheme, Settings, StoreConfig, described, open};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Held, MAX_PARAMETER_BYTES, Metadata,
     NodeId, Phase, Slot,

@@ -14,7 +14,7 @@ use crate::config::{Exchange, Payload, Window};
 
 /// How long a `put` may make no progress before its outcome counts as unknown, in milliseconds.
 pub const PUT_TIMEOUT_MS: u64 = 10_000;
-const NS_PER_MS: u64 = 1_000_000;
+pub(crate) const NS_PER_MS: u64 = 1_000_000;
 
 /// What a backend is, whatever its settings.
 #[derive(Debug)]

@@ -12,17 +12,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::backup::BackupConfig;
+use replication::backup::Backup;
 use replication::conformance::parameters;
-use replication::gossip::{Detector, GossipConfig};
-use replication::ledger::LedgerConfig;
-use replication::raft::{Electorate, RaftConfig};
+use replication::gossip::{Detector, Gossip};
+use replication::raft::Subset;
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::transport::{DatagramCount, Transport};
 use replication::{
-    AnyStore, Backend, Blob, Carrier, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Epoch,
-    Metadata, NodeId, Payload, Phase, Silent, Site, Slot, Window, open,
+    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, CheckpointStoreExt, Epoch, Metadata, NodeId, Payload,
+    Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, Window, open,
 };
 use tokio::time::Instant;
 
@@ -45,53 +44,34 @@ fn nodes() -> BTreeSet<NodeId> {
     (1..=NODES).map(NodeId).collect()
 }
 
-fn raft(electorate: Electorate, payload: Payload) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: nodes(),
-        electorate,
-        payload,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: 10_000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
+    let settings =
+        Settings::new(scheme).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
 /// Gossip with a majority of holders.
-fn gossip() -> Backend {
-    Backend::Gossip(GossipConfig {
-        nodes: nodes(),
+fn gossip() -> StoreConfig {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders: 6,
-        interval_ms: GOSSIP_INTERVAL_MS,
         fan_out: 2,
         phi_milli: 6000,
         detector: Detector::Phi,
-        min_put_timeout_ms: 10_000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+    }))
+    .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
+    StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn backup() -> Backend {
-    Backend::Backup(BackupConfig {
-        nodes: nodes(),
-        backups: 2,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: 10_000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+fn backup() -> StoreConfig {
+    let settings = Settings::new(Scheme::Backup(Backup { backups: 2 }))
+        .with_window(WINDOW)
+        .with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn ledger() -> Backend {
-    Backend::Ledger(LedgerConfig {
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: 10_000,
-        ..LedgerConfig::new(nodes())
-    })
+fn ledger() -> StoreConfig {
+    let settings = Settings::new(Scheme::Ledger).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: 10_000, ..StoreConfig::new(settings, nodes()) }
 }
 
 struct Node {
@@ -105,7 +85,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(backend: Backend) -> Self {
+    async fn start(backend: StoreConfig) -> Self {
         let authority = Authority::new("traffic").unwrap();
         let everyone: Vec<NodeId> = nodes().into_iter().collect();
         let keys = authority.public_keys(&everyone).unwrap();
@@ -190,7 +170,7 @@ struct Cost {
     idle_bytes_per_s: f64,
 }
 
-async fn cost(backend: Backend, carrier: Carrier, copies: usize) -> Cost {
+async fn cost(backend: StoreConfig, carrier: Carrier, copies: usize) -> Cost {
     let cluster = Cluster::start(backend).await;
     // Warms up connections and timers.
     for round in 1..=2 {
@@ -225,26 +205,26 @@ const EVERYONE: usize = NODES as usize;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_inline() {
-    let cost = cost(raft(Electorate::Everyone, Payload::Inline), Carrier::Store, EVERYONE).await;
+    let cost = cost(raft(Scheme::Raft, Payload::Inline), Carrier::Store, EVERYONE).await;
     assert!(cost.all <= 1.07 * 9.0, "{} S", cost.all);
     assert!(per_heartbeat(&cost) <= 400.0, "{} B per heartbeat and follower", per_heartbeat(&cost));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_digest_without_reuse() {
-    let cost = cost(raft(Electorate::Everyone, Payload::Digest), Carrier::Store, EVERYONE).await;
+    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Store, EVERYONE).await;
     assert!(cost.all <= 1.07 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_digest_with_reuse() {
-    let cost = cost(raft(Electorate::Everyone, Payload::Digest), Carrier::Caller, EVERYONE).await;
+    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Caller, EVERYONE).await;
     assert!(cost.all <= 0.05 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_subset_inline() {
-    let three = Electorate::MostSuitable { voters: 3, grace_ms: 10_000 };
+    let three = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 10_000_000_000 });
     let cost = cost(raft(three, Payload::Inline), Carrier::Store, 3).await;
     assert!(cost.all <= 1.07 * 2.0, "{} S", cost.all);
 }

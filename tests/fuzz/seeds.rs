@@ -12,17 +12,15 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use redb::backends::InMemoryBackend;
-use replication::backup::BackupConfig;
-use replication::gossip::{Detector, GossipConfig};
-use replication::ledger::LedgerConfig;
-use replication::local::LocalConfig;
-use replication::raft::{Electorate, RaftConfig};
+use replication::backup::Backup;
+use replication::gossip::{Detector, Gossip};
+use replication::raft::Subset;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::signer::Signer;
 use replication::transport::{Class, Frame, Handler, Traffic, Transport, TransportError, frame, head};
 use replication::{
-    AnyStore, Backend, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, Epoch, Exchange,
-    Metadata, NodeId, Payload, Phase, Silent, Site, Slot, Storage, Window, open,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, Epoch, Exchange, Metadata,
+    NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage, StoreConfig, Window, open,
 };
 use tokio::sync::watch;
 use workloads::federated::{
@@ -129,52 +127,46 @@ fn nodes() -> BTreeSet<NodeId> {
 
 const WINDOW: Window = Window { from_ms: 300, to_ms: 600 };
 
-fn raft(electorate: Electorate, payload: Payload) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: nodes(),
-        electorate,
-        payload,
-        window: WINDOW,
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
+    let settings = Settings::new(scheme).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
 /// Every backend by a name for its files.
-fn backends() -> [(&'static str, Backend); 7] {
+fn backends() -> [(&'static str, StoreConfig); 7] {
     let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
-    let subset = Electorate::MostSuitable { voters: 3, grace_ms: 1000 };
-    let gossip = GossipConfig {
-        nodes: nodes.clone(),
+    let subset = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 1_000_000_000 });
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders: 3,
-        interval_ms: 50,
         fan_out: 2,
         phi_milli: 8000,
         detector: Detector::Phi,
-        min_put_timeout_ms,
-        retained,
-        seed,
-    };
-    let backup = BackupConfig {
-        nodes: nodes.clone(),
-        backups: 2,
-        window: WINDOW,
-        heartbeat_ms,
-        min_put_timeout_ms,
-        retained,
-        seed,
-    };
-    let ledger = LedgerConfig { window: WINDOW, heartbeat_ms, ..LedgerConfig::new(nodes.clone()) };
+    }))
+    .with_heartbeat_ms(50);
+    let gossip =
+        StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
+    let settings = Settings::new(Scheme::Backup(Backup { backups: 2 }))
+        .with_window(WINDOW)
+        .with_heartbeat_ms(heartbeat_ms);
+    let backup =
+        StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
+    let settings = Settings::new(Scheme::Ledger).with_window(WINDOW).with_heartbeat_ms(heartbeat_ms);
+    let ledger = StoreConfig::new(settings, nodes.clone());
     [
-        ("raft-inline", raft(Electorate::Everyone, Payload::Inline)),
-        ("raft-digest", raft(Electorate::Everyone, Payload::Digest)),
+        ("raft-inline", raft(Scheme::Raft, Payload::Inline)),
+        ("raft-digest", raft(Scheme::Raft, Payload::Digest)),
         ("raft-subset", raft(subset, Payload::Inline)),
-        ("gossip", Backend::Gossip(gossip)),
-        ("backup", Backend::Backup(backup)),
-        ("ledger", Backend::Ledger(ledger)),
-        ("local", Backend::Local(LocalConfig { nodes, heartbeat_ms, min_put_timeout_ms, retained })),
+        ("gossip", gossip),
+        ("backup", backup),
+        ("ledger", ledger),
+        (
+            "local",
+            StoreConfig {
+                min_put_timeout_ms,
+                retained,
+                ..StoreConfig::new(Settings::new(Scheme::Local).with_heartbeat_ms(heartbeat_ms), nodes)
+            },
+        ),
     ]
 }
 
@@ -190,7 +182,7 @@ fn checkpoint(epoch: Epoch, round: u64, slot: Slot) -> Checkpoint {
 
 /// A cluster's life: elected, written by the aggregator and workers, read, handed over, left, and the aggregator lost; what was
 /// said, and the longest rows of a storage before the loss.
-async fn live(backend: Backend) -> (Heard, Vec<u8>) {
+async fn live(backend: StoreConfig) -> (Heard, Vec<u8>) {
     let heard: Arc<Mutex<Heard>> = Arc::default();
     let network = ChannelNetwork::new(7, link(), nodes());
     let mut stores: BTreeMap<NodeId, AnyStore> = BTreeMap::new();
@@ -327,7 +319,7 @@ async fn job() -> Heard {
     let mut jobs = tokio::task::JoinSet::new();
     for node in nodes() {
         let site = Site::new(replication.join(node), Arc::new(Silent));
-        let store = open(raft(Electorate::Everyone, Payload::Inline), site).await.unwrap();
+        let store = open(raft(Scheme::Raft, Payload::Inline), site).await.unwrap();
         jobs.spawn(federated::run(Participant {
             config: config.clone(),
             store,

@@ -11,15 +11,14 @@ use bytes::Bytes;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::backup::BackupConfig;
+use replication::backup::Backup;
 use replication::conformance::simulate;
-use replication::gossip::{Detector, GossipConfig};
+use replication::gossip::{Detector, Gossip};
 use replication::memory::MemoryCluster;
-use replication::raft::{Electorate, RaftConfig};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::signer::Signer;
 use replication::transport::{Class, Frame, Handler, Traffic, Transport, TransportError};
-use replication::{AnyStore, Backend, DEFAULT_RETAINED, NodeId, Payload, Silent, Site, Window, open};
+use replication::{AnyStore, NodeId, Payload, Scheme, Silent, Site, StoreConfig, Window, open};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -50,43 +49,30 @@ fn client_id(client: u64) -> NodeId {
     NodeId(1000 + client)
 }
 
-fn raft(seed: u64) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: nodes().into_iter().collect(),
-        electorate: Electorate::Everyone,
-        payload: Payload::Inline,
-        window: WINDOW,
-        heartbeat_ms: 100,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed,
-    })
+fn raft(seed: u64) -> StoreConfig {
+    let settings = replication::Settings::new(Scheme::Raft)
+        .with_payload(Payload::Inline)
+        .with_window(WINDOW)
+        .with_heartbeat_ms(100);
+    StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn gossip(seed: u64) -> Backend {
-    Backend::Gossip(GossipConfig {
-        nodes: nodes().into_iter().collect(),
+fn gossip(seed: u64) -> StoreConfig {
+    let settings = replication::Settings::new(Scheme::Gossip(Gossip {
         holders: 3,
-        interval_ms: 100,
         fan_out: 2,
         phi_milli: 6000,
         detector: Detector::Phi,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed,
-    })
+    }))
+    .with_heartbeat_ms(100);
+    StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn backup(seed: u64) -> Backend {
-    Backend::Backup(BackupConfig {
-        nodes: nodes().into_iter().collect(),
-        backups: 2,
-        window: WINDOW,
-        heartbeat_ms: 100,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed,
-    })
+fn backup(seed: u64) -> StoreConfig {
+    let settings = replication::Settings::new(Scheme::Backup(Backup { backups: 2 }))
+        .with_window(WINDOW)
+        .with_heartbeat_ms(100);
+    StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 /// Stores on one network; their servers and clients on another.
@@ -104,7 +90,7 @@ impl Cluster {
         (ChannelNetwork::new(seed, LINK, nodes()), ChannelNetwork::new(seed ^ 1, LINK, everyone))
     }
 
-    async fn start(seed: u64, backend: Backend) -> Self {
+    async fn start(seed: u64, backend: StoreConfig) -> Self {
         let (inner, outer) = Self::networks(seed);
         let mut stores = Vec::new();
         for node in nodes() {

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint};
-use replication::raft::{Electorate, RaftConfig};
 use replication::{
-    Checkpoint, CheckpointId, DEFAULT_RETAINED, Epoch, Metadata, NodeId, Payload, Phase, Slot, Window,
+    Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Payload, Phase, Scheme, Settings, Slot, StoreConfig,
+    Window,
 };
 use tokio::runtime::Runtime;
 
@@ -28,17 +28,10 @@ pub(crate) fn loopback() -> SocketAddr {
 }
 
 /// Raft among `nodes`, all of them voters.
-pub(crate) fn raft(nodes: BTreeSet<NodeId>, payload: Payload) -> RaftConfig {
-    RaftConfig {
-        nodes,
-        electorate: Electorate::Everyone,
-        payload,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    }
+pub(crate) fn raft(nodes: BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Raft).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes) }
 }
 
 /// What the aggregator of `epoch` writes after a round.

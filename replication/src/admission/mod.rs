@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use self::gate::{Gate, Gated, Inbox};
 use self::standing::{Cluster, ClusterId, Mark, Report, Standing, Step, Survey};
 use crate::acknowledged::Record;
-use crate::backend::Backend;
+use crate::backend::StoreConfig;
 use crate::blob::stall_timeout;
 use crate::checkpoint::{Digest, NodeId};
 use crate::config::{Opening, Site};
@@ -72,8 +72,8 @@ pub enum Bootstrap {
 ///
 /// # Errors
 /// The storage cannot be read or written.
-pub fn admit(backend: &Backend, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
-    let (refill, initial) = (backend.refill(), backend.clone().nodes().clone());
+pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
+    let (refill, initial) = (config.refill(), config.nodes.clone());
     Box::pin(async move {
         let Some((refill, storage)) = refill.zip(site.storage.clone()) else { return Ok(site) };
         let gate = Gate::open(&site, storage, refill, nonce).await?;

@@ -40,7 +40,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use self::config::BackupConfig;
+use self::config::BackupConfig;
 use self::election::Election;
 use self::node::{Node, Selector, State};
 pub use self::settings::{BACKUP, Backup};
@@ -87,7 +87,7 @@ impl BackupStore {
     /// # Errors
     /// An invalid configuration, a node that is not among the configured ones, or a storage that cannot be
     /// used.
-    pub fn open(config: BackupConfig, site: Site) -> Opening<Arc<Self>> {
+    pub(crate) fn open_with(config: BackupConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
 

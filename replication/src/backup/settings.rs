@@ -1,15 +1,11 @@
 //! What primary-backup replication says of itself.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
-use super::BackupConfig;
-use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
 use crate::config::Payload;
 use crate::settings::{
-    Conditions, Description, Given, Holders, Kind, Medium, Membership, Messages, PUT_TIMEOUT_MS, Quorum,
-    Refusal, Rules, Setting, Shared, Why, first_suspicion_ns,
+    Conditions, Description, Given, Holders, Kind, Medium, Membership, Messages, Quorum, Refusal, Rules,
+    Setting, Shared, Why, first_suspicion_ns,
 };
 
 pub const BACKUP: Description = Description {
@@ -44,18 +40,6 @@ impl Backup {
     /// With the options that were given. Unless asked for otherwise, one of the holders survives the losses.
     pub(crate) fn with(given: &Given, conditions: &Conditions) -> Self {
         Self { backups: given.count("backups", conditions.losses, conditions.nodes - 1) }
-    }
-
-    pub(crate) fn config(self, shared: &Shared, nodes: BTreeSet<NodeId>, seed: u64) -> BackupConfig {
-        BackupConfig {
-            nodes,
-            backups: self.backups,
-            window: shared.window(),
-            heartbeat_ms: shared.heartbeat_ms(),
-            min_put_timeout_ms: PUT_TIMEOUT_MS,
-            retained: DEFAULT_RETAINED,
-            seed,
-        }
     }
 }
 

@@ -11,6 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 
+use super::Gossip;
 use super::announce::{Announcement, metadata_digest};
 use super::config::GossipConfig;
 use super::core::{Core, Peer};
@@ -58,17 +59,9 @@ impl Neighbourhood {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let Ok(runtime) = runtime else { panic!("no runtime") };
         let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
-        let config = GossipConfig {
-            nodes: all.clone(),
-            holders: nodes as u32 / 2 + 1,
-            interval_ms: 100,
-            fan_out: 2,
-            phi_milli: 8000,
-            detector: Detector::Phi,
-            min_put_timeout_ms: 1000,
-            retained: DEFAULT_RETAINED,
-            seed: 1,
-        };
+        let gossip =
+            Gossip { holders: nodes as u32 / 2 + 1, fan_out: 2, phi_milli: 8000, detector: Detector::Phi };
+        let config = GossipConfig::example(gossip, nodes);
         let core = runtime.block_on(async {
             let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
             let Ok(recovered) = Recovered::read(&config, LOCAL, false, None).await else {

@@ -261,17 +261,9 @@ mod tests {
 
     #[test]
     fn phi_is_taken_of_a_mean_near_the_gossip_interval() {
-        let config = GossipConfig {
-            nodes: (1..=3).map(NodeId).collect(),
-            holders: 2,
-            interval_ms: 100,
-            fan_out: 2,
-            phi_milli: 6000,
-            detector: Detector::Phi,
-            min_put_timeout_ms: 1000,
-            retained: 4,
-            seed: 1,
-        };
+        let gossip =
+            crate::gossip::Gossip { holders: 2, fan_out: 2, phi_milli: 6000, detector: Detector::Phi };
+        let config = GossipConfig::example(gossip, 3);
         let mut phi = Suspicions::new(&config);
         let begin = Instant::now();
         let ms = |ms| begin + Duration::from_millis(ms);

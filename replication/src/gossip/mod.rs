@@ -43,7 +43,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::announce::Announcement;
-pub use self::config::{GossipConfig, holders_among};
+use self::config::GossipConfig;
+pub use self::config::holders_among;
 use self::core::{Core, MESSAGE_TIMEOUT};
 pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
 use self::messages::HandOver;
@@ -86,7 +87,7 @@ impl GossipStore {
     ///
     /// # Errors
     /// An invalid configuration, or a storage that cannot be used.
-    pub fn open(config: GossipConfig, site: Site) -> Opening<Arc<Self>> {
+    pub(crate) fn open_with(config: GossipConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
 

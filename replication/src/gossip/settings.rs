@@ -1,15 +1,12 @@
 //! What gossip says of itself.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
-use super::{Detector, GossipConfig, holders_among};
-use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
+use super::{Detector, holders_among};
 use crate::config::Payload;
 use crate::settings::{
-    Description, Given, Holders, Kind, Medium, Membership, Messages, PUT_TIMEOUT_MS, Quorum, Refusal, Rules,
-    Setting, Shared, Why, exact_ms, majority_of,
+    Description, Given, Holders, Kind, Medium, Membership, Messages, Quorum, Refusal, Rules, Setting, Shared,
+    Why, exact_ms, majority_of,
 };
 
 /// Fewest intervals of silence, in thousandths, after which a node may be suspected.
@@ -92,20 +89,6 @@ impl Gossip {
                 Some(1) => Detector::EventuallyPerfect,
                 _ => Detector::Phi,
             },
-        }
-    }
-
-    pub(crate) fn config(self, shared: &Shared, nodes: BTreeSet<NodeId>, seed: u64) -> GossipConfig {
-        GossipConfig {
-            nodes,
-            holders: self.holders,
-            interval_ms: shared.heartbeat_ms(),
-            fan_out: self.fan_out,
-            phi_milli: self.phi_milli,
-            detector: self.detector,
-            min_put_timeout_ms: PUT_TIMEOUT_MS,
-            retained: DEFAULT_RETAINED,
-            seed,
         }
     }
 

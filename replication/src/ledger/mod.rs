@@ -48,7 +48,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::chain::quorum_of;
-pub use self::config::LedgerConfig;
+use self::config::LedgerConfig;
 use self::core::Core;
 use self::driver::Driver;
 use self::journal::{Journal, Opened};
@@ -97,7 +97,7 @@ impl LedgerStore {
     ///
     /// # Errors
     /// An invalid configuration, a node that is not among the configured ones, or a storage that cannot be used.
-    pub fn open(config: LedgerConfig, site: Site) -> Opening<Arc<Self>> {
+    pub(crate) fn open_with(config: LedgerConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
 

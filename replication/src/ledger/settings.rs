@@ -1,13 +1,9 @@
 //! What the ledger says of itself.
 
-use std::collections::BTreeSet;
-
-use super::LedgerConfig;
 use super::chain::{LEAST_MEMBERS, quorum_of};
-use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
 use crate::config::Payload;
 use crate::settings::{
-    Description, Holders, Medium, Membership, Messages, PUT_TIMEOUT_MS, Quorum, Refusal, Rules, Shared, Why,
+    Description, Holders, Medium, Membership, Messages, Quorum, Refusal, Rules, Shared, Why,
 };
 
 pub const LEDGER: Description = Description {
@@ -26,24 +22,11 @@ pub const LEDGER: Description = Description {
 };
 
 /// The rules of the ledger.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Everyone;
 
 /// From a proposer that is given up to the block of the next one: some round trips of a busy network, as transport estimates them.
 const NEXT_ROUND_NS: u64 = 200_000_000;
-
-impl LedgerConfig {
-    pub(crate) fn of(shared: &Shared, nodes: BTreeSet<NodeId>, seed: u64) -> Self {
-        Self {
-            nodes,
-            window: shared.window(),
-            heartbeat_ms: shared.heartbeat_ms(),
-            min_put_timeout_ms: PUT_TIMEOUT_MS,
-            retained: DEFAULT_RETAINED,
-            seed,
-        }
-    }
-}
 
 impl Rules for Everyone {
     fn check(&self, shared: &Shared, nodes: u64) -> Result<(), Refusal> {

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -23,7 +22,7 @@ use crate::acknowledged::{Acknowledged, Admission, Query, Record};
 use crate::archive::{Archive, Opened};
 use crate::blob::{Blobs, stall_timeout};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, MAX_PARAMETER_BYTES, NodeId, Slot};
-use crate::config::{ConfigError, Opening, Site};
+use crate::config::{ConfigError, Opening, Resolved, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::storage::StorageError;
@@ -39,18 +38,8 @@ const ANNOUNCE_HEARTBEATS: u32 = 4;
 /// Key of the last epoch that the aggregator began.
 const COUNTER: &str = "counter";
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LocalConfig {
-    /// All nodes. The lowest one is the aggregator.
-    pub nodes: BTreeSet<NodeId>,
-    /// The pause before a request is retried, in milliseconds. The aggregator announces its epoch every four
-    /// such intervals.
-    pub heartbeat_ms: u64,
-    /// Timeout of a read or a worker's `put`, in milliseconds.
-    pub min_put_timeout_ms: u64,
-    /// Checkpoints kept per slot.
-    pub retained: usize,
-}
+/// The lowest node is the aggregator. The heartbeat interval is also the pause before a request is retried.
+type LocalConfig = Resolved<Alone>;
 
 struct State {
     acknowledged: Acknowledged,
@@ -94,7 +83,7 @@ impl LocalStore {
     ///
     /// # Errors
     /// Invalid parameters, a node that is not in the configuration or wants to join, or a storage that cannot be used.
-    pub fn open(config: LocalConfig, site: Site) -> Opening<Arc<Self>> {
+    pub(crate) fn open_with(config: LocalConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
 

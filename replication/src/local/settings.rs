@@ -1,13 +1,7 @@
 //! What the backends without replication say of themselves.
 
-use std::collections::BTreeSet;
-
-use super::LocalConfig;
-use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
 use crate::config::Payload;
-use crate::settings::{
-    Conditions, Description, Holders, Medium, Membership, PUT_TIMEOUT_MS, Quorum, Rules, Shared, Why,
-};
+use crate::settings::{Description, Holders, Medium, Membership, Quorum, Rules, Shared, Why};
 
 /// Level 0 of self-recovery.
 pub const NONE: Description = Description {
@@ -34,25 +28,8 @@ pub const LOCAL: Description = Description {
 };
 
 /// The rules of both: all is with the lowest node. What makes the difference is whether the store is given a storage.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Alone;
-
-impl LocalConfig {
-    /// The lowest of `nodes` aggregates.
-    #[must_use]
-    pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        Self::of(&Shared::of(&LOCAL, &Conditions::default()), nodes.into_iter().collect())
-    }
-
-    pub(crate) fn of(shared: &Shared, nodes: BTreeSet<NodeId>) -> Self {
-        Self {
-            nodes,
-            heartbeat_ms: shared.heartbeat_ms(),
-            min_put_timeout_ms: PUT_TIMEOUT_MS,
-            retained: DEFAULT_RETAINED,
-        }
-    }
-}
 
 impl Rules for Alone {
     fn detection_ns(&self, _shared: &Shared) -> (u64, u64) {

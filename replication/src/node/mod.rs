@@ -272,12 +272,12 @@ impl Starting {
                 u64::from_le_bytes(std::array::from_fn(|index| random[index]))
             }
         };
-        Ok(admit(&self.config.store.backend(), site, self.config.bootstrap, nonce).await?)
+        Ok(admit(&self.config.store, site, self.config.bootstrap, nonce).await?)
     }
 
     async fn open(self, site: Site) -> Result<Node, NodeError> {
         let (storage, supervisor) = (site.storage.clone(), site.supervisor.clone());
-        let store = open(self.config.store.backend(), site).await?;
+        let store = open(self.config.store, site).await?;
         tracing::info!(node = %self.planes.replication.local(), %store, "store open");
         Ok(Node { planes: self.planes, store, storage, supervisor })
     }

@@ -1,16 +1,11 @@
 //! Parameters of the Raft backend, their validation, and their translation to openraft.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
-use crate::config::Payload;
-use crate::config::{ConfigError, DEFAULT_HEARTBEAT_MS, Window};
-use crate::settings::PUT_TIMEOUT_MS;
+use crate::config::{ConfigError, Resolved};
 
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
 pub(super) const ENTRIES_KEPT: u64 = 4;
@@ -19,29 +14,17 @@ pub(super) const ENTRIES_KEPT: u64 = 4;
 /// [`super::lease`].
 const OPENRAFT_LEASE_MS: u64 = 30_000;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RaftConfig {
-    /// The initial nodes. For a node that joins later: the nodes that it knows, itself included. Later
-    /// changes of membership are in the log.
-    pub nodes: BTreeSet<NodeId>,
-    pub electorate: Electorate,
-    /// Whether the log carries the bytes or their digest.
-    pub payload: Payload,
-    /// The election timeout.
-    pub window: Window,
-    pub heartbeat_ms: u64,
-    /// How long a `put` may make no progress, in milliseconds: a large checkpoint is given more time. Reads wait as long.
-    pub min_put_timeout_ms: u64,
-    /// Checkpoints kept per slot.
-    pub retained: usize,
-    /// Seed of the election timers. Each node adds its id.
-    pub seed: u64,
+pub(super) type RaftConfig = Resolved<Voting>;
+
+/// The settings that only Raft has.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Voting {
+    pub(crate) electorate: Electorate,
 }
 
 /// Which nodes vote and store checkpoints.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Electorate {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Electorate {
     Everyone,
     /// The most suitable nodes ([`crate::suitability`]). The others are not members of the Raft group, not
     /// even learners: they store nothing, and the leader informs them about the group.
@@ -54,26 +37,11 @@ pub enum Electorate {
 }
 
 impl RaftConfig {
-    /// Raft among `nodes`, with an election timeout of one to two seconds. Each node stores every checkpoint.
-    #[must_use]
-    pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            nodes: nodes.into_iter().collect(),
-            electorate: Electorate::Everyone,
-            payload: Payload::Digest,
-            window: Window::default(),
-            heartbeat_ms: DEFAULT_HEARTBEAT_MS,
-            min_put_timeout_ms: PUT_TIMEOUT_MS,
-            retained: DEFAULT_RETAINED,
-            seed: 0,
-        }
-    }
-
     /// Checks the timers and the number of voters.
     ///
     /// # Errors
     /// The settings that contradict each other.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
         self.window.validate(self.heartbeat_ms)?;
         let nodes = self.nodes.len() as u32;
         match self.electorate {

@@ -61,7 +61,8 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
-pub use self::config::{Electorate, RaftConfig};
+use self::config::RaftConfig;
+pub(crate) use self::config::{Electorate, Voting};
 use self::lease::Lease;
 use self::log::RaftLog;
 use self::machine::RaftCore;
@@ -131,7 +132,7 @@ impl RaftStore {
     /// # Errors
     /// Invalid timers, an impossible number of voters, a node that is not in the configuration, or a storage
     /// that cannot be used.
-    pub fn open(config: RaftConfig, site: Site) -> Opening<Arc<Self>> {
+    pub(crate) fn open_with(config: RaftConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
 

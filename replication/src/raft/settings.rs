@@ -1,16 +1,14 @@
 //! What Raft says of itself, among all nodes and among the most suitable ones.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use super::notice::REPEATED_AFTER_HEARTBEATS;
-use super::{Electorate, RaftConfig};
-use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
+use super::{Electorate, Voting};
+use crate::checkpoint::NodeId;
 use crate::config::Payload;
 use crate::settings::{
-    Conditions, Description, Given, Holders, Kind, Medium, Membership, Messages, PUT_TIMEOUT_MS, Quorum,
-    Refusal, Rules, Setting, Shared, Why, exact_ms, first_suspicion_ns, majority_of,
+    Conditions, Description, Given, Holders, Kind, Medium, Membership, Messages, Quorum, Refusal, Rules,
+    Setting, Shared, Why, exact_ms, first_suspicion_ns, majority_of,
 };
 
 /// How long a voter may be away, unless asked for otherwise.
@@ -80,23 +78,9 @@ impl Subset {
         }
     }
 
-    pub(crate) fn electorate(self) -> Electorate {
-        Electorate::MostSuitable { voters: self.voters, grace_ms: self.voter_grace_ns / 1_000_000 }
-    }
-}
-
-impl RaftConfig {
-    pub(crate) fn of(shared: &Shared, nodes: BTreeSet<NodeId>, electorate: Electorate, seed: u64) -> Self {
-        Self {
-            nodes,
-            electorate,
-            payload: shared.payload,
-            window: shared.window(),
-            heartbeat_ms: shared.heartbeat_ms(),
-            min_put_timeout_ms: PUT_TIMEOUT_MS,
-            retained: DEFAULT_RETAINED,
-            seed,
-        }
+    pub(crate) fn voting(self) -> Voting {
+        let grace_ms = self.voter_grace_ns / 1_000_000;
+        Voting { electorate: Electorate::MostSuitable { voters: self.voters, grace_ms } }
     }
 }
 

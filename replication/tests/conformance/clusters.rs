@@ -8,18 +8,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use redb::backends::InMemoryBackend;
-use replication::backup::BackupConfig;
+use replication::backup::Backup;
 use replication::conformance::Cluster;
-use replication::gossip::{Detector, GossipConfig};
-use replication::ledger::LedgerConfig;
-use replication::local::LocalConfig;
-use replication::raft::{Electorate, RaftConfig};
+use replication::gossip::{Detector, Gossip};
+use replication::raft::Subset;
 use replication::transport::Transport;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::{
-    AnyStore, Backend, DEFAULT_RETAINED, NodeId, Observer, Payload, Site, Storage, StoreEvent, Window, open,
+    AnyStore, NodeId, Observer, Payload, Scheme, Settings, Site, Storage, StoreConfig, StoreEvent, Window,
+    open,
 };
 use tokio::time::Instant;
 
@@ -27,42 +26,34 @@ use super::cuts::Cuts;
 use super::five;
 
 /// Full Raft.
-pub(crate) fn raft(payload: Payload) -> Backend {
-    raft_among(Electorate::Everyone, payload)
+pub(crate) fn raft(payload: Payload) -> StoreConfig {
+    raft_among(Scheme::Raft, payload)
 }
 
 /// Raft among the three most suitable of five.
-pub(crate) fn raft_subset(payload: Payload) -> Backend {
-    raft_among(Electorate::MostSuitable { voters: 3, grace_ms: 5000 }, payload)
+pub(crate) fn raft_subset(payload: Payload) -> StoreConfig {
+    raft_among(Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 5_000_000_000 }), payload)
 }
 
-fn raft_among(electorate: Electorate, payload: Payload) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: five().into_iter().collect(),
-        electorate,
-        payload,
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+fn raft_among(scheme: Scheme, payload: Payload) -> StoreConfig {
+    let settings = Settings::new(scheme)
+        .with_payload(payload)
+        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
 /// Gossip with `holders` holders of every write. Over QUIC the suite shares its cores with other tests, so
 /// the timeouts must tolerate a node that is starved for a second.
-pub(crate) fn gossip(holders: u32, interval_ms: u64) -> Backend {
-    Backend::Gossip(GossipConfig {
-        nodes: five().into_iter().collect(),
+pub(crate) fn gossip(holders: u32, interval_ms: u64) -> StoreConfig {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders,
-        interval_ms,
         fan_out: 2,
         phi_milli: 8000,
         detector: Detector::Phi,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+    }))
+    .with_heartbeat_ms(interval_ms);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
 /// Prints a node's events, which appear in the output of a failed test.
@@ -86,36 +77,24 @@ fn site(transport: Arc<dyn Transport>, since: Instant) -> Site {
     site
 }
 
-pub(crate) fn backup(backups: u32) -> Backend {
-    Backend::Backup(BackupConfig {
-        nodes: five().into_iter().collect(),
-        backups,
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+pub(crate) fn backup(backups: u32) -> StoreConfig {
+    let settings = Settings::new(Scheme::Backup(Backup { backups }))
+        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
 /// A ledger of five, of which one may fail or lie.
-pub(crate) fn ledger() -> Backend {
-    Backend::Ledger(LedgerConfig {
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        ..LedgerConfig::new(five())
-    })
+pub(crate) fn ledger() -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 300, to_ms: 600 }).with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, five()) }
 }
 
 /// No replication.
-pub(crate) fn local() -> Backend {
-    Backend::Local(LocalConfig {
-        nodes: five().into_iter().collect(),
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-    })
+pub(crate) fn local() -> StoreConfig {
+    let settings = Settings::new(Scheme::Local).with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, five()) }
 }
 
 pub(crate) struct QuicCluster {
@@ -125,16 +104,16 @@ pub(crate) struct QuicCluster {
 }
 
 impl QuicCluster {
-    pub(crate) async fn start(backend: Backend) -> Self {
+    pub(crate) async fn start(backend: StoreConfig) -> Self {
         Self::start_with(backend, || None).await
     }
 
     /// Like [`Self::start`], with a disk for every node, written by a thread.
-    pub(crate) async fn start_on_disk(backend: Backend) -> Self {
+    pub(crate) async fn start_on_disk(backend: StoreConfig) -> Self {
         Self::start_with(backend, || Some(Storage::on(InMemoryBackend::new()).unwrap())).await
     }
 
-    async fn start_with(backend: Backend, storage: impl Fn() -> Option<Storage>) -> Self {
+    async fn start_with(backend: StoreConfig, storage: impl Fn() -> Option<Storage>) -> Self {
         let authority = Authority::new("conformance").unwrap();
         let keys = authority.public_keys(&five()).unwrap();
         let cuts = Cuts::default();
@@ -192,16 +171,16 @@ pub(crate) struct ChannelCluster {
 }
 
 impl ChannelCluster {
-    pub(crate) async fn start(backend: Backend) -> Self {
+    pub(crate) async fn start(backend: StoreConfig) -> Self {
         Self::start_with(backend, || None).await
     }
 
     /// Like [`Self::start`], with a disk for every node.
-    pub(crate) async fn start_on_disk(backend: Backend) -> Self {
+    pub(crate) async fn start_on_disk(backend: StoreConfig) -> Self {
         Self::start_with(backend, || Some(Storage::inline_on(InMemoryBackend::new()).unwrap())).await
     }
 
-    async fn start_with(backend: Backend, storage: impl Fn() -> Option<Storage>) -> Self {
+    async fn start_with(backend: StoreConfig, storage: impl Fn() -> Option<Storage>) -> Self {
         let link = LinkSpec {
             delay: Duration::from_millis(2),
             jitter: Duration::from_millis(1),

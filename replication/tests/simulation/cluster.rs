@@ -14,8 +14,8 @@ use replication::lifeline::SimulatedLifelines;
 use replication::storage::Storage;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Backend, Checkpoint, CheckpointId, DEFAULT_RETAINED, Epoch, Guarantees, Metadata, NodeId,
-    Observer, Outcome, Phase, Site, Slot, StoreEvent, open,
+    AnyStore, Checkpoint, CheckpointId, Epoch, Guarantees, Metadata, NodeId, Observer, Outcome, Phase, Site,
+    Slot, StoreConfig, StoreEvent, open,
 };
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -52,7 +52,7 @@ const HEALTHY: LinkSpec = LinkSpec {
 /// The backend under test.
 #[derive(Debug, Clone)]
 pub(crate) struct Subject {
-    pub(crate) backend: Backend,
+    pub(crate) backend: StoreConfig,
     /// Whether nodes have a disk, so that they can restart.
     pub(crate) on_disk: bool,
     /// Whether nodes have lifelines to the aggregator.
@@ -62,18 +62,11 @@ pub(crate) struct Subject {
 impl Subject {
     /// How many checkpoints a node keeps of each slot.
     pub(crate) fn retained(&self) -> u64 {
-        let retained = match &self.backend {
-            Backend::Raft(config) => config.retained,
-            Backend::Gossip(config) => config.retained,
-            Backend::Backup(config) => config.retained,
-            Backend::Ledger(config) => config.retained,
-            _ => DEFAULT_RETAINED,
-        };
-        retained as u64
+        self.backend.retained as u64
     }
 
     fn founders(&self) -> Vec<NodeId> {
-        self.backend.clone().nodes().iter().copied().collect()
+        self.backend.nodes.iter().copied().collect()
     }
 
     fn liars(&self) -> &'static [NodeId] {
@@ -212,7 +205,7 @@ impl Cluster {
         let mut backend = self.subject.backend.clone();
         if !self.subject.founders().contains(&life.node) {
             site.joins = true;
-            backend.nodes().insert(life.node);
+            backend.nodes.insert(life.node);
         }
         let store = open(backend, site).await.unwrap();
         let client = |purpose: u64| Client {

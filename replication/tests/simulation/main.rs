@@ -14,11 +14,12 @@ mod schedule;
 
 use std::ops::Range;
 
-use replication::backup::BackupConfig;
-use replication::gossip::{Detector, GossipConfig};
-use replication::ledger::LedgerConfig;
-use replication::raft::{Electorate, RaftConfig};
-use replication::{Backend, DEFAULT_RETAINED, Guarantees, NodeId, Payload, Window, conformance};
+use replication::backup::Backup;
+use replication::gossip::{Detector, Gossip};
+use replication::raft::Subset;
+use replication::{
+    DEFAULT_RETAINED, Guarantees, NodeId, Payload, Scheme, Settings, StoreConfig, Window, conformance,
+};
 
 use self::check::Score;
 use self::cluster::Subject;
@@ -30,17 +31,17 @@ const HEARTBEAT_MS: u64 = 100;
 const PUT_TIMEOUT_MS: u64 = 3000;
 
 /// A missing voter is replaced within the schedule.
-const THREE_VOTERS: Electorate = Electorate::MostSuitable { voters: 3, grace_ms: 3000 };
+const THREE_VOTERS: Scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 3_000_000_000 });
 
 fn nodes() -> std::collections::BTreeSet<NodeId> {
     (1..=5).map(NodeId).collect()
 }
 
-fn in_memory(backend: Backend) -> Subject {
+fn in_memory(backend: StoreConfig) -> Subject {
     Subject { backend, on_disk: false, lifelines: false }
 }
 
-fn on_disk(backend: Backend) -> Subject {
+fn on_disk(backend: StoreConfig) -> Subject {
     Subject { backend, on_disk: true, lifelines: false }
 }
 
@@ -49,53 +50,32 @@ fn with_lifelines(subject: Subject) -> Subject {
     Subject { lifelines: true, ..subject }
 }
 
-fn gossip(holders: u32, seed: u64) -> Backend {
-    Backend::Gossip(GossipConfig {
-        nodes: nodes(),
+fn gossip(holders: u32, seed: u64) -> StoreConfig {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders,
-        interval_ms: HEARTBEAT_MS,
         fan_out: 2,
         phi_milli: 6000,
         detector: Detector::Phi,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: DEFAULT_RETAINED,
-        seed,
-    })
+    }))
+    .with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn raft(electorate: Electorate, payload: Payload, seed: u64) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: nodes(),
-        electorate,
-        payload,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: DEFAULT_RETAINED,
-        seed,
-    })
+fn raft(scheme: Scheme, payload: Payload, seed: u64) -> StoreConfig {
+    let settings =
+        Settings::new(scheme).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn backup(backups: u32, seed: u64) -> Backend {
-    Backend::Backup(BackupConfig {
-        nodes: nodes(),
-        backups,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        retained: DEFAULT_RETAINED,
-        seed,
-    })
+fn backup(backups: u32, seed: u64) -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Backup(Backup { backups })).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-fn ledger(seed: u64) -> Backend {
-    Backend::Ledger(LedgerConfig {
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms: PUT_TIMEOUT_MS,
-        seed,
-        ..LedgerConfig::new(nodes())
-    })
+fn ledger(seed: u64) -> StoreConfig {
+    let settings = Settings::new(Scheme::Ledger).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 /// Prints how to repeat a seed whose run panics.
@@ -220,14 +200,14 @@ macro_rules! simulated {
     };
 }
 
-simulated!(raft_inline, |seed| in_memory(raft(Electorate::Everyone, Payload::Inline, seed)));
-simulated!(raft_digest, |seed| in_memory(raft(Electorate::Everyone, Payload::Digest, seed)));
+simulated!(raft_inline, |seed| in_memory(raft(Scheme::Raft, Payload::Inline, seed)));
+simulated!(raft_digest, |seed| in_memory(raft(Scheme::Raft, Payload::Digest, seed)));
 // Large ones: as many as memory should be spent on.
 simulated!(raft_digest_that_keeps_one, |seed| in_memory(
-    raft(Electorate::Everyone, Payload::Digest, seed).retaining(1)
+    raft(Scheme::Raft, Payload::Digest, seed).retaining(1)
 ));
-simulated!(raft_inline_on_disk, |seed| on_disk(raft(Electorate::Everyone, Payload::Inline, seed)));
-simulated!(raft_digest_on_disk, |seed| on_disk(raft(Electorate::Everyone, Payload::Digest, seed)));
+simulated!(raft_inline_on_disk, |seed| on_disk(raft(Scheme::Raft, Payload::Inline, seed)));
+simulated!(raft_digest_on_disk, |seed| on_disk(raft(Scheme::Raft, Payload::Digest, seed)));
 simulated!(raft_subset, |seed| in_memory(raft(THREE_VOTERS, Payload::Inline, seed)));
 simulated!(raft_subset_on_disk, |seed| on_disk(raft(THREE_VOTERS, Payload::Digest, seed)));
 simulated!(gossip_3, |seed| in_memory(gossip(3, seed)));
@@ -242,16 +222,8 @@ simulated!(gossip_2_that_keeps_one, |seed| in_memory(gossip(2, seed).retaining(1
 simulated!(backup_1, |seed| in_memory(backup(1, seed)));
 simulated!(backup_2, |seed| in_memory(backup(2, seed)));
 simulated!(backup_2_that_keeps_one, |seed| in_memory(backup(2, seed).retaining(1)));
-simulated!(raft_lifelines, |seed| with_lifelines(in_memory(raft(
-    Electorate::Everyone,
-    Payload::Inline,
-    seed
-))));
-simulated!(raft_lifelines_on_disk, |seed| with_lifelines(on_disk(raft(
-    Electorate::Everyone,
-    Payload::Inline,
-    seed
-))));
+simulated!(raft_lifelines, |seed| with_lifelines(in_memory(raft(Scheme::Raft, Payload::Inline, seed))));
+simulated!(raft_lifelines_on_disk, |seed| with_lifelines(on_disk(raft(Scheme::Raft, Payload::Inline, seed))));
 simulated!(raft_subset_lifelines, |seed| with_lifelines(in_memory(raft(
     THREE_VOTERS,
     Payload::Inline,
@@ -324,12 +296,7 @@ fn a_ledger_is_safe_from_a_node_that_lies() {
 #[test]
 fn a_ledger_is_safe_from_two_of_seven_nodes_that_lie() {
     let test = "a_ledger_is_safe_from_two_of_seven_nodes_that_lie";
-    let seven = |seed| match ledger(seed) {
-        Backend::Ledger(config) => {
-            Backend::Ledger(LedgerConfig { nodes: (1..=7).map(NodeId).collect(), ..config })
-        }
-        other => other,
-    };
+    let seven = |seed| StoreConfig { nodes: (1..=7).map(NodeId).collect(), ..ledger(seed) };
     schedules(test, Kinds::Byzantine, gated(200), |seed| in_memory(seven(seed)));
 }
 
@@ -357,16 +324,8 @@ fn shows_violation(test: &'static str, kinds: Kinds, range: Range<u64>, subject:
     panic!("{test}: nothing went wrong in seeds {range:?}, so more could be promised");
 }
 
-simulated_failures!(failures_of_raft_inline, |seed| in_memory(raft(
-    Electorate::Everyone,
-    Payload::Inline,
-    seed
-)));
-simulated_failures!(failures_of_raft_digest, |seed| in_memory(raft(
-    Electorate::Everyone,
-    Payload::Digest,
-    seed
-)));
+simulated_failures!(failures_of_raft_inline, |seed| in_memory(raft(Scheme::Raft, Payload::Inline, seed)));
+simulated_failures!(failures_of_raft_digest, |seed| in_memory(raft(Scheme::Raft, Payload::Digest, seed)));
 simulated_failures!(failures_of_raft_subset, |seed| in_memory(raft(THREE_VOTERS, Payload::Inline, seed)));
 simulated_failures!(failures_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated_failures!(failures_of_backup_2, |seed| in_memory(backup(2, seed)));

@@ -9,8 +9,8 @@ use replication::conformance::parameters;
 use replication::storage::Batch;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    Backend, Checkpoint, CheckpointStoreExt, Metadata, NodeId, Payload, Silent, Site, Storage, StorageError,
-    StoreError, open,
+    Checkpoint, CheckpointStoreExt, Metadata, NodeId, Payload, Silent, Site, Storage, StorageError,
+    StoreConfig, StoreError, open,
 };
 
 use super::disk::Disk;
@@ -121,7 +121,7 @@ async fn a_failed_sync_is_permanent_even_if_the_disk_is_only_full() {
 }
 
 /// Fills the disk of `full` while the group works, and frees it again.
-async fn fills_up(backend: Backend, full: NodeId, aggregates: bool) {
+async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
     let disks = fresh_disks(&backend);
     let disk = disks[&full].clone();
     let group = Group::start(&backend, 1, disks).await;

@@ -4,15 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::backup::BackupConfig;
-use replication::gossip::{Detector, GossipConfig};
-use replication::ledger::LedgerConfig;
-use replication::local::LocalConfig;
-use replication::raft::{Electorate, RaftConfig};
+use replication::backup::Backup;
+use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Backend, Checkpoint, Epoch, Metadata, NodeId, Payload, Receipt, Silent, Site, Storage,
-    StoreError, Window, open,
+    AnyStore, Checkpoint, Epoch, Metadata, NodeId, Payload, Receipt, Scheme, Settings, Silent, Site, Storage,
+    StoreConfig, StoreError, Window, open,
 };
 
 use super::disk::Disk;
@@ -28,70 +25,72 @@ pub(crate) fn nodes() -> BTreeSet<NodeId> {
     (1..=3).map(NodeId).collect()
 }
 
-pub(crate) fn local() -> Backend {
-    Backend::Local(LocalConfig {
-        nodes: nodes(),
-        heartbeat_ms: 50,
+pub(crate) fn local() -> StoreConfig {
+    let settings = Settings::new(Scheme::Local).with_heartbeat_ms(50);
+    StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
-    })
+        ..StoreConfig::new(settings, nodes())
+    }
 }
 
-pub(crate) fn raft(payload: Payload) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: nodes(),
-        electorate: Electorate::Everyone,
-        payload,
-        window: Window { from_ms: 200, to_ms: 400 },
-        heartbeat_ms: 50,
+pub(crate) fn raft(payload: Payload) -> StoreConfig {
+    let settings = Settings::new(Scheme::Raft)
+        .with_payload(payload)
+        .with_window(Window { from_ms: 200, to_ms: 400 })
+        .with_heartbeat_ms(50);
+    StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
         seed: 1,
-    })
+        ..StoreConfig::new(settings, nodes())
+    }
 }
 
 /// Two of three nodes hold every acknowledged checkpoint.
-pub(crate) fn gossip() -> Backend {
-    Backend::Gossip(GossipConfig {
-        nodes: nodes(),
+pub(crate) fn gossip() -> StoreConfig {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders: 2,
-        interval_ms: 100,
         fan_out: 2,
         phi_milli: 4000,
         detector: Detector::Phi,
+    }))
+    .with_heartbeat_ms(100);
+    StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
         seed: 1,
-    })
+        ..StoreConfig::new(settings, nodes())
+    }
 }
 
 /// Two of three nodes hold every acknowledged checkpoint.
-pub(crate) fn backup() -> Backend {
-    Backend::Backup(BackupConfig {
-        nodes: nodes(),
-        backups: 1,
-        window: Window { from_ms: 200, to_ms: 400 },
-        heartbeat_ms: 50,
+pub(crate) fn backup() -> StoreConfig {
+    let settings = Settings::new(Scheme::Backup(Backup { backups: 1 }))
+        .with_window(Window { from_ms: 200, to_ms: 400 })
+        .with_heartbeat_ms(50);
+    StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
         seed: 1,
-    })
+        ..StoreConfig::new(settings, nodes())
+    }
 }
 
 /// Three of four nodes sign every acknowledged checkpoint.
-pub(crate) fn ledger() -> Backend {
-    Backend::Ledger(LedgerConfig {
-        window: Window { from_ms: 200, to_ms: 400 },
-        heartbeat_ms: 50,
+pub(crate) fn ledger() -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 200, to_ms: 400 }).with_heartbeat_ms(50);
+    StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
-        ..LedgerConfig::new((1..=4).map(NodeId))
-    })
+        ..StoreConfig::new(settings, (1..=4).map(NodeId))
+    }
 }
 
 /// An empty disk for each node of `backend`.
-pub(crate) fn fresh_disks(backend: &Backend) -> BTreeMap<NodeId, Disk> {
-    backend.clone().nodes().iter().map(|node| (*node, Disk::default())).collect()
+pub(crate) fn fresh_disks(backend: &StoreConfig) -> BTreeMap<NodeId, Disk> {
+    backend.nodes.iter().map(|node| (*node, Disk::default())).collect()
 }
 
 pub(crate) struct Group {
@@ -102,7 +101,7 @@ pub(crate) struct Group {
 
 impl Group {
     /// Starts all nodes whose disks are usable.
-    pub(crate) async fn start(backend: &Backend, seed: u64, disks: BTreeMap<NodeId, Disk>) -> Self {
+    pub(crate) async fn start(backend: &StoreConfig, seed: u64, disks: BTreeMap<NodeId, Disk>) -> Self {
         let network = ChannelNetwork::new(seed, LinkSpec::default(), disks.keys().copied());
         let mut members = BTreeMap::new();
         for (node, disk) in &disks {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use replication::conformance::parameters;
 use replication::storage::Batch;
-use replication::{Backend, CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError};
+use replication::{CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError, StoreConfig};
 
 use super::disk::Disk;
 use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local};
@@ -166,7 +166,7 @@ const ROUNDS: u64 = 3;
 
 /// Cuts the power of `victim` at every operation of its disk while rounds are written, lets the others
 /// continue, cuts the power of all nodes, and restarts them. Returns the number of operations.
-async fn cut_everywhere(backend: Backend, victim: NodeId) -> u64 {
+async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
     for cut in 0.. {
         let seed = cut % SEEDS;
         let case = format!("power of node {victim} cut at {cut}, seed {seed}");

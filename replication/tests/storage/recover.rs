@@ -1,11 +1,11 @@
 //! A new cluster from the storage of one survivor, under the backends other than Raft.
 
-use replication::{Backend, Storage, Survivor};
+use replication::{Storage, StoreConfig, Survivor};
 
 use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local};
 
 /// Writes rounds, loses all nodes but the aggregator, and starts a new cluster from its storage.
-async fn goes_on_from_one(backend: Backend) {
+async fn goes_on_from_one(backend: StoreConfig) {
     let group = Group::start(&backend, 1, fresh_disks(&backend)).await;
     let mut acknowledged = 0;
     for _ in 0..6 {

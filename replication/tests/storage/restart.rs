@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::conformance::parameters;
-use replication::raft::{Electorate, RaftConfig, RaftStore, Survivor};
+use replication::raft::{RaftStore, Survivor};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, Epoch, Metadata,
-    NodeId, Payload, Phase, Receipt, Silent, Site, Slot, Storage, StorageError, StoreError, Window,
+    NodeId, Payload, Phase, Receipt, Scheme, Settings, Silent, Site, Slot, Storage, StorageError,
+    StoreConfig, StoreError, Window,
 };
 
 use super::disk::Disk;
@@ -33,16 +34,16 @@ pub(crate) struct Member {
     disk: Disk,
 }
 
-fn config(nodes: &BTreeSet<NodeId>, payload: Payload) -> RaftConfig {
-    RaftConfig {
-        nodes: nodes.clone(),
-        electorate: Electorate::Everyone,
-        payload,
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
+fn config(nodes: &BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
+    let settings = Settings::new(Scheme::Raft)
+        .with_payload(payload)
+        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
+    StoreConfig {
         min_put_timeout_ms: 3000,
         retained: RETAINED,
         seed: 1,
+        ..StoreConfig::new(settings, nodes.clone())
     }
 }
 
@@ -50,7 +51,7 @@ impl Member {
     async fn start(
         network: &ChannelNetwork,
         node: NodeId,
-        config: RaftConfig,
+        config: StoreConfig,
         disk: Disk,
     ) -> Result<Self, ConfigError> {
         let storage = Storage::eager_on(disk.clone())?;
@@ -73,7 +74,7 @@ pub(crate) async fn put(member: &Member, epoch: Epoch, round: u64) -> Result<Rec
 
 struct Cluster {
     network: ChannelNetwork,
-    config: RaftConfig,
+    config: StoreConfig,
     members: BTreeMap<NodeId, Member>,
 }
 
@@ -82,7 +83,7 @@ impl Cluster {
         let nodes: BTreeSet<NodeId> = disks.keys().copied().collect();
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
         let network = ChannelNetwork::new(seed, link, nodes.iter().copied());
-        let config = RaftConfig { seed, ..config(&nodes, payload) };
+        let config = StoreConfig { seed, ..config(&nodes, payload) };
         let mut cluster = Self { network, config, members: BTreeMap::new() };
         for (node, disk) in disks {
             cluster.restart(node, disk).await;

@@ -6,10 +6,9 @@ use std::thread;
 use std::time::Duration;
 
 use replication::conformance::until;
-use replication::gossip::GossipConfig;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Backend, Checkpoint, Epoch, Metadata, NodeId, Observer, Payload, Site, Storage, StoreEvent,
+    AnyStore, Checkpoint, Epoch, Metadata, NodeId, Observer, Payload, Site, Storage, StoreConfig, StoreEvent,
     open,
 };
 
@@ -53,7 +52,7 @@ struct SlowCluster {
 }
 
 impl SlowCluster {
-    async fn start(backend: &Backend) -> Self {
+    async fn start(backend: &StoreConfig) -> Self {
         let (disks, events, mut stores) = (fresh_disks(backend), Events::default(), BTreeMap::new());
         let network = ChannelNetwork::new(1, LinkSpec::default(), disks.keys().copied());
         for (node, disk) in &disks {
@@ -109,10 +108,7 @@ fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
 
 #[tokio::test]
 async fn the_writer_is_a_holder_even_if_all_others_are_faster() {
-    let Backend::Gossip(config) = gossip() else { panic!("gossip") };
-    let slow =
-        SlowCluster::start(&Backend::Gossip(GossipConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, ..config }))
-            .await;
+    let slow = SlowCluster::start(&StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, ..gossip() }).await;
     let epoch = slow.epoch_after(None).await;
     let stalled = slow.stall(epoch.node);
     let writing = slow.stores[&epoch.node].put(checkpoint(epoch, 1));
@@ -147,7 +143,7 @@ async fn a_follower_that_waits_for_its_disk_does_not_suspect_its_leader() {
 
 /// Another node takes over and writes when the disk of the aggregator stops responding. The failure and the
 /// recovery of the disk are reported.
-async fn is_succeeded(backend: Backend) {
+async fn is_succeeded(backend: StoreConfig) {
     let slow = SlowCluster::start(&backend).await;
     let epoch = slow.epoch_after(None).await;
     slow.stores[&epoch.node].put(checkpoint(epoch, 1)).await.unwrap();

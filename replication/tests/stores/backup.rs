@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::backup::{BackupConfig, BackupStore};
+use replication::backup::{Backup, BackupStore};
 use replication::conformance::parameters;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Transport};
 use replication::{
     Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, DEFAULT_RETAINED, Epoch, Guarantee, Metadata,
-    NodeId, Observer, Phase, Site, Slot, StoreEvent, Window,
+    NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
 };
 use tokio::sync::watch;
 
@@ -49,14 +49,14 @@ impl Cluster {
         let network = ChannelNetwork::new(3, LinkSpec::default(), ids.iter().copied());
         let mut members = BTreeMap::new();
         for node in &ids {
-            let config = BackupConfig {
-                nodes: ids.clone(),
-                backups,
-                window: Window { from_ms: 300, to_ms: 600 },
-                heartbeat_ms: 60,
+            let settings = Settings::new(Scheme::Backup(Backup { backups }))
+                .with_window(Window { from_ms: 300, to_ms: 600 })
+                .with_heartbeat_ms(60);
+            let config = StoreConfig {
                 min_put_timeout_ms: 3000,
                 retained,
                 seed: 3,
+                ..StoreConfig::new(settings, ids.clone())
             };
             let transport = network.join(*node);
             let events = EventLog(watch::Sender::new(Vec::new()));

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::gossip::{Detector, GossipConfig};
+use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::{AnyStore, Backend, DEFAULT_RETAINED, NodeId, Silent, Site, conformance, open};
+use replication::{AnyStore, NodeId, Scheme, Settings, Silent, Site, StoreConfig, conformance, open};
 use tokio::time::{Instant, sleep, sleep_until};
 
 const NODES: u64 = 5;
@@ -36,18 +36,11 @@ struct Measured {
     detected: (Duration, Duration),
 }
 
-fn config(detector: Detector, seed: u64) -> GossipConfig {
-    GossipConfig {
-        nodes: (1..=NODES).map(NodeId).collect(),
-        holders: 3,
-        interval_ms: INTERVAL_MS,
-        fan_out: 2,
-        phi_milli: PHI_MILLI,
-        detector,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed,
-    }
+fn config(detector: Detector, seed: u64) -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Gossip(Gossip { holders: 3, fan_out: 2, phi_milli: PHI_MILLI, detector }))
+            .with_heartbeat_ms(INTERVAL_MS);
+    StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=NODES).map(NodeId)) }
 }
 
 /// The peers that each node considers alive.
@@ -73,7 +66,7 @@ async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
     let mut stores = BTreeMap::new();
     for node in (1..=NODES).map(NodeId) {
         let site = Site::new(network.join(node), Arc::new(Silent));
-        stores.insert(node, open(Backend::Gossip(config(detector, seed)), site).await.unwrap());
+        stores.insert(node, open(config(detector, seed), site).await.unwrap());
     }
     sleep(Duration::from_secs(5)).await;
     let mut before = views(&stores);

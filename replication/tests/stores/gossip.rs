@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use replication::conformance::parameters;
-use replication::gossip::{Detector, GossipConfig, GossipStore};
+use replication::gossip::{Detector, Gossip, GossipStore};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Metadata,
-    NodeId, Observer, Phase, Site, Slot, StoreError, StoreEvent,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, Epoch, Metadata, NodeId, Observer,
+    Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -63,7 +63,7 @@ struct Cluster {
 
 impl Cluster {
     /// Starts nodes 1 to `stores`; the others are left to the test.
-    async fn start(stores: u64, config: GossipConfig, bandwidth: u64) -> Self {
+    async fn start(stores: u64, config: StoreConfig, bandwidth: u64) -> Self {
         let link = LinkSpec { bandwidth_bytes_per_s: Some(bandwidth), ..LinkSpec::default() };
         let network = ChannelNetwork::new(config.seed, link, config.nodes.iter().copied());
         let mut members = BTreeMap::new();
@@ -108,18 +108,21 @@ impl Cluster {
     }
 }
 
-fn config(nodes: u64, holders: u32, seed: u64) -> GossipConfig {
-    GossipConfig {
-        nodes: (1..=nodes).map(NodeId).collect(),
+fn config(nodes: u64, holders: u32, seed: u64) -> StoreConfig {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders,
-        interval_ms: 500,
         fan_out: 2,
         phi_milli: 6000,
         detector: Detector::Phi,
-        min_put_timeout_ms: 10_000,
-        retained: DEFAULT_RETAINED,
-        seed,
-    }
+    }))
+    .with_heartbeat_ms(500);
+    StoreConfig { min_put_timeout_ms: 10_000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
+}
+
+fn changed(mut config: StoreConfig, change: impl FnOnce(&mut Gossip)) -> StoreConfig {
+    let Scheme::Gossip(gossip) = &mut config.settings.scheme else { panic!("not gossip") };
+    change(gossip);
+    config
 }
 
 fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
@@ -155,7 +158,7 @@ async fn bytes_spread_without_a_hot_spot() {
 
 #[tokio::test(start_paused = true)]
 async fn one_large_checkpoint_is_in_memory_until_the_next_is_acknowledged() {
-    let cluster = Cluster::start(5, GossipConfig { retained: 1, ..config(5, 3, 7) }, 12_500_000).await;
+    let cluster = Cluster::start(5, StoreConfig { retained: 1, ..config(5, 3, 7) }, 12_500_000).await;
     let epoch = cluster.epoch().await;
     let writer = &cluster.members[&epoch.node].store;
     for round in 1..=3 {
@@ -245,7 +248,7 @@ async fn two_aggregators_in_a_partition_are_reported_and_one_stays() {
 async fn nodes_keep_their_aggregator_after_a_pause_of_all_of_them() {
     for (holders, detector) in [(2, Detector::Phi), (3, Detector::Phi), (2, Detector::EventuallyPerfect)] {
         for seed in 1..=10 {
-            let config = GossipConfig { detector, ..config(5, holders, seed) };
+            let config = changed(config(5, holders, seed), |gossip| gossip.detector = detector);
             let cluster = Cluster::start(5, config, 12_500_000).await;
             let epoch = cluster.epoch().await;
             tokio::time::sleep(Duration::from_secs(5)).await;
@@ -329,7 +332,7 @@ impl Handler for FalseHolder {
 async fn a_false_holder_is_reported_and_another_one_is_asked() {
     let false_node = NodeId(6);
     for serves in [true, false] {
-        let config = GossipConfig { fan_out: 5, ..config(6, 4, 4) };
+        let config = changed(config(6, 4, 4), |gossip| gossip.fan_out = 5);
         let cluster = Cluster::start(5, config, 1_000_000).await;
         let false_holder = Arc::new(FalseHolder { transport: OnceLock::new(), serves });
         let transport = cluster.network.join(false_node);
@@ -355,7 +358,7 @@ async fn a_false_holder_is_reported_and_another_one_is_asked() {
 
 #[tokio::test(start_paused = true)]
 async fn who_has_a_newer_checkpoint_is_no_false_holder() {
-    let config = GossipConfig { retained: 1, fan_out: 4, ..config(5, 3, 8) };
+    let config = changed(config(5, 3, 8), |gossip| gossip.fan_out = 4).retaining(1);
     let cluster = Cluster::start(5, config, 12_500_000).await;
     let epoch = cluster.epoch().await;
     let slow = *cluster.members.keys().rev().find(|node| **node != epoch.node).unwrap();
@@ -376,7 +379,7 @@ async fn who_has_a_newer_checkpoint_is_no_false_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn a_fetch_ends_when_the_bytes_come_by_other_means() {
-    let config = GossipConfig { retained: 1, ..config(5, 3, 9) };
+    let config = StoreConfig { retained: 1, ..config(5, 3, 9) };
     let cluster = Cluster::start(5, config, 12_500_000).await;
     let epoch = cluster.epoch().await;
     let slow = *cluster.members.keys().rev().find(|node| **node != epoch.node).unwrap();
@@ -461,8 +464,9 @@ async fn a_write_that_is_lost_with_its_writer_does_not_block_the_successor() {
 #[tokio::test(start_paused = true)]
 async fn an_aggregator_that_crashes_early_is_replaced_in_time() {
     for seed in 1..=20 {
-        let config = GossipConfig { interval_ms: 250, ..config(3, 2, seed) };
-        let timeout = Duration::from_millis(config.effective_timeout_ms());
+        let mut config = config(3, 2, seed);
+        config.settings = config.settings.with_heartbeat_ms(250);
+        let timeout = Duration::from_nanos(config.settings.detection_ns().0);
         let cluster = Cluster::start(3, config, 2_000_000).await;
         let epoch = cluster.epoch().await;
         let written = checkpoint(epoch, 1);

@@ -5,65 +5,52 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use replication::backup::BackupConfig;
+use replication::backup::Backup;
 use replication::conformance::{parameters, until};
-use replication::gossip::{Detector, GossipConfig};
-use replication::ledger::LedgerConfig;
-use replication::local::LocalConfig;
+use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Backend, Checkpoint, CheckpointId, ConfigError, DEFAULT_RETAINED, Epoch, Guarantee, Metadata,
-    NodeId, Outcome, Phase, Silent, Site, Slot, StoreError, Window, open,
+    AnyStore, Checkpoint, CheckpointId, ConfigError, DEFAULT_RETAINED, Epoch, Guarantee, Metadata, NodeId,
+    Outcome, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, StoreError, Window, open,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const CHECKPOINT_BYTES: usize = 248_024;
 
-fn gossip(nodes: u64, holders: u32) -> Backend {
-    Backend::Gossip(GossipConfig {
-        nodes: (1..=nodes).map(NodeId).collect(),
+fn gossip(nodes: u64, holders: u32) -> StoreConfig {
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders,
-        interval_ms: 100,
         fan_out: 2,
         phi_milli: 6000,
         detector: Detector::Phi,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+    }))
+    .with_heartbeat_ms(100);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
-fn backup(nodes: u64, backups: u32) -> Backend {
-    Backend::Backup(BackupConfig {
-        nodes: (1..=nodes).map(NodeId).collect(),
-        backups,
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed: 1,
-    })
+fn backup(nodes: u64, backups: u32) -> StoreConfig {
+    let settings = Settings::new(Scheme::Backup(Backup { backups }))
+        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
-fn ledger(nodes: u64) -> Backend {
-    Backend::Ledger(LedgerConfig {
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        ..LedgerConfig::new((1..=nodes).map(NodeId))
-    })
+fn ledger(nodes: u64) -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 300, to_ms: 600 }).with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 struct Cluster {
     network: ChannelNetwork,
-    backend: Backend,
+    backend: StoreConfig,
     stores: BTreeMap<NodeId, AnyStore>,
     acknowledged: Vec<CheckpointId>,
 }
 
 impl Cluster {
-    async fn start(nodes: u64, backend: Backend) -> Self {
+    async fn start(nodes: u64, backend: StoreConfig) -> Self {
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
         let network = ChannelNetwork::new(7, link, (1..=nodes).map(NodeId));
         let mut cluster = Self { network, backend, stores: BTreeMap::new(), acknowledged: Vec::new() };
@@ -77,7 +64,7 @@ impl Cluster {
     async fn join(&mut self, node: u64, replaces: Option<u64>) {
         let node = NodeId(node);
         let mut backend = self.backend.clone();
-        backend.nodes().insert(node);
+        backend.nodes.insert(node);
         let site = Site::new(self.network.join(node), Arc::new(Silent));
         let site = Site { joins: true, replaces: replaces.map(NodeId), ..site };
         self.stores.insert(node, open(backend, site).await.unwrap());
@@ -174,7 +161,7 @@ impl Cluster {
     }
 }
 
-async fn five_become_seven_and_then_four(backend: Backend, holders: [Guarantee; 3]) {
+async fn five_become_seven_and_then_four(backend: StoreConfig, holders: [Guarantee; 3]) {
     let mut cluster = Cluster::start(5, backend).await;
     for _ in 0..4 {
         cluster.put().await;
@@ -235,8 +222,9 @@ async fn five_become_seven_and_then_four_on_backups() {
 
 #[tokio::test(start_paused = true)]
 async fn nobody_joins_a_store_without_replication() {
-    let mut cluster = Cluster::start(2, Backend::Local(LocalConfig::new([1, 2].map(NodeId)))).await;
-    cluster.backend.nodes().insert(NodeId(3));
+    let mut cluster =
+        Cluster::start(2, StoreConfig::new(Settings::new(Scheme::Local), [1, 2].map(NodeId))).await;
+    cluster.backend.nodes.insert(NodeId(3));
     let site = Site::new(cluster.network.join(NodeId(3)), Arc::new(Silent));
     let refused = open(cluster.backend, Site { joins: true, ..site }).await;
     assert!(matches!(refused, Err(ConfigError::FixedMembers)));

@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replication::conformance::{parameters, until};
-use replication::ledger::{LedgerConfig, LedgerStore};
 use replication::lies::falsify;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Epoch, Metadata, NodeId,
-    Observer, Site, Slot, StoreEvent, Window,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, ConfigError, Epoch, Metadata, NodeId, Observer,
+    Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
 };
 use tokio::sync::watch;
 
@@ -28,17 +27,14 @@ impl Observer for EventLog {
 
 struct Cluster {
     network: ChannelNetwork,
-    stores: BTreeMap<u64, Arc<LedgerStore>>,
+    stores: BTreeMap<u64, AnyStore>,
     events: BTreeMap<u64, EventLog>,
 }
 
-fn config(nodes: u64) -> LedgerConfig {
-    LedgerConfig {
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        ..LedgerConfig::new((1..=nodes).map(NodeId))
-    }
+fn config(nodes: u64) -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 300, to_ms: 600 }).with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 impl Cluster {
@@ -52,10 +48,10 @@ impl Cluster {
         cluster
     }
 
-    async fn open(&mut self, node: u64, config: LedgerConfig, joins: bool) {
+    async fn open(&mut self, node: u64, config: StoreConfig, joins: bool) {
         let events = EventLog::default();
         let site = Site::new(self.network.join(NodeId(node)), Arc::new(events.clone()));
-        self.stores.insert(node, LedgerStore::open(config, Site { joins, ..site }).await.unwrap());
+        self.stores.insert(node, replication::open(config, Site { joins, ..site }).await.unwrap());
         self.events.insert(node, events);
     }
 
@@ -88,7 +84,7 @@ async fn a_member_that_was_away_for_many_blocks_begins_with_a_snapshot() {
     until("member 4 to catch up", || cluster.holds(4, MANY)).await;
     assert!(cluster.saw(4, |event| matches!(event, StoreEvent::SnapshotInstalled { .. })));
     // Who joins knows only the founders.
-    cluster.open(6, LedgerConfig { nodes: (1..=6).map(NodeId).collect(), ..config(5) }, true).await;
+    cluster.open(6, StoreConfig { nodes: (1..=6).map(NodeId).collect(), ..config(5) }, true).await;
     until("node 6 to be a member", || cluster.stores[&1].candidates().contains(&NodeId(6))).await;
     cluster.put(epoch, MANY + 1).await;
     until("node 6 to hold the newest", || cluster.holds(6, MANY + 1)).await;
@@ -150,6 +146,6 @@ async fn a_new_aggregator_reads_while_others_are_a_block_behind() {
 async fn three_nodes_are_too_few() {
     let network = ChannelNetwork::new(1, LinkSpec::default(), [NodeId(1)]);
     let site = Site::new(network.join(NodeId(1)), Arc::new(EventLog::default()));
-    let refused = LedgerStore::open(config(3), site).await.unwrap_err();
+    let refused = replication::open(config(3), site).await.err().unwrap();
     assert!(matches!(refused, ConfigError::OutOfRange { nodes: 3, .. }), "{refused}");
 }

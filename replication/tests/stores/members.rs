@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replication::conformance::{parameters, until};
-use replication::raft::{Electorate, RaftConfig, RaftStore};
+use replication::raft::{RaftStore, Subset};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, DEFAULT_RETAINED, Epoch, Guarantee, Metadata, NodeId,
-    Observer, Outcome, Payload, Phase, Site, Slot, StoreError, StoreEvent, Window,
+    Checkpoint, CheckpointId, CheckpointStore, Epoch, Guarantee, Metadata, NodeId, Observer, Outcome,
+    Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent, Window,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const CHECKPOINT_BYTES: usize = 248_024;
-const SUBSET: Electorate = Electorate::MostSuitable { voters: 3, grace_ms: 5000 };
+const SUBSET: Scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 5_000_000_000 });
 
 #[derive(Clone)]
 struct EventLog(watch::Sender<Vec<StoreEvent>>);
@@ -30,23 +30,22 @@ impl Observer for EventLog {
 
 struct Cluster {
     network: ChannelNetwork,
-    config: RaftConfig,
+    config: StoreConfig,
     stores: BTreeMap<NodeId, Arc<RaftStore>>,
     events: BTreeMap<NodeId, EventLog>,
     round: u64,
 }
 
 impl Cluster {
-    async fn start(nodes: u64, electorate: Electorate, payload: Payload, seed: u64) -> Self {
-        let config = RaftConfig {
-            nodes: (1..=nodes).map(NodeId).collect(),
-            electorate,
-            payload,
-            window: Window { from_ms: 300, to_ms: 600 },
-            heartbeat_ms: 60,
+    async fn start(nodes: u64, scheme: Scheme, payload: Payload, seed: u64) -> Self {
+        let settings = Settings::new(scheme)
+            .with_payload(payload)
+            .with_window(Window { from_ms: 300, to_ms: 600 })
+            .with_heartbeat_ms(60);
+        let config = StoreConfig {
             min_put_timeout_ms: 3000,
-            retained: DEFAULT_RETAINED,
             seed,
+            ..StoreConfig::new(settings, (1..=nodes).map(NodeId))
         };
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
         let network = ChannelNetwork::new(seed, link, config.nodes.iter().copied());
@@ -131,7 +130,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn five_become_seven_and_then_four() {
     for payload in [Payload::Inline, Payload::Digest] {
-        let mut cluster = Cluster::start(5, Electorate::Everyone, payload, 1).await;
+        let mut cluster = Cluster::start(5, Scheme::Raft, payload, 1).await;
         // More than the log keeps, so a joining node needs a snapshot.
         for _ in 0..40 {
             cluster.put().await;
@@ -168,7 +167,7 @@ async fn five_become_seven_and_then_four() {
 
 #[tokio::test(start_paused = true)]
 async fn a_group_outlives_its_initial_members() {
-    let mut cluster = Cluster::start(3, Electorate::Everyone, Payload::Digest, 2).await;
+    let mut cluster = Cluster::start(3, Scheme::Raft, Payload::Digest, 2).await;
     cluster.put().await;
     cluster.open(9, true, None).await;
     cluster.voters([1, 2, 3, 9]).await;
@@ -185,7 +184,7 @@ async fn a_group_outlives_its_initial_members() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_node_replaces_a_crashed_one_but_not_a_live_one() {
-    let mut cluster = Cluster::start(3, Electorate::Everyone, Payload::Inline, 3).await;
+    let mut cluster = Cluster::start(3, Scheme::Raft, Payload::Inline, 3).await;
     cluster.put().await;
     let follower = (1..=3).find(|node| cluster.epoch().unwrap().node.0 != *node).unwrap();
     cluster.open(4, true, Some(follower)).await;
@@ -204,7 +203,7 @@ async fn a_new_node_replaces_a_crashed_one_but_not_a_live_one() {
 
 #[tokio::test(start_paused = true)]
 async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
-    let mut cluster = Cluster::start(3, Electorate::Everyone, Payload::Inline, 4).await;
+    let mut cluster = Cluster::start(3, Scheme::Raft, Payload::Inline, 4).await;
     cluster.put().await;
     let leader = cluster.epoch().unwrap().node;
     let follower = (1..=3).find(|node| leader.0 != *node).unwrap();
@@ -225,7 +224,7 @@ async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
 
 #[tokio::test(start_paused = true)]
 async fn a_join_continues_under_the_next_leader() {
-    let mut cluster = Cluster::start(5, Electorate::Everyone, Payload::Inline, 5).await;
+    let mut cluster = Cluster::start(5, Scheme::Raft, Payload::Inline, 5).await;
     for _ in 0..20 {
         cluster.put().await;
     }
@@ -271,7 +270,7 @@ async fn among_the_most_suitable_a_voter_that_leaves_is_replaced_and_a_node_that
 #[tokio::test(start_paused = true)]
 async fn voters_that_leave_together_do_not_transfer_leadership_to_each_other() {
     for seed in 1..=5 {
-        let mut cluster = Cluster::start(7, Electorate::Everyone, Payload::Digest, seed).await;
+        let mut cluster = Cluster::start(7, Scheme::Raft, Payload::Digest, seed).await;
         cluster.put().await;
         let before = cluster.epoch().unwrap();
         let leavers: BTreeSet<u64> = [before.node.0, 1, 2, 7].into();
@@ -289,8 +288,8 @@ async fn voters_that_leave_together_do_not_transfer_leadership_to_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_node_without_which_there_is_no_live_majority_cannot_leave() {
-    for (nodes, electorate, dead) in [(5, Electorate::Everyone, 2), (3, SUBSET, 1)] {
-        let mut cluster = Cluster::start(nodes, electorate, Payload::Inline, 8).await;
+    for (nodes, scheme, dead) in [(5, Scheme::Raft, 2), (3, SUBSET, 1)] {
+        let mut cluster = Cluster::start(nodes, scheme, Payload::Inline, 8).await;
         cluster.put().await;
         let leader = cluster.epoch().unwrap();
         let followers: Vec<u64> = (1..=nodes).filter(|node| *node != leader.node.0).collect();
@@ -313,7 +312,7 @@ async fn a_node_without_which_there_is_no_live_majority_cannot_leave() {
 
 #[tokio::test(start_paused = true)]
 async fn the_last_node_cannot_leave() {
-    let mut cluster = Cluster::start(2, Electorate::Everyone, Payload::Inline, 7).await;
+    let mut cluster = Cluster::start(2, Scheme::Raft, Payload::Inline, 7).await;
     cluster.put().await;
     let leader = cluster.epoch().unwrap().node.0;
     let other = 3 - leader;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::conformance::parameters;
-use replication::raft::{Electorate, RaftConfig, RaftStore};
+use replication::raft::RaftStore;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Metadata,
-    NodeId, Observer, Payload, Phase, Site, Slot, StoreEvent, Window,
+    NodeId, Observer, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -63,16 +63,10 @@ impl Cluster {
         let network = ChannelNetwork::new(seed, link, ids.iter().copied());
         let mut members = BTreeMap::new();
         for node in &ids {
-            let config = RaftConfig {
-                nodes: ids.clone(),
-                electorate: Electorate::Everyone,
-                payload,
-                window: WINDOW,
-                heartbeat_ms: 60,
-                min_put_timeout_ms: 3000,
-                retained: DEFAULT_RETAINED,
-                seed,
-            };
+            let settings =
+                Settings::new(Scheme::Raft).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(60);
+            let config =
+                StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, ids.clone()) };
             let transport = network.join(*node);
             let events = EventLog::new();
             let store = RaftStore::open(config, Site::new(transport.clone(), Arc::new(events.clone())))

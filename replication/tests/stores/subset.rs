@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use replication::conformance::parameters;
-use replication::raft::{Electorate, RaftConfig, RaftStore};
+use replication::raft::{RaftStore, Subset};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, ConfigError, DEFAULT_RETAINED, Digest, Epoch, Metadata,
-    NodeId, Observer, Payload, Phase, Site, Slot, StoreEvent, Window,
+    Checkpoint, CheckpointId, CheckpointStore, ConfigError, Digest, Epoch, Metadata, NodeId, Observer,
+    Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
 };
 use tokio::sync::watch;
 
@@ -40,17 +40,13 @@ struct Cluster {
     members: BTreeMap<NodeId, Member>,
 }
 
-fn config(nodes: u64, voters: u32, payload: Payload, seed: u64) -> RaftConfig {
-    RaftConfig {
-        nodes: (1..=nodes).map(NodeId).collect(),
-        electorate: Electorate::MostSuitable { voters, grace_ms: GRACE.as_millis() as u64 },
-        payload,
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 3000,
-        retained: DEFAULT_RETAINED,
-        seed,
-    }
+fn config(nodes: u64, voters: u32, payload: Payload, seed: u64) -> StoreConfig {
+    let settings =
+        Settings::new(Scheme::RaftSubset(Subset { voters, voter_grace_ns: GRACE.as_nanos() as u64 }))
+            .with_payload(payload)
+            .with_window(Window { from_ms: 300, to_ms: 600 })
+            .with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 fn id(epoch: Epoch, round: u64) -> CheckpointId {
@@ -347,14 +343,19 @@ async fn the_group_starts_without_nodes_that_never_connect() {
     stores[epoch.node.0 as usize - 1].put(checkpoint).await.unwrap();
 }
 
-#[test]
-fn the_number_of_voters_is_validated() {
+#[tokio::test(start_paused = true)]
+async fn the_number_of_voters_is_validated() {
+    let network = ChannelNetwork::new(1, LinkSpec::default(), (1..=5).map(NodeId));
+    let open = |voters| {
+        let site = Site::new(network.join(NodeId(1)), Arc::new(replication::Silent));
+        RaftStore::open(config(5, voters, Payload::Inline, 1), site)
+    };
     for voters in [0, 6] {
-        let refusal = config(5, voters, Payload::Inline, 1).validate();
+        let refusal = open(voters).await;
         assert!(
             matches!(refusal, Err(ConfigError::OutOfRange { what: "voters", count, nodes: 5 }) if count == voters),
             "{refusal:?}"
         );
     }
-    assert!(config(5, 5, Payload::Inline, 1).validate().is_ok());
+    assert!(open(5).await.is_ok());
 }

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use replication::backup::BackupConfig;
+use replication::backup::Backup;
 use replication::conformance::{parameters, simulate, until};
-use replication::gossip::{Detector, GossipConfig};
-use replication::raft::{Electorate, RaftConfig};
+use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, FrameCount, Transport};
 use replication::{
-    AnyStore, Backend, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch,
-    Exchange, Metadata, NodeId, Payload, Phase, Silent, Site, Slot, Window, open,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Exchange,
+    Metadata, NodeId, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, Window, open,
 };
 use tokio::time::Instant;
 
@@ -24,40 +23,26 @@ const BYTES_PER_S: u64 = 6_250_000;
 const WINDOW: Window = Window { from_ms: 2000, to_ms: 4000 };
 const HEARTBEAT_MS: u64 = 300;
 
-fn backends() -> [(&'static str, Backend); 3] {
+fn backends() -> [(&'static str, StoreConfig); 3] {
     let nodes: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
     let (min_put_timeout_ms, retained, seed) = (30_000, DEFAULT_RETAINED, 1);
-    let raft = RaftConfig {
-        nodes: nodes.clone(),
-        electorate: Electorate::Everyone,
-        payload: Payload::Digest,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms,
-        retained,
-        seed,
-    };
-    let gossip = GossipConfig {
-        nodes: nodes.clone(),
+    let settings = Settings::new(Scheme::Raft).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let raft =
+        StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
+    let settings = Settings::new(Scheme::Gossip(Gossip {
         holders: 6,
-        interval_ms: HEARTBEAT_MS,
         fan_out: 2,
         phi_milli: 8000,
         detector: Detector::Phi,
-        min_put_timeout_ms,
-        retained,
-        seed,
-    };
-    let backup = BackupConfig {
-        nodes,
-        backups: NODES as u32 - 1,
-        window: WINDOW,
-        heartbeat_ms: HEARTBEAT_MS,
-        min_put_timeout_ms,
-        retained,
-        seed,
-    };
-    [("raft", Backend::Raft(raft)), ("gossip", Backend::Gossip(gossip)), ("backup", Backend::Backup(backup))]
+    }))
+    .with_heartbeat_ms(HEARTBEAT_MS);
+    let gossip =
+        StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
+    let settings = Settings::new(Scheme::Backup(Backup { backups: NODES as u32 - 1 }))
+        .with_window(WINDOW)
+        .with_heartbeat_ms(HEARTBEAT_MS);
+    let backup = StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes) };
+    [("raft", raft), ("gossip", gossip), ("backup", backup)]
 }
 
 struct Cluster {
@@ -68,7 +53,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(backend: &Backend, exchange: Exchange) -> Self {
+    async fn start(backend: &StoreConfig, exchange: Exchange) -> Self {
         let link = LinkSpec { bandwidth_bytes_per_s: Some(BYTES_PER_S), ..LinkSpec::default() };
         let network = ChannelNetwork::new(1, link, (1..=NODES).map(NodeId));
         let (mut transports, mut stores) = (BTreeMap::new(), BTreeMap::new());
@@ -107,7 +92,7 @@ impl Cluster {
 }
 
 /// How long a put takes, and how long until all nodes have it, in S/B: the time of one copy on one link.
-fn copies_of(backend: &Backend, exchange: Exchange) -> (f64, f64) {
+fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
     simulate(1, async {
         let cluster = Cluster::start(backend, exchange).await;
         let bytes = parameters(7, SIZE);
@@ -164,8 +149,8 @@ fn who_crashes_or_is_cut_off_halfway_keeps_nobody_from_the_bytes() {
 
 #[test]
 fn a_backup_that_crashes_is_replaced_by_one_that_does_not_wait_for_pieces() {
-    let [.., (_, Backend::Backup(config))] = backends() else { panic!("the last one is backup") };
-    let backend = Backend::Backup(BackupConfig { backups: 3, ..config });
+    let [.., (_, mut backend)] = backends();
+    backend.settings.scheme = Scheme::Backup(Backup { backups: 3 });
     simulate(3, async {
         let cluster = Cluster::start(&backend, Exchange::Swarm).await;
         let receiver = cluster.stores[&cluster.epoch.node].receivers()[0];

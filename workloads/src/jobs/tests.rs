@@ -2,10 +2,9 @@ use std::sync::Mutex as StdMutex;
 
 use replication::conformance::{simulate, until};
 use replication::memory::MemoryCluster;
-use replication::raft::RaftConfig;
 use replication::transport::Handler;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::{Backend, Silent, Site, open};
+use replication::{Scheme, Settings, Silent, Site, StoreConfig, open};
 
 use super::*;
 
@@ -110,7 +109,7 @@ fn a_leader_that_is_cut_off_says_that_it_does_not_lead() {
         for node in ids {
             let transport = network.join(node);
             let site = Site::new(transport.clone(), Arc::new(Silent));
-            let store = open(Backend::Raft(RaftConfig::new(ids)), site).await.unwrap();
+            let store = open(StoreConfig::new(Settings::new(Scheme::Raft), ids), site).await.unwrap();
             let connected = transport.connected();
             all.push(Jobs::new(node, store, transport, connected, Arc::new(|_: Use| {})));
         }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use replication::raft::{Electorate, RaftConfig};
 use replication::transport::Transport;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Backend, DEFAULT_RETAINED, Digest, Exchange, NodeId, Payload, Phase, Silent, Site, Slot,
-    Storage, Window,
+    AnyStore, Digest, Exchange, NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage,
+    StoreConfig, Window,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -101,27 +100,22 @@ pub(crate) struct Node {
 }
 
 /// Raft with `count` nodes, all of them voters.
-pub(crate) fn raft(count: u64, payload: Payload) -> Backend {
-    raft_among(Electorate::Everyone, count, payload)
+pub(crate) fn raft(count: u64, payload: Payload) -> StoreConfig {
+    raft_among(Scheme::Raft, count, payload)
 }
 
-pub(crate) fn raft_among(electorate: Electorate, count: u64, payload: Payload) -> Backend {
-    Backend::Raft(RaftConfig {
-        nodes: (1..=count).map(NodeId).collect(),
-        electorate,
-        payload,
-        window: Window { from_ms: 300, to_ms: 600 },
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 5000,
-        retained: DEFAULT_RETAINED,
-        seed: 3,
-    })
+pub(crate) fn raft_among(scheme: Scheme, count: u64, payload: Payload) -> StoreConfig {
+    let settings = Settings::new(scheme)
+        .with_payload(payload)
+        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 5000, seed: 3, ..StoreConfig::new(settings, (1..=count).map(NodeId)) }
 }
 
 /// A job with all events that its nodes have reported.
 pub(crate) struct Job {
     config: Config,
-    backend: Backend,
+    backend: StoreConfig,
     exchange: Exchange,
     /// The disks of the nodes, if nodes can restart.
     disks: Option<BTreeMap<NodeId, Disk>>,
@@ -145,7 +139,7 @@ impl Job {
 
     /// Starts a job on any backend, with or without a disk for every node.
     pub(crate) async fn start_on(
-        backend: Backend,
+        backend: StoreConfig,
         on_disk: bool,
         config: Config,
         count: u64,
@@ -162,7 +156,7 @@ impl Job {
 
     async fn start_by(
         exchange: Exchange,
-        backend: Backend,
+        backend: StoreConfig,
         disks: Option<BTreeMap<NodeId, Disk>>,
         config: Config,
         count: u64,
@@ -201,11 +195,11 @@ impl Job {
     /// Starts a node that joins the running cluster.
     pub(crate) async fn join(&mut self, node: NodeId) {
         let mut backend = self.backend.clone();
-        backend.nodes().insert(node);
+        backend.nodes.insert(node);
         self.spawn(node, backend, true).await;
     }
 
-    async fn spawn(&mut self, node: NodeId, backend: Backend, joins: bool) {
+    async fn spawn(&mut self, node: NodeId, backend: StoreConfig, joins: bool) {
         let (replication, learning) = (self.replication.join(node), self.learning.join(node));
         let exchange = self.exchange;
         let mut site = Site { joins, exchange, ..Site::new(replication.clone(), Arc::new(Silent)) };

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use replication::local::LocalConfig;
-use replication::{Backend, DEFAULT_RETAINED, NodeId, Payload, Slot};
+use replication::{NodeId, Payload, Scheme, Settings, Slot, StoreConfig};
 use workloads::federated::{Config, Event, Profile};
 
 use super::job::{Job, assert_final_parameters, config, raft, trains_for};
@@ -11,13 +10,9 @@ use super::job::{Job, assert_final_parameters, config, raft, trains_for};
 /// Longer than any election, timeout or round of these jobs.
 const LONG: Duration = Duration::from_secs(120);
 
-fn local(count: u64) -> Backend {
-    Backend::Local(LocalConfig {
-        nodes: (1..=count).map(NodeId).collect(),
-        heartbeat_ms: 60,
-        min_put_timeout_ms: 5000,
-        retained: DEFAULT_RETAINED,
-    })
+fn local(count: u64) -> StoreConfig {
+    let settings = Settings::new(Scheme::Local).with_heartbeat_ms(60);
+    StoreConfig { min_put_timeout_ms: 5000, ..StoreConfig::new(settings, (1..=count).map(NodeId)) }
 }
 
 fn is_completed(event: &Event) -> bool {
@@ -128,7 +123,7 @@ fn majority(job: &Job, aggregator: NodeId) -> Vec<NodeId> {
 
 /// A majority of five nodes, including the aggregator, crashes in round 3. The others wait until it has
 /// restarted.
-async fn a_majority_dies_and_comes_back(backend: Backend, config: Config) -> Job {
+async fn a_majority_dies_and_comes_back(backend: StoreConfig, config: Config) -> Job {
     let mut job = Job::start_on(backend, true, config, 5, |_| trains_for(2)).await;
     let first = job.fit_started(3).await;
     let dying = majority(&job, first);
@@ -143,7 +138,7 @@ async fn a_majority_dies_and_comes_back(backend: Backend, config: Config) -> Job
     job
 }
 
-async fn goes_on_when_the_majority_is_back(backend: Backend, profile: Profile) {
+async fn goes_on_when_the_majority_is_back(backend: StoreConfig, profile: Profile) {
     let job = a_majority_dies_and_comes_back(backend, config(5, 4, profile)).await;
     assert_final_parameters(&job, 4).await;
     assert_eq!(job.trained_after_acknowledged(), Vec::<u64>::new());
@@ -186,7 +181,7 @@ async fn restart_all(job: &mut Job, rounds: &[u64]) {
     }
 }
 
-async fn goes_on_after_a_restart_of_all_nodes(backend: Backend, profile: Profile) {
+async fn goes_on_after_a_restart_of_all_nodes(backend: StoreConfig, profile: Profile) {
     let mut job = Job::start_on(backend, true, config(5, 5, profile), 5, |_| trains_for(2)).await;
     restart_all(&mut job, &[2, 4]).await;
     assert_final_parameters(&job, 5).await;
