@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import threading
 import time
@@ -20,6 +21,11 @@ class Daemon:
     def __init__(self, port: int = 0) -> None:
         self.leader: tuple[int, int] | None = None
         self.checkpoints: dict[str, tuple[int, str, bytes]] = {}
+        # By job: the checkpoint before the newest. And the (job, round) of all that were put as folders.
+        self.previous: dict[str, tuple[int, str, bytes]] = {}
+        self.folders: set[tuple[str, int]] = set()
+        # For the next checkpoints that are read: after how many bytes the body stops, and for how long (None: for good).
+        self.interruptions: list[tuple[int, float | None]] = []
         self.failures: list[tuple[int, str]] = []
         self.requests: list[str] = []
         # Answers GET /v1/progress; None stands for a 404.
@@ -110,12 +116,16 @@ class _Handler(BaseHTTPRequestHandler):
             time.sleep(daemon.read_pause_s)
             pieces.append(self.rfile.read(min(1 << 20, length - start)))
         body = b"".join(pieces)
+        if len(body) < length:
+            raise ConnectionAbortedError
         parts = url.path.split("/")[2:]
         answer: dict[tuple[str, ...], Callable[[], None]] = {
             ("GET", "leader"): self._follow if url.query else self._say_who_leads,
             ("POST", "leader", "claim"): lambda: self._elect(1),
             ("POST", "leader", "step-down"): lambda: self._step_down(json.loads(body)),
         }
+        if parts[0] == "jobs" and self.command == "GET":
+            return self._read(parts[1], parts[-1])
         if parts[0] == "jobs":
             with daemon.changed:
                 return self._job(parts[1], parts[-1], parse_qs(url.query).get("epoch", [""])[0], body)
@@ -123,23 +133,48 @@ class _Handler(BaseHTTPRequestHandler):
 
     do_GET = do_PUT = do_POST = do_DELETE = _handle
 
+    def _read(self, job: str, round_name: str) -> None:
+        daemon = self.server.daemon_of_tests
+        with daemon.changed:
+            retained = [kept[job] for kept in (daemon.checkpoints, daemon.previous) if job in kept]
+        described = [
+            {
+                "job": job,
+                "round": round,
+                "epoch": epoch,
+                "digest": hashlib.sha256(data).hexdigest(),
+                "bytes": len(data),
+                "folder": (job, round) in daemon.folders,
+                "holders": [],
+            }
+            for round, epoch, data in retained
+        ]
+        if round_name == "checkpoints":
+            return self._answer(200, json.dumps(described).encode())
+        for entry, (round, _, data) in zip(described, retained):
+            if round_name in ("latest", str(round)):
+                headers = {f"checkpoint-{name}": str(entry[name]) for name in ("round", "epoch", "digest")}
+                headers["content-type"] = "application/x-tar" if entry["folder"] else "application/octet-stream"
+                return self._answer(200, data, headers, *(daemon.interruptions.pop(0) if daemon.interruptions else (0, 0.0)))
+        self._refuse(404, "no_checkpoint")
+
     def _job(self, job: str, round_name: str, epoch: str, body: bytes) -> None:
         daemon = self.server.daemon_of_tests
         saved = daemon.checkpoints.get(job)
-        if self.command == "GET":
-            if saved is None:
-                return self._refuse(404, "no_checkpoint")
-            headers = {"checkpoint-round": str(saved[0]), "checkpoint-epoch": saved[1]}
-            return self._answer(200, saved[2], headers)
         leadership = daemon.leadership()
         if not leadership["here"] or (self.command == "PUT" and epoch != leadership["epoch"]):
             return self._refuse(409, "not_leader", leader=leadership)
         if self.command == "DELETE":
             daemon.checkpoints.pop(job, None)
+            daemon.previous.pop(job, None)
             return self._answer(204, b"")
         write = (int(round_name), epoch, body)
         if saved is not None and write != saved and write[0] <= saved[0]:
             return self._refuse(409, "old_round", newest=saved[0])
+        if saved is not None and write != saved:
+            daemon.previous[job] = saved
+        if self.headers["content-type"] == "application/x-tar":
+            daemon.folders.add((job, write[0]))
         daemon.checkpoints[job] = write
         self._answer(200, json.dumps({"job": job, "round": write[0], "holders": [1, 2, 3]}).encode())
 
@@ -174,11 +209,17 @@ class _Handler(BaseHTTPRequestHandler):
         self.close_connection = True
         self._answer(status, json.dumps({"error": code, "reason": f"because of {code}", **more}).encode())
 
-    def _answer(self, status: int, body: bytes, headers: dict[str, str] | None = None) -> None:
+    def _answer(
+        self, status: int, body: bytes, headers: dict[str, str] | None = None, stop_at: int = 0, pause_s: float | None = 0.0
+    ) -> None:
         self.send_response(status)
         for name, value in (headers or {}).items():
             self.send_header(name, value)
         if status != 204:
             self.send_header("content-length", str(len(body)))
         self.end_headers()
-        self.wfile.write(body)
+        self.wfile.write(body[:stop_at])
+        if pause_s is None:
+            raise ConnectionAbortedError
+        time.sleep(pause_s)
+        self.wfile.write(body[stop_at:])

@@ -14,7 +14,6 @@ from checkpoint_store import (
     NoDaemon,
     NotLeader,
     OldRound,
-    Refused,
     Store,
     StoreError,
     TooLarge,
@@ -84,7 +83,6 @@ class StoreTest(unittest.TestCase):
         self.assertEqual(caught.exception.newest, 5)
         for status, code, kind in [
             (507, "disk_full", DiskFull),
-            (409, "too_many_jobs", Refused),
             (400, "bad_request", StoreError),
         ]:
             self.daemon.failures = [(status, code)]

@@ -2,6 +2,7 @@
 
 from .store import (
     Checkpoint,
+    CheckpointInfo,
     DiskFull,
     Leader,
     NoDaemon,
@@ -17,6 +18,7 @@ from .store import (
 
 __all__ = [
     "Checkpoint",
+    "CheckpointInfo",
     "DiskFull",
     "Leader",
     "NoDaemon",

@@ -6,20 +6,25 @@ import json
 import os
 import re
 import selectors
+import socket
+import tarfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
-from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPResponse
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
+from pathlib import Path
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
+
+from . import files
+
+_T = TypeVar("_T")
 
 DEFAULT_URL = "http://127.0.0.1:9465"
 RETRY_PAUSE_S = 0.25
 # How often the daemon is asked for progress while a response is late, and how long it has to answer.
 PROGRESS_POLL_S = 1.0
-# A socket's timeout covers a whole `sendall`, so a body is sent in pieces of this size.
-SEND_BYTES = 64 * 1024
 # The daemon sends a line every 5 s to those who follow the leadership. Three missing ones mean that it hangs.
 SILENCE_S = 15.0
 # For so long nobody may lead before a host that led counts as cut off. An election is over sooner.
@@ -94,11 +99,54 @@ class Checkpoint:
     data: bytes = field(repr=False)
 
 
+@dataclass(frozen=True)
+class CheckpointInfo:
+    """Describes a stored checkpoint."""
+
+    round: int
+    epoch: str
+    digest: str
+    bytes: int
+    folder: bool
+
+
 class _Deadline:
     """When to give up, on the monotonic clock. Progress postpones it."""
 
     def __init__(self, timeout_s: float) -> None:
         self.at = time.monotonic() + timeout_s
+        self._furthest_bytes = 0
+
+    def postponed_by(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Pass a body through. Time does not count while the transfer gets further than every earlier attempt."""
+        position, left_s = 0, self.at - time.monotonic()
+        for piece in pieces:
+            position += len(piece)
+            if position > self._furthest_bytes:
+                self._furthest_bytes = position
+                self.at = max(self.at, time.monotonic() + left_s)
+            left_s = self.at - time.monotonic()
+            yield piece
+
+
+class _PatientSocket(socket.socket):
+    """Calls `wait` with a selector event before each send and receive, so that `wait` decides when to time out."""
+
+    def __init__(self, connected: socket.socket, wait: Callable[[socket.socket, int], None]) -> None:
+        timeout_s = connected.gettimeout()
+        super().__init__(fileno=connected.detach())
+        self.settimeout(timeout_s)
+        self._wait = wait
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        rest = memoryview(data)
+        while rest:
+            self._wait(self, selectors.EVENT_WRITE)
+            rest = rest[self.send(rest, flags) :]
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        self._wait(self, selectors.EVENT_READ)
+        return super().recv_into(buffer, nbytes, flags)
 
 
 class Store:
@@ -158,8 +206,11 @@ class Store:
         """Who leads now."""
         return self._leadership("GET", "/v1/leader")
 
-    def put(self, round: int, data: bytes) -> None:
+    def put(self, round: int, data: bytes | os.PathLike[str]) -> None:
         """Store the checkpoint of a round. Once this returns, it survives whatever the store promises to survive.
+
+        `data` is bytes, or the path of a file or folder. A path is streamed, and read again if the write is repeated, so
+        it must not change until this returns. `OSError` is raised if it does, cannot be read, or contains a link.
 
         All writes belong to the epoch in which the first one was made. So a process that was cut off cannot write over
         its successor's rounds, not even when its host leads again; it has to call `lead()` and then `latest()`.
@@ -195,18 +246,49 @@ class Store:
             raise NotLeader("this host is cut off from the others, which may follow another one by now", leader)
 
     def latest(self) -> Checkpoint | None:
-        """The newest checkpoint, or None if the job has none."""
+        """The newest checkpoint, in memory, or None if the job has none. For a folder, use `download()`."""
+
+        def receive(response: HTTPResponse, _: _Deadline) -> Checkpoint:
+            round, epoch = int(response.headers["checkpoint-round"]), response.headers["checkpoint-epoch"]
+            if _is_folder(response):
+                raise Refused(f"round {round} of job {self.job!r} is a folder: call download(path) instead of latest()")
+            return Checkpoint(round, epoch, response.read())
+
         try:
-            headers, data = self._request("GET", f"/v1/jobs/{self.job}/checkpoints/latest")
+            return self._exchange("GET", f"/v1/jobs/{self.job}/checkpoints/latest", None, receive)
         except _NoCheckpoint:
             return None
-        return Checkpoint(int(headers["checkpoint-round"]), headers["checkpoint-epoch"], data)
+
+    def download(self, path: str | os.PathLike[str], round: int | None = None) -> CheckpointInfo | None:
+        """Stream the checkpoint of `round`, or the newest, to `path`. Returns None if there is no such checkpoint.
+
+        `path` appears complete or not at all. A file replaces an existing file. A folder needs a new path or an empty
+        folder, otherwise `FileExistsError` is raised. Other local failures raise `OSError`, too.
+        """
+
+        def receive(response: HTTPResponse, deadline: _Deadline) -> CheckpointInfo:
+            headers, folder = response.headers, _is_folder(response)
+            try:
+                with _local_errors():
+                    size = files.write(Path(path).absolute(), deadline.postponed_by(self._pieces(response)), folder)
+            except tarfile.TarError as error:
+                raise StoreError(f"{self.url} sent a folder that cannot be unpacked: {error}") from error
+            return CheckpointInfo(int(headers["checkpoint-round"]), headers["checkpoint-epoch"], headers["checkpoint-digest"], size, folder)
+
+        try:
+            return self._exchange("GET", f"/v1/jobs/{self.job}/checkpoints/{'latest' if round is None else round}", None, receive)
+        except _NoCheckpoint:
+            return None
+
+    def history(self) -> list[CheckpointInfo]:
+        """The checkpoints that the store retains of this job, newest first."""
+        try:
+            return [_info(entry) for entry in json.loads(self._request("GET", f"/v1/jobs/{self.job}/checkpoints"))]
+        except _NoCheckpoint:
+            return []
 
     def forget(self) -> None:
-        """Begin anew: the job has no checkpoints any more. Only the host that leads may.
-
-        Their bytes stay on the hosts until another job takes their place.
-        """
+        """Delete the job's checkpoints and free their space on the hosts. Only the host that leads may."""
         self._request("DELETE", f"/v1/jobs/{self.job}")
 
     def write_in(self, leader: Leader) -> Leader:
@@ -215,17 +297,32 @@ class Store:
         return leader
 
     def _leadership(self, method: str, path: str, body: bytes | None = None) -> Leader:
-        return _leader(json.loads(self._request(method, path, body)[1]))
+        return _leader(json.loads(self._request(method, path, body)))
 
-    def _request(self, method: str, path: str, body: bytes | None = None) -> tuple[HTTPMessage, bytes]:
-        """Ask until there is an answer. Every request of this interface may be repeated."""
+    def _request(self, method: str, path: str, body: bytes | os.PathLike[str] | None = None) -> bytes:
+        return self._exchange(method, path, body, lambda response, _: response.read())
+
+    def _exchange(
+        self, method: str, path: str, body: bytes | os.PathLike[str] | None, receive: Callable[[HTTPResponse, _Deadline], _T]
+    ) -> _T:
+        """Ask until `receive` has a complete answer. Every request of this interface may be repeated."""
         deadline = _Deadline(self.timeout_s)
         while True:
             try:
                 with self._open(method, path, body, max(deadline.at - time.monotonic(), 1.0), deadline) as response:
-                    return response.headers, response.read()
+                    return receive(response, deadline)
+            except _LocalError as local:
+                raise local.error from None
             except Unavailable as error:
                 self._pause(error, deadline)
+
+    def _pieces(self, response: HTTPResponse) -> Iterator[bytes]:
+        with self._network_errors():
+            while piece := response.read(files.PIECE_BYTES):
+                yield piece
+            # With a size, `read` reports a lost connection as the end of the body.
+            if response.length:
+                raise IncompleteRead(b"", response.length)
 
     def _pause(self, error: Unavailable, deadline: _Deadline) -> None:
         """Wait a moment before the next try, or give up."""
@@ -243,13 +340,13 @@ class Store:
         except (StoreError, ValueError, TypeError, KeyError):
             return None
 
-    def _await_response(self, connection: HTTPConnection, timeout_s: float, deadline: _Deadline) -> None:
-        """Wait until the response begins. Intervals with progress count towards neither `timeout_s` nor `deadline`."""
+    def _await_socket(self, sock: socket.socket, event: int, timeout_s: float, deadline: _Deadline) -> None:
+        """Wait until `sock` is ready for `event`. Intervals with progress count towards neither `timeout_s` nor `deadline`."""
         interval_s = min(PROGRESS_POLL_S, timeout_s / 4)
         previous: int | None = None
         polled = time.monotonic()
         with selectors.DefaultSelector() as selector:
-            selector.register(connection.sock, selectors.EVENT_READ)
+            selector.register(sock, event)
             while not selector.select(min(interval_s, timeout_s)):
                 if timeout_s <= 0:
                     raise TimeoutError("no response and no progress")
@@ -264,39 +361,78 @@ class Store:
                     previous = counter
 
     @contextmanager
-    def _open(
-        self, method: str, path: str, body: bytes | None, timeout_s: float, deadline: _Deadline | None = None
-    ) -> Iterator[HTTPResponse]:
-        """Send one request. With a `deadline`, progress of the daemon extends the wait for the response."""
-        connection = HTTPConnection(self._address, timeout=timeout_s)
+    def _network_errors(self) -> Iterator[None]:
         try:
+            yield
+        except (OSError, HTTPException) as error:
+            raise Unavailable(f"{self.url} did not answer to the end: {error!r}") from error
+
+    @contextmanager
+    def _open(
+        self, method: str, path: str, body: bytes | os.PathLike[str] | None, timeout_s: float, deadline: _Deadline | None = None
+    ) -> Iterator[HTTPResponse]:
+        """Send one request. With a `deadline`, progress of the daemon extends every wait for it."""
+        content = _body(method, body)
+        pieces = content.pieces
+        with closing(HTTPConnection(self._address, timeout=timeout_s)) as connection, self._network_errors():
             try:
                 connection.connect()
             except OSError as error:
                 raise NoDaemon(
                     f"nobody listens at {self.url}: start `harness serve` on this host, or set CHECKPOINT_STORE_URL"
                 ) from error
+            if deadline is not None:
+                connection.sock = _PatientSocket(connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline))
+                pieces = deadline.postponed_by(pieces)
             # The daemon may refuse a body before it has read all of it. Its answer can be read all the same.
             with suppress(BrokenPipeError, ConnectionResetError):
-                kind = "application/octet-stream" if method == "PUT" else "application/json"
-                view = memoryview(body or b"").cast("B")
-                pieces = (view[start : start + SEND_BYTES] for start in range(0, len(view), SEND_BYTES))
-                connection.request(method, path, pieces, {"content-type": kind, "content-length": str(len(view))})
-            if deadline is not None:
-                self._await_response(connection, timeout_s, deadline)
-            response = connection.getresponse()
-            self._has_answered = True
-            if response.status >= 400:
-                raise _refusal(response.status, response.read())
-            yield response
-        except (OSError, HTTPException) as error:
-            raise Unavailable(f"{self.url} did not answer to the end: {error!r}") from error
-        finally:
-            connection.close()
+                connection.request(method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)})
+            with connection.getresponse() as response:
+                self._has_answered = True
+                if response.status >= 400:
+                    raise _refusal(response.status, response.read())
+                yield response
 
 
 class _NoCheckpoint(StoreError):
     pass
+
+
+class _LocalError(Exception):
+    """Carries an error of the local file system past the handlers that would retry it as a network error."""
+
+    def __init__(self, error: OSError) -> None:
+        self.error = error
+
+
+@contextmanager
+def _local_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise _LocalError(error) from error
+
+
+def _local_pieces(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    with _local_errors():
+        yield from pieces
+
+
+def _body(method: str, data: bytes | os.PathLike[str] | None) -> files.Body:
+    if isinstance(data, os.PathLike):
+        body = files.read(Path(data))
+        return replace(body, pieces=_local_pieces(body.pieces))
+    view = memoryview(b"" if data is None else data).cast("B")
+    pieces = (bytes(view[start : start + files.PIECE_BYTES]) for start in range(0, len(view), files.PIECE_BYTES))
+    return files.Body(files.FILE_TYPE if method == "PUT" else "application/json", len(view), pieces)
+
+
+def _is_folder(response: HTTPResponse) -> bool:
+    return response.headers.get_content_type() == files.FOLDER_TYPE
+
+
+def _info(entry: dict[str, Any]) -> CheckpointInfo:
+    return CheckpointInfo(entry["round"], entry["epoch"], entry["digest"], entry["bytes"], entry["folder"])
 
 
 _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
@@ -304,7 +440,6 @@ _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
     "no_checkpoint": _NoCheckpoint,
     "not_ready": NotReady,
     "too_large": TooLarge,
-    "too_many_jobs": Refused,
     "unavailable": Unavailable,
 }
 

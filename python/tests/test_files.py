@@ -1,0 +1,191 @@
+"""Files and folders as checkpoints, against a stand-in for the daemon."""
+
+from __future__ import annotations
+
+import io
+import itertools
+import os
+import tarfile
+import tempfile
+import time
+import tracemalloc
+import unittest
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import patch
+
+from checkpoint_store import Checkpoint, Refused, Store, StoreError, Unavailable, files
+from checkpoint_store.store import _Deadline
+from daemon import Daemon
+
+DATA = os.urandom(2 * files.PIECE_BYTES + 1)
+TREE = {"model.bin": DATA, "empty": b"", "nested/größe 1.json": b"{}", f"{'long' * 30}/block": bytes(512)}
+
+
+def write_tree(folder: Path, tree: dict[str, bytes]) -> Path:
+    for name, data in tree.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+    return folder
+
+
+def read_tree(folder: Path) -> dict[str, bytes]:
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def archive_of(name: str, kind: bytes) -> bytes:
+    entry, buffer = tarfile.TarInfo(name), io.BytesIO()
+    entry.type, entry.linkname = kind, ".."
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        archive.addfile(entry)
+    return buffer.getvalue()
+
+
+class FilesTest(unittest.TestCase):
+    def setUp(self) -> None:
+        patcher = patch("checkpoint_store.store.RETRY_PAUSE_S", 0.01)
+        patcher.start()
+        self.addCleanup(patcher.stop)
+        self.daemon = Daemon()
+        self.addCleanup(self.daemon.stop)
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        self.source = write_tree(Path(temporary.name) / "source", TREE)
+        self.file = self.source / "model.bin"
+        self.out = Path(temporary.name) / "out"
+        self.out.mkdir()
+        self.store = Store("plates", self.daemon.url, timeout_s=10)
+        self.store.lead()
+
+    def requests(self, start: str) -> int:
+        return sum(request.startswith(start) for request in self.daemon.requests)
+
+    def test_a_file_round_trips_and_replaces_the_destination(self) -> None:
+        self.store.put(1, self.file)
+        self.assertEqual(self.store.latest(), Checkpoint(1, "1@1", DATA))
+        (self.out / "model").write_bytes(b"old")
+        self.assertEqual([self.store.download(self.out / "model")], self.store.history())
+        self.assertEqual(read_tree(self.out), {"model": DATA})
+
+    def test_a_folder_round_trips_but_not_through_latest(self) -> None:
+        self.store.put(1, self.source)
+        saved = self.store.download(self.out)
+        assert saved is not None
+        self.assertEqual((saved.round, saved.folder, saved.bytes), (1, True, sum(map(len, TREE.values()))))
+        self.assertEqual(read_tree(self.out), TREE)
+        with self.assertRaisesRegex(Refused, r"is a folder: call download\(path\)"):
+            self.store.latest()
+
+    def test_history_lists_the_rounds_that_can_be_downloaded(self) -> None:
+        self.assertEqual(self.store.history(), [])
+        self.assertIsNone(self.store.download(self.out / "none"))
+        for round in (1, 2, 3):
+            self.store.put(round, bytes(round))
+        self.assertEqual([entry.round for entry in self.store.history()], [3, 2])
+        self.assertIsNone(self.store.download(self.out / "1", round=1))
+        self.store.download(self.out / "2", round=2)
+        self.assertEqual(read_tree(self.out), {"2": bytes(2)})
+
+    def test_a_repeated_put_reads_the_path_again(self) -> None:
+        for round, path in enumerate((self.file, self.source), 1):
+            self.daemon.failures = [(503, "unavailable")] * 2
+            self.store.put(round, path)
+            # The daemon accepts the same round again only with the same bytes.
+            self.store.put(round, path)
+        self.assertEqual(self.requests("PUT"), 8)
+        self.assertEqual(self.daemon.previous["plates"][2], DATA)
+
+    def test_a_path_that_cannot_be_stored_fails_before_anything_is_sent(self) -> None:
+        with self.assertRaises(FileNotFoundError):
+            self.store.put(1, self.source / "missing")
+        (self.source / "link").symlink_to(self.file)
+        with self.assertRaisesRegex(OSError, "only regular files"):
+            self.store.put(1, self.source)
+        self.assertEqual(self.requests("PUT"), 0)
+
+    def test_a_file_that_changes_aborts_the_upload(self) -> None:
+        read = files.read
+
+        def read_and_change(path: Path) -> files.Body:
+            body = read(path)
+            self.file.write_bytes(self.file.read_bytes() + b"more")
+            return body
+
+        for path in (self.file, self.source):
+            with patch.object(files, "read", read_and_change), self.assertRaisesRegex(OSError, "changed while"):
+                self.store.put(1, path)
+        self.assertEqual(self.store.history(), [])
+
+    def test_a_download_that_is_cut_off_starts_again(self) -> None:
+        self.store.put(1, self.file)
+        self.store.put(2, self.source)
+        self.daemon.interruptions = [(1000, None)]
+        self.store.download(self.out / "file", round=1)
+        # At the border between two entries, a cut looks like the end of the archive.
+        self.daemon.interruptions = [(512, None), (len(DATA), None)]
+        self.store.download(self.out / "folder")
+        self.assertEqual(read_tree(self.out), {"file": DATA} | {f"folder/{name}": data for name, data in TREE.items()})
+
+    def test_a_failed_download_leaves_the_destination_as_it_was(self) -> None:
+        self.store.put(1, self.file)
+        (self.out / "model").write_bytes(b"old")
+        self.store.timeout_s, self.daemon.interruptions = 0.1, [(len(DATA) - 1, None)] * 1000
+        with self.assertRaises(Unavailable):
+            self.store.download(self.out / "model")
+        self.assertEqual(os.listdir(self.out), ["model"])
+        self.assertEqual(read_tree(self.out), {"model": b"old"})
+
+    def test_local_errors_of_a_download_are_not_retried(self) -> None:
+        self.store.put(1, self.source)
+        with self.assertRaises(FileExistsError):
+            self.store.download(self.source)
+        with self.assertRaises(FileNotFoundError):
+            self.store.download(self.out / "missing" / "folder")
+        self.assertEqual(self.requests("GET /v1/jobs"), 2)
+        self.assertEqual(read_tree(self.source), TREE)
+
+    def test_an_archive_cannot_write_outside_its_folder(self) -> None:
+        self.daemon.folders.add(("plates", 1))
+        paths = [(name, tarfile.REGTYPE) for name in ("../../escaped", "a/../../../escaped", str(self.out / "escaped"), ".")]
+        for name, kind in paths + [("a", kind) for kind in (tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE)]:
+            self.daemon.checkpoints["plates"] = (1, "1@1", archive_of(name, kind))
+            with self.assertRaisesRegex(StoreError, "not a regular file inside the folder"):
+                self.store.download(self.out / "folder")
+            self.assertEqual(os.listdir(self.out), [])
+
+    def test_a_stream_that_stalls_outlasts_the_timeout_while_the_daemon_makes_progress(self) -> None:
+        self.store.timeout_s = 1
+        self.daemon.progress = itertools.count().__next__
+        self.daemon.limit_bytes, self.daemon.delays_s = 32 << 20, [1.5]
+        os.truncate(self.file, self.daemon.limit_bytes)
+        self.store.put(1, self.file)
+        self.daemon.interruptions = [(1000, 1.5)]
+        self.store.download(self.out / "model")
+        self.assertEqual((self.requests("PUT"), self.requests("GET /v1/jobs")), (1, 1))
+
+    def test_only_a_transfer_that_gets_further_postpones_the_deadline(self) -> None:
+        now = [0.0]
+
+        def slow(count: int) -> Iterator[bytes]:
+            for _ in range(count):
+                now[0] += 10
+                yield b"x"
+
+        with patch.object(time, "monotonic", lambda: now[0]):
+            deadline = _Deadline(60)
+            for count, left_s in [(3, 60), (3, 30), (1, 20)]:
+                list(deadline.postponed_by(slow(count)))
+                self.assertEqual(deadline.at - now[0], left_s)
+
+    def test_memory_does_not_grow_with_the_size(self) -> None:
+        os.truncate(self.file, 16 << 20)
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        files.write(self.out / "file", files.read(self.file).pieces, folder=False)
+        files.write(self.out / "folder", files.read(self.source).pieces, folder=True)
+        self.assertLess(tracemalloc.get_traced_memory()[1], 4 << 20)
+        self.assertEqual(read_tree(self.out / "folder"), read_tree(self.source))
+
+
+if __name__ == "__main__":
+    unittest.main()
