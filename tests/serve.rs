@@ -127,3 +127,30 @@ fn two_wiped_hosts_wait_for_the_recovery_that_they_name() {
     drop(third);
     hosts.put(12);
 }
+
+/// Revision 3f31e44 wrote the store: three rounds of the job `plates`, and round 7 of `cups`.
+#[test]
+fn a_store_of_format_1_is_refused_untouched_and_can_be_exported() {
+    let hosts = Hosts::new();
+    let file = |name: &str| hosts.dir.path().join(name);
+    let mut old = Vec::new();
+    let packed = &include_bytes!("golden/store-format-1.redb.gz")[..];
+    std::io::copy(&mut flate2::read::GzDecoder::new(packed), &mut old).unwrap();
+    fs::create_dir(file("store")).unwrap();
+    fs::write(file("store/node-1.redb"), &old).unwrap();
+    let run = |words: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
+        let output = command.args(words.split(' ')).current_dir(hosts.dir.path()).output().unwrap();
+        (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+
+    let (served, said) = run("serve --node 1");
+    assert!(!served && said.contains("was written by an earlier version"), "{said}");
+    for (job, round, content) in [("plates", 3, "round 3 ".repeat(50_000)), ("cups", 7, "cups".into())] {
+        let (exported, said) = run(&format!("export store {job} --raw --job {job}"));
+        assert!(exported && said.contains(&format!("round {round} of job {job}")), "{said}");
+        assert!(fs::read_to_string(file(job)).unwrap() == content);
+    }
+    assert!(fs::read(file("store/node-1.redb")).unwrap() == old);
+    assert_eq!(fs::read_dir(file("store")).unwrap().count(), 1);
+}

@@ -13,15 +13,10 @@ use inputs::{CHECKPOINT_BYTES, MAX_BODY_BYTES, id};
 use replication::bench::{Neighbourhood, Proposal};
 use replication::transport::frame::{self, Decoder, Status};
 use replication::transport::{Class, Frame};
-use replication::{Checkpoint, Digest, Metadata};
+use replication::{Checkpoint, Metadata};
 
 fn checkpoint_digest(bytes: Bytes) -> Checkpoint {
     black_box(Checkpoint::new(id(1), black_box(bytes), Metadata::new()))
-}
-
-fn checkpoint_chunks((node, digest): (Neighbourhood, Digest)) -> (Neighbourhood, usize) {
-    let served = node.serve(black_box(digest), CHECKPOINT_BYTES as u64);
-    (node, black_box(served))
 }
 
 fn frame_encode(frame: Frame) -> (Frame, Vec<Bytes>) {
@@ -67,7 +62,6 @@ fn gossip_fetch_plan(node: Neighbourhood) -> (Neighbourhood, usize) {
 fn main() {
     counted::main(&[
         ("checkpoint_digest/of_248024_b", || count(inputs::model(), checkpoint_digest)),
-        ("checkpoint_chunks/of_248024_b", || count(inputs::holding(), checkpoint_chunks)),
         ("frame_encode/head", || count(inputs::framed(0), frame_encode)),
         ("frame_encode/body_of_248024_b", || count(inputs::framed(CHECKPOINT_BYTES), frame_encode)),
         ("frame_decode/head", || count(inputs::pieces(0), frame_decode)),

@@ -17,8 +17,6 @@ fn checkpoint(c: &mut Criterion) {
     group.throughput(Throughput::Bytes(CHECKPOINT_BYTES as u64));
     let model = inputs::model();
     group.bench_function("digest", |b| b.iter(|| Checkpoint::new(id(1), model.clone(), Metadata::new())));
-    let (node, digest) = inputs::holding();
-    group.bench_function("chunks", |b| b.iter(|| node.serve(digest, CHECKPOINT_BYTES as u64)));
     group.finish();
 }
 

@@ -7,31 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record, Slot};
 use crate::error::StoreError;
-
-/// A checkpoint without its bytes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
-    pub(crate) id: CheckpointId,
-    /// Digest of its parameters.
-    pub(crate) digest: Digest,
-    /// Size of its parameters in bytes.
-    pub(crate) bytes: u64,
-    /// Key-value pairs stored with the parameters.
-    pub(crate) metadata: Metadata,
-}
-
-impl From<&Checkpoint> for Record {
-    fn from(checkpoint: &Checkpoint) -> Self {
-        Self {
-            id: checkpoint.id(),
-            digest: checkpoint.digest(),
-            bytes: checkpoint.parameters().len() as u64,
-            metadata: checkpoint.metadata().clone(),
-        }
-    }
-}
 
 /// The verdict of the order rules on a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,9 +58,12 @@ pub(crate) fn may_write(
     }
 }
 
+/// Selects a checkpoint to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Query {
+pub enum Query {
+    /// The newest acknowledged one of a slot.
     Newest(Slot),
+    /// The one with this id.
     Named(CheckpointId),
 }
 
@@ -134,7 +114,7 @@ impl Acknowledged {
     fn follows(id: CheckpointId, newest: CheckpointId) -> bool {
         let (now, before) = ((id.round, id.phase), (newest.round, newest.phase));
         id.epoch >= newest.epoch
-            && (now > before || (now == before && id.slot != Slot::Global && id.epoch > newest.epoch))
+            && (now > before || (now == before && !id.slot.is_state() && id.epoch > newest.epoch))
     }
 
     pub(crate) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Record> {
@@ -215,6 +195,13 @@ impl Acknowledged {
         self.newest(Slot::Global)
     }
 
+    pub(crate) fn select(&self, query: Query) -> Option<&Record> {
+        match query {
+            Query::Newest(slot) => self.newest(slot),
+            Query::Named(id) => self.find(id),
+        }
+    }
+
     /// A retained checkpoint by id.
     pub(crate) fn find(&self, id: CheckpointId) -> Option<&Record> {
         self.slots.get(&id.slot)?.iter().find(|record| record.id == id)
@@ -229,11 +216,11 @@ impl Acknowledged {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checkpoint::Phase;
+    use crate::checkpoint::{Checkpoint, Metadata, Phase};
 
     fn record(counter: u64, round: u64, phase: Phase, content: u8) -> Record {
         let id = CheckpointId { epoch: Epoch { counter, node: NodeId(1) }, round, phase, slot: Slot::Global };
-        Record::from(&Checkpoint::new(id, vec![content].into(), Metadata::new()))
+        Checkpoint::new(id, vec![content].into(), Metadata::new()).record().clone()
     }
 
     #[test]

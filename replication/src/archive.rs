@@ -10,10 +10,10 @@ use std::collections::VecDeque;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::acknowledged::{Acknowledged, Record};
-use crate::blob::Blobs;
-use crate::checkpoint::{NodeId, Slot};
-use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::acknowledged::Acknowledged;
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{NodeId, Record, Slot};
+use crate::storage::{Batch, Storage, StorageError};
 
 /// Table of checkpoints, by slot.
 pub(crate) const CHECKPOINTS: &str = "ledger";
@@ -23,6 +23,23 @@ pub(crate) const NODE_STATE: &str = "facts";
 /// A slot with its checkpoints, oldest first.
 pub(crate) type Row = (Slot, VecDeque<Record>);
 
+/// Copies `blobs` to a `storage` that no store has open. They are durable after the next flush.
+pub(crate) async fn copy_blobs(
+    blobs: impl Iterator<Item = &PinnedBlob>,
+    storage: &Storage,
+) -> Result<(), StorageError> {
+    let target = Blobs::open(storage.clone())?;
+    for blob in blobs {
+        storage.room().await;
+        let copy = blob.copy_to(&target).await.map_err(|error| StorageError::Io {
+            file: storage.chunks().name().into(),
+            reason: format!("cannot copy a checkpoint ({error})"),
+        })?;
+        copy.stage_as_recovered();
+    }
+    Ok(())
+}
+
 /// A node's persistent state, if it has storage.
 #[derive(Debug, Clone)]
 pub(crate) struct Archive(Option<Storage>);
@@ -31,35 +48,27 @@ pub(crate) struct Archive(Option<Storage>);
 pub(crate) struct Opened {
     pub(crate) archive: Archive,
     pub(crate) rows: Vec<Row>,
-    /// The bytes that the rows refer to, as far as they are on disk.
-    pub(crate) blobs: Blobs,
 }
 
 impl Archive {
-    /// Loads the state of `node` of `cluster` from `storage`; nothing without storage.
+    /// Loads the state of `node` of `cluster` from `storage`, and has `blobs` keep its checkpoints. Nothing without
+    /// storage.
     ///
     /// # Errors
     /// [`StorageError`]: the file belongs to another node, or its content is invalid.
     pub(crate) async fn open(
         storage: Option<Storage>,
+        blobs: &Blobs,
         node: NodeId,
         cluster: &str,
     ) -> Result<Opened, StorageError> {
         let Some(storage) = storage else {
-            return Ok(Opened { archive: Self(None), rows: Vec::new(), blobs: Blobs::default() });
+            return Ok(Opened { archive: Self(None), rows: Vec::new() });
         };
         storage.claim(node, cluster).await?;
-        let (table, mut found) = BlobTable::open(storage.clone())?;
         let rows = Self::rows(&storage)?;
-        let blobs = Blobs::on_disk(table.clone());
-        for record in rows.iter().flat_map(|(_, records)| records) {
-            blobs.refer(record.digest);
-            if let Some(bytes) = found.remove(&record.digest) {
-                blobs.stage(record.digest, bytes);
-            }
-        }
-        table.sweep();
-        Ok(Opened { archive: Self(Some(storage)), rows, blobs })
+        rows.iter().flat_map(|(_, records)| records).for_each(|record| blobs.refer(record.id, record.digest));
+        Ok(Opened { archive: Self(Some(storage)), rows })
     }
 
     fn rows(storage: &Storage) -> Result<Vec<Row>, StorageError> {

@@ -19,7 +19,7 @@ use crate::settings::{
 };
 use crate::storage::Storage;
 use crate::store::AnyStore;
-use crate::swarm;
+
 use crate::watchdog;
 
 /// A backend that can be chosen.
@@ -185,7 +185,11 @@ impl Settings {
         if !self.description().elects {
             return format!("backend {}: {said}", self.name());
         }
-        format!("backend {}, payload {}: {said}", self.name(), self.shared.payload)
+        let compression = match self.shared.compression {
+            crate::Compression::Off => String::new(),
+            used => format!(", compression {used}"),
+        };
+        format!("backend {}, payload {}{compression}: {said}", self.name(), self.shared.payload)
     }
 
     /// Whether too few nodes are alive for anything more to be acknowledged.
@@ -309,14 +313,10 @@ pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
     Box::pin(start(config, site))
 }
 
-async fn start(config: StoreConfig, mut site: Site) -> Result<AnyStore, ConfigError> {
+async fn start(config: StoreConfig, site: Site) -> Result<AnyStore, ConfigError> {
     let failure = site.supervisor.failure();
     let disk = site.storage.as_ref().map(Storage::disk);
     let (observer, timeout) = (site.observer.clone(), Duration::from_millis(config.min_put_timeout_ms));
-    let swarm = site.exchange.given_at_once().map(|at_once| swarm::store::open(&site.transport, at_once));
-    if let Some(swarm) = &swarm {
-        site.transport = swarm::store::transport(swarm);
-    }
     let store: AnyStore = match config.settings.scheme {
         Scheme::None | Scheme::Local => LocalStore::open_with(config.resolve(local::Alone), site).await?,
         Scheme::Raft | Scheme::RaftSubset(_) => RaftStore::open(config, site).await?,
@@ -325,12 +325,8 @@ async fn start(config: StoreConfig, mut site: Site) -> Result<AnyStore, ConfigEr
         Scheme::Ledger => LedgerStore::open_with(config.resolve(ledger::Everyone), site).await?,
     };
     if let Some(disk) = disk {
-        tokio::spawn(watchdog::run(disk, Arc::downgrade(&store), observer.clone(), timeout));
+        tokio::spawn(watchdog::run(disk, Arc::downgrade(&store), observer, timeout));
     }
-    let store = match swarm {
-        Some(swarm) => swarm::store::carry(swarm, store, observer),
-        None => store,
-    };
     let supervised = Arc::downgrade(&store);
     tokio::spawn(async move {
         if failure.await.is_some()
@@ -358,6 +354,7 @@ mod tests {
                 adaptive: false,
                 payload: Payload::Inline,
                 exchange: Exchange::Star,
+                compression: Default::default(),
                 window_lo_ns: 1_000_000_000,
                 window_hi_ns: 2_000_000_000,
                 heartbeat_ns: 100_000_000,

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
+use crate::blobs::Blobs;
 use crate::checkpoint::NodeId;
 use crate::event::Observer;
 use crate::lifeline::Lifeline;
@@ -36,6 +37,10 @@ pub struct Site {
     /// Reports a crash of the aggregator at once. Without it, only the failure detector does.
     pub lifeline: Option<Arc<dyn Lifeline>>,
     pub exchange: Exchange,
+    /// When this node compresses the chunks that it sends or asks for.
+    pub compression: Compression,
+    /// The chunk store, if [`admit`](crate::admit) has opened it already.
+    pub blobs: Option<Blobs>,
     /// The transport over which the caller sends checkpoint bytes itself ([`Carrier::Caller`](crate::Carrier)).
     /// The store keeps waiting for such bytes while this transport makes progress.
     pub carrier: Option<Arc<dyn Transport>>,
@@ -58,9 +63,19 @@ impl Site {
             replaces: None,
             lifeline: None,
             exchange: Exchange::default(),
+            compression: Compression::default(),
+            blobs: None,
             carrier: None,
             adaptive: true,
             supervisor: Supervisor::default(),
+        }
+    }
+
+    pub(crate) fn open_blobs(&self) -> Result<Blobs, StorageError> {
+        match (&self.blobs, &self.storage) {
+            (Some(blobs), _) => Ok(blobs.clone()),
+            (None, Some(storage)) => Blobs::open(storage.clone()),
+            (None, None) => Ok(Blobs::default()),
         }
     }
 
@@ -133,6 +148,30 @@ impl fmt::Display for Payload {
         f.write_str(match self {
             Self::Inline => "inline",
             Self::Digest => "digest",
+        })
+    }
+}
+
+/// Whether the chunks of a checkpoint travel as compressed differences from their previous version. It is lossless, and
+/// does not change what is stored. Chunks that a receiver has already are never sent, whatever this says.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Compression {
+    /// Chunks travel as they are.
+    #[default]
+    Off,
+    /// On links that are measured to be slower than 200 Mbit/s.
+    Auto,
+    /// On all links.
+    On,
+}
+
+impl fmt::Display for Compression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Off => "off",
+            Self::Auto => "auto",
+            Self::On => "on",
         })
     }
 }

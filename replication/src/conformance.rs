@@ -4,18 +4,23 @@
 //! properties that a backend does not guarantee, according to its [`Guarantees`](crate::Guarantees), never by
 //! its name.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use tokio::runtime::{Builder, RngSeed, UnhandledPanic};
+use futures_util::TryStreamExt;
+use tokio::runtime::{Builder, RngSeed};
+use tokio::sync::Notify;
 
+use crate::Query;
 use crate::checkpoint::{
     Checkpoint, CheckpointId, Digest, Epoch, Held, MAX_METADATA_BYTES, Metadata, NodeId, Phase, Slot,
 };
 use crate::error::{Outcome, StoreError};
-use crate::store::{AnyStore, Receipt};
+use crate::store::{AnyStore, Carrier, Receipt};
 
 /// Timeout of every condition. The suite then fails with the last observed state.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,16 +57,41 @@ pub struct Suite<C> {
     live: BTreeSet<NodeId>,
 }
 
-/// Runs `work` in virtual time on one thread, so that the run is a function of `seed`. A task that panics
-/// stops the runtime.
+thread_local! {
+ /// Notified by a panic on this thread, while [`simulate`] runs on it.
+ static PANICKED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
+}
+
+/// Runs `work` in virtual time on one thread, so that the run is a function of `seed`.
+///
+/// # Panics
+/// If any task panics. Tokio's `UnhandledPanic::ShutdownRuntime` is not used for that: in tokio 1.x it can abort the whole
+/// process with "RefCell already borrowed" before the seed is reported.
 pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let previous = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            previous(info);
+            if let Ok(Some(panicked)) = PANICKED.try_with(RefCell::take) {
+                panicked.notify_one();
+            }
+        }));
+    });
+    let panicked = Arc::new(Notify::new());
+    PANICKED.set(Some(panicked.clone()));
     let runtime = Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .rng_seed(RngSeed::from_bytes(&seed.to_le_bytes()))
-        .unhandled_panic(UnhandledPanic::ShutdownRuntime)
         .build();
-    runtime.expect("a runtime").block_on(work)
+    runtime.expect("a runtime").block_on(async {
+        tokio::select! {
+        biased;
+        () = panicked.notified() => panic!("a task panicked with seed {seed}"),
+        output = work => output,
+        }
+    })
 }
 
 /// Waits until `met` returns true, or panics with `what` after the timeout.
@@ -221,6 +251,50 @@ impl<C: Cluster> Suite<C> {
             };
             let learned = tokio::time::timeout(TIMEOUT, learns).await;
             assert!(learned.is_ok(), "node {node} is named as a holder, and does not hold the checkpoint");
+        }
+    }
+
+    /// Folders that are streamed in under names of their own are listed with their history, and every node reads any
+    /// range of them.
+    pub async fn streamed_folders_are_listed_by_name_and_read_back(self) {
+        let epoch = self.aggregator(None).await;
+        let (writer, weights) = (self.cluster.store(epoch.node), |round| parameters(round, 400_000));
+        let id = |name, round| CheckpointId { slot: Slot::named(name), ..at(epoch, round) };
+        for (name, round) in [("cups", 5), ("plates", 1), ("plates", 2)] {
+            let mut upload = writer.blobs().upload_folder();
+            for (path, bytes) in [("frozen", weights(0)), ("head/weights", weights(round))] {
+                upload.next_file(path).await.expect("the store takes it");
+                for piece in bytes.chunks(70_001) {
+                    upload.write(piece).await.expect("the store takes it");
+                }
+            }
+            let folder = Checkpoint::pinned(
+                id(name, round),
+                upload.finish().await.expect("the store takes it"),
+                Metadata::new(),
+            );
+            writer.commit(folder, Carrier::Store).await.expect("the store takes it");
+        }
+        assert!(self.latest(epoch.node).await.is_none(), "the global slot is another one");
+        for node in &self.live {
+            let store = self.cluster.store(*node);
+            let reads = async || {
+                let history = store.history(Slot::named("plates")).await.ok()?;
+                let is_listed = store.list().await.ok()?.iter().any(|record| record.id == id("cups", 5));
+                (is_listed && history.iter().map(|record| record.id.round).eq([2, 1])).then_some(())?;
+                let folder = store.open(Query::Newest(Slot::named("plates"))).await.ok()??.into_blob();
+                let file = folder.range_of("head/weights")?;
+                folder.read(file.start + 9..file.end).try_collect::<Vec<_>>().await.ok()
+            };
+            let read = tokio::time::timeout(TIMEOUT, async {
+                loop {
+                    match reads().await {
+                        Some(pieces) => return pieces.concat(),
+                        None => tokio::time::sleep(Duration::from_millis(10)).await,
+                    }
+                }
+            });
+            assert!(read.await.is_ok_and(|read| read == weights(2)[9..]), "node {node}");
         }
     }
 
@@ -454,6 +528,7 @@ macro_rules! conformance_suite {
             a_minority_acknowledges_nothing
             nodes_converge_after_a_partition
             a_closed_store_acknowledges_nothing
+            streamed_folders_are_listed_by_name_and_read_back
         );
     };
     (@each $attributes:tt { $cluster:expr } $($property:ident)+) => {

@@ -1,82 +1,63 @@
-//! Forwards a write from a worker to the aggregator.
-//!
-//! In payload mode `digest` the bytes are sent only if the aggregator lacks them: workers often write what
-//! the aggregator sent them.
+//! Requests to a node that stores what this one does not: a worker's write, and the list of checkpoints.
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::acknowledged::Record;
-use crate::blob::Blobs;
-use crate::checkpoint::{Checkpoint, Epoch, NodeId};
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record};
 use crate::error::StoreError;
-use crate::event::{Observer, StoreEvent};
 use crate::store::Receipt;
 use crate::timers::Timers;
+use crate::transfer::Transfers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
 /// Pause before a request to a peer is retried whose connections are not both established.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Head {
-    record: Record,
-    /// Whether the body carries the bytes.
-    carried: bool,
-}
+/// How long a peer may take to list its checkpoints.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The result of the write; `None` asks for the bytes.
-type Answer = Option<Result<Receipt, StoreError>>;
+fn unavailable(reason: impl ToString) -> StoreError {
+    StoreError::Unavailable { reason: reason.to_string() }
+}
 
 /// Sends a write to the aggregator of the checkpoint's epoch. Waits for a connection to it; the caller sets
 /// the timeout.
+///
+/// With `attach`, small bytes go along. Otherwise the aggregator pulls them if it has to: workers often write what it
+/// has sent them.
 pub(crate) async fn put(
     transport: &dyn Transport,
-    tag: u8,
-    checkpoint: &Checkpoint,
-    mut carried: bool,
+    checkpoint: &Checkpoint<PinnedBlob>,
+    attach: bool,
 ) -> Result<Receipt, StoreError> {
-    let to = checkpoint.id().epoch.node;
-    let unavailable = |reason: String| StoreError::Unavailable { reason };
-    loop {
-        let head = Head { record: Record::from(checkpoint), carried };
-        let mut frame = Frame::new(tag, wire::encode(&head));
-        if carried {
-            frame = frame.with_segment(checkpoint.parameters().clone());
-        }
-        let class = if carried { Class::Blob } else { Class::Digest };
-        let response = request_once_connected(transport, to, class, frame).await;
-        let response = response.map_err(|error| unavailable(error.to_string()))?;
-        match wire::decode::<Answer>(&response.head).map_err(|refusal| unavailable(refusal.0))? {
-            Some(outcome) => return outcome,
-            None if carried => {
-                return Err(unavailable(format!("node {to} does not take the bytes it was sent")));
-            }
-            None => carried = true,
-        }
+    let mut frame = Frame::new(wire::FORWARD_PUT, wire::encode(checkpoint.record()));
+    if attach {
+        frame = Transfers::attach(frame, checkpoint.blob());
     }
+    let class = if frame.body.is_empty() { Class::Digest } else { Class::Blob };
+    let response = request_once_connected(transport, checkpoint.id().epoch.node, class, frame).await;
+    wire::decode(&response.map_err(unavailable)?.head).map_err(unavailable)?
 }
 
 /// As [`put`], until it makes no progress for `timeout` or the aggregator loses its leadership.
 pub(crate) async fn put_within(
     (timers, timeout): (&Timers, Duration),
-    (transport, tag): (&dyn Transport, u8),
+    transport: &dyn Transport,
     mut aggregator: watch::Receiver<Option<Epoch>>,
-    checkpoint: &Checkpoint,
-    carried: bool,
+    checkpoint: &Checkpoint<PinnedBlob>,
+    attach: bool,
 ) -> Result<Receipt, StoreError> {
     let (epoch, to) = (checkpoint.id().epoch, checkpoint.id().epoch.node);
-    let unavailable = |reason: String| Err(StoreError::Unavailable { reason });
     tokio::select! {
         biased;
-        receipt = put(transport, tag, checkpoint, carried) => receipt,
+        receipt = put(transport, checkpoint, attach) => receipt,
         _ = aggregator.wait_for(|now| *now != Some(epoch)) => {
-            unavailable(format!("node {to} lost its leadership during the write"))
+            Err(unavailable(format!("node {to} lost its leadership during the write")))
         }
-        () = timers.stalled(None, timeout) => unavailable(format!("node {to} did not answer within {timeout:?}")),
+        () = timers.stalled(None, timeout) => Err(unavailable(format!("node {to} did not answer within {timeout:?}"))),
     }
 }
 
@@ -104,25 +85,30 @@ async fn request_once_connected(
 pub(crate) async fn answer(
     from: NodeId,
     request: Frame,
-    blobs: &Blobs,
-    observer: &dyn Observer,
-    write: impl AsyncFnOnce(Checkpoint) -> Result<Receipt, StoreError>,
+    transfers: &Transfers,
+    write: impl AsyncFnOnce(Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError>,
 ) -> Result<Frame, Refusal> {
-    let Head { record, carried } = wire::decode(&request.head)?;
-    let Record { id, digest, metadata, .. } = record;
-    let checkpoint = if carried {
-        Some(Checkpoint::verified(id, digest, request.into_body(), metadata, from))
-    } else {
-        let here = blobs.get(digest);
-        here.map(|bytes| Ok(Checkpoint::already_verified(id, digest, bytes, metadata)))
+    let record: Record = wire::decode(&request.head)?;
+    let outcome = match transfers.obtain(from, &record, request).await {
+        Ok(blob) => write(Checkpoint::of_record(record, blob)).await,
+        Err(error @ StoreError::Missing { .. }) => Err(unavailable(error)),
+        Err(error) => Err(error),
     };
-    let answer: Answer = match checkpoint {
-        Some(Ok(checkpoint)) => Some(write(checkpoint).await),
-        Some(Err(error)) => {
-            observer.observe(StoreEvent::CorruptBlob { from, digest });
-            Some(Err(error))
-        }
-        None => None,
-    };
-    Ok(Frame::new(0, wire::encode(&answer)))
+    Ok(Frame::new(0, wire::encode(&outcome)))
+}
+
+/// Asks the aggregator of `epoch` for its retained checkpoints.
+pub(crate) async fn records(
+    (timers, transport): (&Timers, &dyn Transport),
+    epoch: Option<Epoch>,
+) -> Result<Vec<Record>, StoreError> {
+    let to = epoch.ok_or_else(|| unavailable("no node leads"))?.node;
+    let request = transport.request(to, Class::Blob, Frame::new(wire::RECORDS, Vec::new()));
+    let response = timers.transfer(Some(to), LIST_TIMEOUT, request).await.map_err(unavailable)?;
+    wire::decode(&response.map_err(unavailable)?.into_body()).map_err(unavailable)
+}
+
+/// The response to [`records`]. The list may be too long for a head.
+pub(crate) fn list(records: &[Record]) -> Frame {
+    Frame::default().with_segment(wire::encode(&records))
 }

@@ -3,16 +3,26 @@
 //! Each function decodes bytes as the receiving node does, and checks what must hold for accepted input: its
 //! encoding is not longer, is accepted again, and encodes to the same bytes. A failed check panics.
 
-use crate::acknowledged::{Query, Record};
-use crate::checkpoint::{Digest, Epoch};
+use crate::acknowledged::Query;
+use crate::checkpoint::{Epoch, Manifest, Record};
 use crate::error::StoreError;
 use crate::store::Receipt;
+use crate::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
 use crate::transport::{Frame, Refusal};
-use crate::{admission, backup, forward, gossip, ledger, members, raft, swarm, wire};
+use crate::{admission, backup, gossip, ledger, members, raft, wire};
 
 pub use crate::gossip::fuzz::{gossip_message, gossip_value};
 pub use crate::transport::quic::greeting;
 pub use crate::wire::{again, stable};
+
+/// Decodes a manifest without its digest, which no fuzzer would guess. The chunks of an accepted one cover it exactly.
+fn manifest(encoded: bytes::Bytes) {
+    let Some(manifest) = Manifest::decode(encoded) else { return };
+    for index in 0..manifest.chunks().len() as u32 {
+        let range = manifest.range(index);
+        assert_eq!((manifest.index_at(range.start), manifest.index_at(range.end)), (index, index + 1));
+    }
+}
 
 /// Decodes a request of the replication plane, by its tag.
 ///
@@ -20,17 +30,21 @@ pub use crate::wire::{again, stable};
 /// Why it is refused.
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
-        wire::FORWARD_PUT | wire::BACKUP_FORWARD => stable(frame, again::<forward::Head>),
-        wire::BLOB_PUSH | wire::BLOB_PULL => stable(frame, again::<Digest>),
-        wire::BLOB_AWAIT => stable(frame, again::<(Digest, u64)>),
-        wire::SWARM_PIECE => stable(frame, again::<swarm::Piece>),
-        wire::SWARM_MISSING => stable(frame, again::<swarm::Missing>),
+        wire::FORWARD_PUT => stable(frame, again::<Record>),
+        wire::BLOB_OFFER => {
+            manifest(frame.clone().into_body());
+            stable(frame, again::<Subject>)
+        }
+        wire::BLOB_MISSING => stable(frame, again::<Subject>),
+        wire::BLOB_PIECE => stable(frame, again::<Piece>),
+        wire::BLOB_AWAIT => stable(frame, again::<Await>),
+        wire::BLOB_PULL => stable(frame, again::<Pull>),
         wire::LOCAL_EPOCH => stable(frame, again::<Epoch>),
         wire::LOCAL_READ => stable(frame, again::<Query>),
-        wire::LOCAL_FORWARD => stable(frame, again::<Record>),
+
         wire::MEMBERSHIP => stable(frame, again::<members::Request>).or_else(|_| raft::fuzz::request(frame)),
         1..=10 => raft::fuzz::request(frame),
-        24..=26 => admission::decode(frame, true),
+        24..=25 => admission::decode(frame, true),
         32..=41 => gossip::fuzz::request(frame),
         48..=57 => backup::fuzz::request(frame),
         64..=67 => ledger::fuzz::request(frame),
@@ -44,15 +58,15 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 /// Why it is refused.
 pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
-        wire::FORWARD_PUT | wire::BACKUP_FORWARD => {
-            stable(frame, again::<Option<Result<Receipt, StoreError>>>)
-        }
+        wire::FORWARD_PUT => stable(frame, again::<Result<Receipt, StoreError>>),
         wire::LOCAL_READ | wire::READ | wire::BACKUP_READ => stable(frame, again::<Option<Record>>),
-        wire::LOCAL_FORWARD => stable(frame, again::<Result<Receipt, StoreError>>),
-        wire::SWARM_MISSING => stable(frame, again::<Vec<u32>>),
+        wire::RECORDS => wire::decode::<Vec<Record>>(&frame.clone().into_body()).map(drop),
+        wire::BLOB_OFFER | wire::BLOB_MISSING => stable(frame, again::<Holding>),
+        wire::BLOB_PIECE => stable(frame, again::<bool>),
+        wire::BLOB_PULL => stable(frame, again::<Pulled>),
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>).or_else(|_| raft::fuzz::response(frame)),
         1..=10 => raft::fuzz::response(frame),
-        24..=26 => admission::decode(frame, false),
+        24..=25 => admission::decode(frame, false),
         32..=41 => gossip::fuzz::response(frame),
         48..=57 => backup::fuzz::response(frame),
         64..=67 => ledger::fuzz::response(frame),

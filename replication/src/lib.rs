@@ -18,8 +18,8 @@
 //!   supervisor ends a node whose protocol task died
 //!   timers     timeouts that follow round trips and the progress of transfers
 //!   suspicion  how close a failure detector is to suspecting a node
-//!   blob       checkpoint bytes by digest, pushed once, pulled from any holder
-//!   swarm      the same from one node to many, in pieces that each passes on
+//!   transfer   moves blobs between nodes: push, pull and swarm
+//!   blobs      the content-addressed chunk store below all backends
 //!   storage    persistent tables of one node
 //!   work       time spent on hashing, encoding and decoding
 //!   lifeline   reports a crash of the aggregator at once (TCP)
@@ -45,7 +45,7 @@ pub mod backup;
 #[cfg(feature = "bench")]
 #[doc(hidden)]
 pub mod bench;
-mod blob;
+pub mod blobs;
 mod changes;
 pub mod checkpoint;
 pub mod config;
@@ -57,7 +57,7 @@ compile_error!(
      in .cargo/config.toml: [build] rustflags = [\"--cfg\", \"tokio_unstable\"]"
 );
 mod acknowledged;
-mod distribution;
+
 pub mod error;
 pub mod event;
 mod forward;
@@ -80,20 +80,23 @@ pub mod store;
 pub mod suitability;
 pub mod supervisor;
 pub mod suspicion;
-pub mod swarm;
+
 pub mod timers;
+mod transfer;
 pub mod transport;
 mod watchdog;
 mod wire;
 pub mod work;
 
+pub use acknowledged::Query;
 pub use admission::{Bootstrap, admit};
 pub use backend::{BACKENDS, Scheme, Settings, StoreConfig, described, open};
+pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
-    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Held, MAX_PARAMETER_BYTES, Metadata,
-    NodeId, Phase, Slot,
+    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, FileEntry, Held, MAX_CHECKPOINT_BYTES,
+    MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase, Record, Slot,
 };
-pub use config::{ConfigError, Exchange, Payload, Site, Window};
+pub use config::{Compression, ConfigError, Exchange, Payload, Site, Window};
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};
 pub use node::{Node, NodeConfig, NodeError};
@@ -105,3 +108,4 @@ pub use store::{
 pub use supervisor::Supervisor;
 pub use suspicion::Suspicion;
 pub use timers::Timers;
+pub use transfer::swarm;

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use crate::acknowledged::{Acknowledged, Admission, Record};
-use crate::blob::Blobs;
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Epoch, Held, NodeId, Slot};
+use crate::acknowledged::{Acknowledged, Admission, Query};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, Epoch, Held, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 
@@ -45,7 +45,7 @@ impl MemoryCluster {
 
     #[must_use]
     pub fn store(&self, node: NodeId) -> Arc<MemoryStore> {
-        Arc::new(MemoryStore { node, cluster: self.clone() })
+        Arc::new(MemoryStore { node, cluster: self.clone(), blobs: self.shared().blobs.clone() })
     }
 
     pub fn crash(&self, node: NodeId) {
@@ -69,7 +69,7 @@ impl Shared {
         self.aggregator.send_replace(node.map(|node| Epoch { counter, node }));
     }
 
-    fn put(&mut self, checkpoint: &Checkpoint, from: NodeId) -> Result<Receipt, StoreError> {
+    fn put(&mut self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
         let (id, digest) = (checkpoint.id(), checkpoint.digest());
         let current = *self.aggregator.borrow();
         let epoch = current.ok_or(StoreError::NotAggregator { current })?;
@@ -79,11 +79,10 @@ impl Shared {
         if epoch.node != from && !matches!(id.slot, Slot::Worker { node, .. } if node == from) {
             return Err(StoreError::NotAggregator { current });
         }
-        let (admission, released) = self.acknowledged.insert(Record::from(checkpoint));
+        let (admission, released) = self.acknowledged.insert(checkpoint.record().clone());
         admission.into_result(id)?;
         if admission == Admission::New {
-            self.blobs.stage(digest, checkpoint.parameters().clone());
-            self.blobs.refer(digest);
+            self.blobs.refer(id, digest);
         }
         for digest in released {
             self.blobs.release(digest);
@@ -96,10 +95,10 @@ impl Shared {
         })
     }
 
-    fn read(&self, record: Option<&Record>) -> Result<Option<Checkpoint>, StoreError> {
-        let Some(Record { id, digest, metadata, .. }) = record.cloned() else { return Ok(None) };
-        let parameters = self.blobs.get(digest).ok_or(StoreError::Missing { digest })?;
-        Ok(Some(Checkpoint::already_verified(id, digest, parameters, metadata)))
+    fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let Some(record) = self.acknowledged.select(query).cloned() else { return Ok(None) };
+        let blob = self.blobs.get(record.digest).ok_or(StoreError::Missing { digest: record.digest })?;
+        Ok(Some(Checkpoint::of_record(record, blob)))
     }
 }
 
@@ -108,6 +107,7 @@ impl Shared {
 pub struct MemoryStore {
     node: NodeId,
     cluster: MemoryCluster,
+    blobs: Blobs,
 }
 
 impl fmt::Display for MemoryStore {
@@ -129,21 +129,25 @@ impl MemoryStore {
 
 #[async_trait]
 impl CheckpointStore for MemoryStore {
-    async fn put_carried(&self, checkpoint: Checkpoint, _carrier: Carrier) -> Result<Receipt, StoreError> {
+    fn blobs(&self) -> &Blobs {
+        &self.blobs
+    }
+
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        _carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
         self.live()?.put(&checkpoint, self.node)
     }
 
-    fn provide(&self, _blob: Blob) {}
-
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
-        let shared = self.live()?;
-        shared.read(shared.acknowledged.newest(slot))
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        self.live()?.open(query)
     }
 
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
-        let shared = self.live()?;
-        shared.read(shared.acknowledged.find(id))
+    fn known(&self) -> Vec<Record> {
+        self.cluster.shared().acknowledged.records().cloned().collect()
     }
 
     fn held(&self) -> Option<Held> {

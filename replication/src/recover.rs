@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::archive::{CHECKPOINTS, NODE_STATE, Row};
-use crate::checkpoint::{CheckpointId, Digest, Held, NodeId, Slot};
+use crate::archive::{CHECKPOINTS, NODE_STATE, Row, copy_blobs};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{CheckpointId, Digest, Held, NodeId, Record, Slot};
 use crate::members;
 use crate::raft;
-use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::storage::{Batch, Storage, StorageError};
 
 /// The state of a cluster in one node's storage.
 #[derive(Debug, Clone)]
@@ -28,7 +29,7 @@ pub enum Survivor {
 pub struct Holder {
     /// Checkpoints whose bytes are available, by slot, oldest first.
     rows: Vec<Row>,
-    bytes: BTreeMap<Digest, Bytes>,
+    bytes: BTreeMap<Digest, PinnedBlob>,
     lacking: Vec<CheckpointId>,
     /// Promises and the last epoch, copied unchanged, so that new epochs are later on every node.
     node_state: Vec<(Bytes, Bytes)>,
@@ -40,10 +41,11 @@ impl Survivor {
     /// # Errors
     /// [`StorageError`]: the content is invalid.
     pub async fn read(storage: &Storage) -> Result<Option<Self>, StorageError> {
-        if let Some(survivor) = raft::Survivor::read(storage).await? {
+        let blobs = Blobs::open(storage.clone())?;
+        if let Some(survivor) = raft::Survivor::read(storage, &blobs).await? {
             return Ok(Some(Self::Raft(survivor)));
         }
-        Ok(Holder::read(storage)?.map(Self::Holder))
+        Ok(Holder::read(storage, &blobs)?.map(Self::Holder))
     }
 
     /// Compares survivors of a cluster: the one with the greater position has seen more. It is the term and
@@ -52,7 +54,19 @@ impl Survivor {
     pub fn position(&self) -> (u64, u64) {
         match self {
             Self::Raft(survivor) => survivor.position(),
-            Self::Holder(_) => self.newest().map_or((0, 0), |held| (held.id.epoch.counter, held.id.round)),
+            Self::Holder(_) => {
+                let states = self.records().into_iter().filter(|record| record.id.slot.is_state());
+                states.map(|record| (record.id.epoch.counter, record.id.round)).max().unwrap_or_default()
+            }
+        }
+    }
+
+    /// The checkpoints whose bytes are available, by slot, oldest first.
+    #[must_use]
+    pub fn records(&self) -> Vec<&Record> {
+        match self {
+            Self::Raft(survivor) => survivor.records().collect(),
+            Self::Holder(holder) => holder.rows.iter().flat_map(|(_, records)| records).collect(),
         }
     }
 
@@ -75,7 +89,7 @@ impl Survivor {
     }
 
     #[must_use]
-    pub fn bytes(&self, digest: Digest) -> Option<&Bytes> {
+    pub fn bytes(&self, digest: Digest) -> Option<&PinnedBlob> {
         match self {
             Self::Raft(survivor) => survivor.bytes(digest),
             Self::Holder(holder) => holder.bytes.get(&digest),
@@ -104,12 +118,14 @@ impl Survivor {
 }
 
 impl Holder {
-    fn read(storage: &Storage) -> Result<Option<Self>, StorageError> {
-        let (_, bytes) = BlobTable::open(storage.clone())?;
+    fn read(storage: &Storage, blobs: &Blobs) -> Result<Option<Self>, StorageError> {
+        let mut bytes = BTreeMap::new();
         let node_state = storage.load(NODE_STATE)?;
         let (mut rows, mut lacking) = (Vec::<Row>::new(), Vec::new());
         for (slot, records) in storage.load(CHECKPOINTS)? {
             let (slot, mut records): Row = (storage.decode(&slot)?, storage.decode(&records)?);
+            bytes
+                .extend(records.iter().filter_map(|record| Some((record.digest, blobs.get(record.digest)?))));
             lacking.extend(
                 records.iter().filter(|record| !bytes.contains_key(&record.digest)).map(|record| record.id),
             );
@@ -124,13 +140,7 @@ impl Holder {
         if !storage.load(CHECKPOINTS)?.is_empty() || !storage.load(NODE_STATE)?.is_empty() {
             return Err(storage.damaged("it should be empty, and holds a node's state".into()));
         }
-        let (table, _) = BlobTable::open(storage.clone())?;
-        for record in self.rows.iter().flat_map(|(_, records)| records) {
-            if let Some(bytes) = self.bytes.get(&record.digest) {
-                storage.room().await;
-                table.keep(record.digest, bytes);
-            }
-        }
+        copy_blobs(self.bytes.values(), storage).await?;
         let mut batch = Batch::default();
         for (slot, records) in self.rows.iter().filter(|(_, records)| !records.is_empty()) {
             batch.put(CHECKPOINTS, Storage::encode(slot), Storage::encode(records));

@@ -11,9 +11,8 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::acknowledged::Record;
 use crate::archive::NODE_STATE;
-use crate::checkpoint::{Digest, Epoch, NodeId, Slot};
+use crate::checkpoint::{Digest, Epoch, NodeId, Record, Slot};
 use crate::members::{self, Members};
 use crate::storage::{Batch, Tables};
 use crate::transport::Refusal;

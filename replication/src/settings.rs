@@ -10,7 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::NodeId;
-use crate::config::{Exchange, Payload, Window};
+use crate::config::{Compression, Exchange, Payload, Window};
 
 /// How long a `put` may make no progress before its outcome counts as unknown, in milliseconds.
 pub const PUT_TIMEOUT_MS: u64 = 10_000;
@@ -121,6 +121,9 @@ pub struct Shared {
     /// How bytes reach several nodes, where they do not travel in the log.
     #[serde(default)]
     pub exchange: Exchange,
+    /// Whether large checkpoints travel as compressed deltas.
+    #[serde(default)]
+    pub compression: Compression,
     /// Earliest suspicion after the last contact with the aggregator, as asked for.
     pub window_lo_ns: u64,
     /// Latest suspicion after the last contact, as asked for.
@@ -155,6 +158,7 @@ impl Shared {
         Self {
             payload: backend.payload,
             exchange: Exchange::default(),
+            compression: Compression::default(),
             window_lo_ns,
             window_hi_ns: 2 * window_lo_ns,
             heartbeat_ns: stretched(backend.heartbeat_ns / NS_PER_MS).max(answered_ns),

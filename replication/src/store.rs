@@ -6,46 +6,36 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
+
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use crate::acknowledged::Query;
+use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{
-    Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, MAX_METADATA_BYTES, MAX_PARAMETER_BYTES, Metadata,
-    NodeId, Slot,
+    Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES,
+    MAX_PARAMETER_BYTES, NodeId, Record, Slot,
 };
 use crate::error::StoreError;
 use crate::suspicion::Suspicion;
 
-impl Checkpoint {
-    /// Creates a checkpoint from bytes that `from` sent with the digest `expected`.
-    ///
-    /// # Errors
-    /// [`StoreError::Corrupt`] if the digest does not match.
-    pub fn verified(
-        id: CheckpointId,
-        expected: Digest,
-        parameters: Bytes,
-        metadata: Metadata,
-        from: NodeId,
-    ) -> Result<Self, StoreError> {
-        let blob = Blob::verified(expected, parameters).ok_or(StoreError::Corrupt { expected, from })?;
-        Ok(Self::of_blob(id, blob, metadata))
-    }
-
-    /// Checks the limits that every store shares.
-    ///
-    /// # Errors
-    /// [`StoreError::TooLarge`].
-    pub fn within_limits(&self) -> Result<(), StoreError> {
-        let metadata: usize = self.metadata().iter().map(|(key, value)| key.len() + value.len()).sum();
-        for (bytes, limit) in [(self.parameters().len(), MAX_PARAMETER_BYTES), (metadata, MAX_METADATA_BYTES)]
-        {
-            if bytes as u64 > limit {
-                return Err(StoreError::TooLarge { id: self.id(), bytes: bytes as u64, limit });
+impl Record {
+    /// Checks the limits that every store shares, and `limit` on the size in bytes.
+    pub(crate) fn within(&self, limit: u64) -> Result<(), StoreError> {
+        let metadata: usize = self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
+        for (bytes, limit) in [(self.bytes, limit), (metadata as u64, MAX_METADATA_BYTES)] {
+            if bytes > limit {
+                return Err(StoreError::TooLarge { id: self.id, bytes, limit });
             }
         }
         Ok(())
+    }
+}
+
+impl Checkpoint<PinnedBlob> {
+    /// Checks the limits that every store shares.
+    pub(crate) fn within_limits(&self) -> Result<(), StoreError> {
+        self.record().within(MAX_CHECKPOINT_BYTES)
     }
 }
 
@@ -127,22 +117,75 @@ pub struct Guarantees {
 /// - **Fencing.** Every checkpoint carries the epoch in which it was taken. After a change of aggregator, the
 ///   store refuses writes of the old epoch.
 /// - **Order.** Within a slot, acknowledged `(round, phase)` pairs only grow. In slots other than
-///   [`Slot::Global`] a later epoch may write the newest pair again, because it repeats an unfinished phase.
+///   [a job's state](Slot::is_state) a later epoch may write the newest pair again, because it repeats an unfinished phase.
 ///   In every slot it may do so with the same digest, to get a receipt for a checkpoint that it inherited.
 ///   Writes are idempotent: repeating an acknowledged one (same id, same digest) succeeds and changes
 ///   nothing, so a write whose outcome is unknown can be repeated within its epoch.
 /// - **Monotonic reads.** On one node, `newest` never returns an older checkpoint of a slot than it returned
 ///   before.
 /// - **Integrity.** A store returns bytes only after they matched their BLAKE3 digest on this node.
+/// - **Atomicity.** A checkpoint, be it a file or a folder, is visible completely or not at all.
 /// - **Cancellation.** Dropping the future of a `put` leaves its outcome unknown.
+///
+/// # Two ways to the bytes
+/// [`put`](Self::put), [`newest`](Self::newest) and [`get`](Self::get) take and return one buffer in memory. For a
+/// checkpoint of any size, stream it into [`blobs`](Self::blobs) and [`commit`](Self::commit) it, and
+/// [`open`](Self::open) it to stream it out.
 #[async_trait]
 pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
-    /// Writes `checkpoint`; returns once the guarantee of [`guarantees`](Self::guarantees) holds. `carrier`
-    /// says who sends the bytes to their holders.
+    /// This node's chunk store.
+    fn blobs(&self) -> &Blobs;
+
+    /// Writes `checkpoint`, whose blob must be from this store's [`blobs`](Self::blobs). Returns once the guarantee of
+    /// [`guarantees`](Self::guarantees) holds. `carrier` says who sends the bytes to their holders.
     ///
     /// # Errors
     /// [`StoreError::outcome`] says whether the write may have happened.
-    async fn put_carried(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError>;
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Receipt, StoreError>;
+
+    /// Finds an acknowledged checkpoint and pins its bytes, after it has fetched the chunks that this node lacks. Returns
+    /// `None` if this node does not know such a checkpoint or has discarded it.
+    ///
+    /// On the current aggregator, [`Query::Newest`] includes every checkpoint that was acknowledged in earlier epochs.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if no reachable node serves the bytes.
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError>;
+
+    /// The retained checkpoints that this node knows without asking, by slot, oldest first.
+    fn known(&self) -> Vec<Record>;
+
+    /// All retained checkpoints, by slot, oldest first. No bytes are fetched. As with [`open`](Self::open), only the
+    /// aggregator's answer is certain to be current.
+    ///
+    /// # Errors
+    /// [`StoreError::Unavailable`] if this node has to ask another one, and that does not answer.
+    async fn list(&self) -> Result<Vec<Record>, StoreError> {
+        Ok(self.known())
+    }
+
+    /// The retained checkpoints of `slot`, newest first.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    async fn history(&self, slot: Slot) -> Result<Vec<Record>, StoreError> {
+        Ok(self.list().await?.into_iter().rev().filter(|record| record.id.slot == slot).collect())
+    }
+
+    /// Like [`commit`](Self::commit), for a checkpoint in memory of at most [`MAX_PARAMETER_BYTES`].
+    ///
+    /// # Errors
+    /// As [`commit`](Self::commit).
+    async fn put_carried(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
+        checkpoint.record().within(MAX_PARAMETER_BYTES)?;
+        let (record, blob) = checkpoint.into_parts();
+        let blob = self.blobs().import(&blob).await?;
+        self.commit(Checkpoint::of_record(record, blob), carrier).await
+    }
 
     /// Writes `checkpoint`, whose bytes the store sends.
     ///
@@ -154,15 +197,30 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
 
     /// Passes bytes to the store that this node received by other means, so that they need not be sent again
     /// for a write in progress. A store that cannot use them ignores them.
-    fn provide(&self, blob: Blob);
+    fn provide(&self, blob: Blob) {
+        if self.guarantees().takes_provided {
+            self.blobs().provide(blob);
+        }
+    }
 
-    /// The newest acknowledged checkpoint of `slot` that this node knows. Fetches its bytes if necessary.
-    ///
-    /// On the current aggregator this includes every checkpoint that was acknowledged in earlier epochs.
+    /// Like [`open`](Self::open), and reads the bytes into memory.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if no reachable node serves the bytes.
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError>;
+    /// As [`open`](Self::open); [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`].
+    async fn load(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
+        match self.open(query).await? {
+            Some(checkpoint) => checkpoint.load().await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// The newest acknowledged checkpoint of `slot` that this node knows.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
+        self.load(Query::Newest(slot)).await
+    }
 
     /// The newest acknowledged checkpoint of [`Slot::Global`], from which the job continues.
     ///
@@ -175,8 +233,10 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// An acknowledged checkpoint by id; `None` if this node does not know it or has discarded it.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if no reachable node serves the bytes.
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError>;
+    /// As [`load`](Self::load).
+    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
+        self.load(Query::Named(id)).await
+    }
 
     /// The newest acknowledged checkpoint of [`Slot::Global`] whose bytes are on this node. It is read
     /// locally, so it is available without a majority.
@@ -189,8 +249,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     fn candidates(&self) -> Vec<NodeId>;
 
     /// Whether the bytes of `digest` are on this node, acknowledged or not.
-    fn holds(&self, _digest: Digest) -> bool {
-        false
+    fn holds(&self, digest: Digest) -> bool {
+        self.blobs().holds(digest)
     }
 
     /// A counter that changes while checkpoint bytes are being transferred. Callers use it to tell a slow

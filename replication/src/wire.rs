@@ -21,29 +21,26 @@ pub(crate) const NOTICE: u8 = 9;
 pub(crate) const READ: u8 = 10;
 /// A request to join or leave the cluster, to the aggregator.
 pub(crate) const MEMBERSHIP: u8 = 11;
-pub(crate) const BLOB_PUSH: u8 = 16;
+/// Asks for the list of retained checkpoints.
+pub(crate) const RECORDS: u8 = 12;
+
+// See `transfer::protocol` for these five.
+pub(crate) const BLOB_OFFER: u8 = 16;
 pub(crate) const BLOB_PULL: u8 = 17;
-/// Asks for a notification once the peer has certain bytes, whoever sends them.
 pub(crate) const BLOB_AWAIT: u8 = 18;
-/// A piece of some bytes, for the receiver and for those it passes it on to.
-pub(crate) const SWARM_PIECE: u8 = 19;
-/// Asks which pieces of some bytes a node misses.
-pub(crate) const SWARM_MISSING: u8 = 20;
+pub(crate) const BLOB_PIECE: u8 = 19;
+pub(crate) const BLOB_MISSING: u8 = 20;
 
 /// A starting node asks about the receiver's store, and what the receiver has seen of its own.
 pub(crate) const ADMISSION_SURVEY: u8 = 24;
 /// Asks for a copy of the receiver's tables.
 pub(crate) const ADMISSION_TABLES: u8 = 25;
-/// Asks for checkpoint bytes from the receiver's disk.
-pub(crate) const ADMISSION_BLOB: u8 = 26;
 /// A message of chitchat; the response carries its answer, if there is one.
 pub(crate) const GOSSIP_MESSAGE: u8 = 32;
 /// Announces a new record.
 pub(crate) const GOSSIP_RUMOUR: u8 = 33;
 /// The sender holds a record and accepts it.
 pub(crate) const GOSSIP_HAVE: u8 = 34;
-/// Asks for a chunk of some bytes.
-pub(crate) const GOSSIP_PULL: u8 = 35;
 /// Asks for the metadata of a record.
 pub(crate) const GOSSIP_DESCRIBE: u8 = 36;
 /// A candidate requests a promise.
@@ -66,16 +63,12 @@ pub(crate) const BACKUP_ENQUIRE: u8 = 50;
 pub(crate) const BACKUP_HAND_OVER: u8 = 51;
 /// Reads the newest checkpoint, or one by id, from the aggregator.
 pub(crate) const BACKUP_READ: u8 = 52;
-/// A worker's own checkpoint, to the aggregator.
-pub(crate) const BACKUP_FORWARD: u8 = 53;
 /// The cluster's members, from the aggregator.
 pub(crate) const BACKUP_MEMBERS: u8 = 57;
 /// The epoch, from the fixed aggregator.
 pub(crate) const LOCAL_EPOCH: u8 = 54;
 /// A read, to the aggregator.
 pub(crate) const LOCAL_READ: u8 = 55;
-/// A worker's own checkpoint, to the aggregator.
-pub(crate) const LOCAL_FORWARD: u8 = 56;
 
 /// Decodes the head as a `T` and encodes it again.
 ///

@@ -147,8 +147,9 @@ fn shared_option(trial: &Trial, option: &str) -> Option<String> {
     }
     // As `harness run` takes it, with its default.
     let mut words = shell::words(trial.figures.get("repeat")?)?.into_iter();
-    words.find(|word| word.strip_prefix("--") == Some(option))?;
-    words.next()
+    let given = words.find(|word| word.strip_prefix("--") == Some(option)).and_then(|_| words.next());
+    // Results from before the option existed were measured without compression.
+    given.or_else(|| (option == "compression").then(|| "off".to_owned()))
 }
 
 /// Says so if there is no value of an option that all stores of these trials were measured with.
@@ -189,6 +190,12 @@ fn notes(study: &Study, sources: &[(String, Vec<Provenance>)]) -> String {
             machines.len()
         );
     }
+    let trials = study.experiments.iter().flat_map(|experiment| &experiment.trials);
+    let compression: BTreeSet<String> =
+        trials.filter_map(|trial| shared_option(trial, "compression")).collect();
+    if !compression.is_empty() {
+        notes += &format!(" Compression: {}.", Vec::from_iter(compression).join(" and "));
+    }
     for experiment in study.experiments.iter().chain(&study.key_value) {
         let failed = experiment.trials.iter().filter(|trial| !trial.completed()).count();
         if failed > 0 {
@@ -201,7 +208,7 @@ fn notes(study: &Study, sources: &[(String, Vec<Provenance>)]) -> String {
 
 fn warnings(study: &Study, sources: &[(String, Vec<Provenance>)]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for option in ["payload", "window"] {
+    for option in ["payload", "window", "compression"] {
         let of_each = study.experiments.iter();
         let mut unlike_ones: Vec<String> =
             of_each.filter_map(|experiment| unlike(&experiment.name, &experiment.trials, option)).collect();

@@ -455,7 +455,7 @@ impl Cluster {
             Event::CheckpointPut { id, bytes, put_ns, .. } if matches!(id.slot, Slot::Part(_)) => {
                 self.parts.push((CheckpointId { slot: Slot::Global, ..id }, bytes, put_ns));
             }
-            Event::CheckpointPut { id, digest, bytes, put_ns, .. } if id.slot == Slot::Global => {
+            Event::CheckpointPut { id, digest, bytes, put_ns, .. } if id.slot.is_state() => {
                 let mut put = AcknowledgedPut { held: Held { id, digest }, bytes, put_ns };
                 for (_, bytes, put_ns) in self.parts.drain(..).filter(|(of, ..)| *of == id) {
                     put.bytes += bytes;

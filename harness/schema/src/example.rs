@@ -41,6 +41,7 @@ pub fn plan(nodes: u64) -> Plan {
         shared: Shared {
             payload: Payload::Inline,
             exchange: Exchange::default(),
+            compression: Default::default(),
             window_lo_ns: 1_000_000_000,
             window_hi_ns: 2_000_000_000,
             heartbeat_ns: 100_000_000,

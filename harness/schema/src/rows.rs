@@ -145,7 +145,7 @@ pub struct Round {
     pub loss: Option<f64>,
     /// Share of them classified correctly, 0 to 1; empty if nobody evaluated.
     pub accuracy: Option<f64>,
-    /// BLAKE3 of the round's parameters, 64 hexadecimal digits.
+    /// Digest of the round's parameters, 64 hexadecimal digits: their BLAKE3, or above 256 KiB that of their list of chunks.
     pub digest: String,
 }
 }
@@ -181,7 +181,7 @@ pub struct Checkpoint {
     pub at_ns: u64,
     /// `acknowledged`, `failed` (certainly not written), `unknown` (may have been written).
     pub outcome: String,
-    /// BLAKE3 of its parameters, 64 hexadecimal digits. Empty, like the next five, unless it was acknowledged.
+    /// Digest of its parameters, 64 hexadecimal digits. Empty, like the next five, unless it was acknowledged.
     pub digest: Option<String>,
     /// Size of its parameters.
     pub bytes: Option<u64>,

@@ -104,7 +104,12 @@ pub fn cost(settings: &Settings, job: &Job) -> Cost {
         memory_bytes: settings.description().idle_memory_bytes
             + job.nodes * PEER_BYTES
             + ((retained(false) as f64 + WORKING_COPIES) * job.parameter_bytes as f64) as u64,
-        disk_bytes: (retained(true) + SPARE_PAGES) * job.parameter_bytes.next_power_of_two(),
+        disk_bytes: if job.parameter_bytes > replication::MAX_CHUNK_BYTES as u64 {
+            // The checkpoint that arrives is written before the oldest one is freed.
+            (retained(true) + 1) * job.parameter_bytes
+        } else {
+            (retained(true) + SPARE_PAGES) * job.parameter_bytes.next_power_of_two()
+        },
     }
 }
 

@@ -7,7 +7,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use replication::backend::Choice;
 use replication::settings::{Conditions, Description, Given, Kind, Setting, Shared};
-use replication::{BACKENDS, Exchange, Payload, Settings};
+use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::resources::Override;
@@ -70,6 +70,17 @@ pub enum ExchangeArg {
     Swarm,
 }
 
+/// Whether chunks travel as compressed differences.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum CompressionArg {
+    /// Never.
+    Off,
+    /// On links that are measured to be slower than 200 Mbit/s.
+    Auto,
+    /// On all links.
+    On,
+}
+
 /// Options of the store. What concerns only some backends has no default of clap's, so that giving it to another one is
 /// seen and refused.
 #[derive(Debug, Clone, PartialEq, Args)]
@@ -88,6 +99,10 @@ pub struct BackendArgs {
     /// one medium]. No effect below 512 kB, on what --payload inline puts into the log, nor on the learning plane with --resend.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub exchange: Option<ExchangeArg>,
+    /// Send each changed chunk of a checkpoint above 256 KiB as a lossless, compressed difference from its previous version.
+    /// Unchanged chunks are never sent [default: auto with serve, else off].
+    #[arg(long, value_enum, help_heading = "Replication")]
+    pub compression: Option<CompressionArg>,
     /// How many nodes may be lost at once without losing anything acknowledged or stopping the others. Sets --voters and --backups
     /// unless they are given; for other backends it is only checked [default: 1].
     #[arg(long, value_name = "N", help_heading = "Replication", value_parser = clap::value_parser!(u64).range(1..=schema::plan::MAX_SIMULATED_NODES))]
@@ -217,6 +232,11 @@ impl BackendArgs {
             None if link.shared_air => Exchange::Star,
             None => Exchange::Swarm,
         };
+        shared.compression = match self.compression {
+            None | Some(CompressionArg::Off) => Compression::Off,
+            Some(CompressionArg::Auto) => Compression::Auto,
+            Some(CompressionArg::On) => Compression::On,
+        };
         shared.fast_failover = self.fast_failover;
         shared.adaptive =
             self.adaptive_window || (self.window.is_none() && !self.own.0.0.contains_key("phi"));
@@ -280,6 +300,10 @@ impl BackendArgs {
             if let Some(payload) = self.payload {
                 let why = "its checkpoints stay where they are written";
                 self.refuse("payload", &word(payload), why, elects)?;
+            }
+            if let Some(compression) = self.compression {
+                let why = "its checkpoints stay where they are written";
+                self.refuse("compression", &word(compression), why, elects)?;
             }
             if self.policy.0 != Policy::First {
                 let why = "nobody takes over from its aggregator";
@@ -463,6 +487,7 @@ mod tests {
     fn the_repeating_command_spells_out_every_backend() {
         for words in [
             "--backend raft --heartbeat 90",
+            "--backend ledger --compression on",
             "--backend none --heartbeat 90",
             "--backend local",
             "--backend raft-subset --stateless",

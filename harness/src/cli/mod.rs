@@ -265,8 +265,11 @@ pub struct ExportArgs {
     /// http://127.0.0.1:9465.
     #[arg(value_name = "DIR|FILE|URL")]
     pub from: String,
-    /// The new file, whose name ends in .npz or .safetensors.
+    /// The new file, whose name ends in .npz or .safetensors. With --raw, any new file or folder.
     pub file: PathBuf,
+    /// Write the checkpoint of a store exactly as it was put, whatever its size and format.
+    #[arg(long)]
+    pub raw: bool,
     /// The job, where there are several.
     #[arg(long, value_name = "NAME")]
     pub job: Option<String>,

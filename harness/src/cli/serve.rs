@@ -130,7 +130,10 @@ impl ServeArgs {
                 "leave it out",
             ));
         }
-        let backend = self.store.to_plan(members.len() as u64, &Link::default(), Some(0))?;
+        let mut backend = self.store.to_plan(members.len() as u64, &Link::default(), Some(0))?;
+        if self.store.compression.is_none() {
+            backend.shared.compression = replication::Compression::Auto;
+        }
         if self.bootstrap && backend.description().replaces_voters {
             let wrong = format!("--backend {} chooses its first voters among all hosts", backend.name());
             return Err(Usage::option("--bootstrap", "", wrong, "start all hosts without it"));

@@ -1,20 +1,26 @@
 //! `harness export`: the parameters of a checkpoint as a file that other programs read.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::io::Write as _;
 use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use replication::{CheckpointId, Slot, Storage, StorageError, Survivor};
+use futures_util::TryStreamExt as _;
+use replication::{CheckpointId, PinnedBlob, Slot, Storage, StorageError, Survivor};
 use runner::http::client;
 use schema::exit::{Exit, Usage};
 use schema::results::MODEL;
 use schema::units::show_bytes;
+use serde::Deserialize;
 use serde_json::Value;
 use workloads::federated;
-use workloads::jobs::{DIRECTORY, Directory};
+use workloads::jobs::{JobName, Stored};
 use workloads::tensors::{self, Tensor};
 
 use super::print;
@@ -23,10 +29,11 @@ use crate::cli::ExportArgs;
 
 /// How long a node may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// The Python package keeps how a job was evaluated under the job's name and this.
-const EVALUATIONS: &str = ".evaluated";
 
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
+    if args.raw {
+        return block_on(raw(args));
+    }
     let (name, arrays) = block_on(async {
         if let Some(host) = args.from.strip_prefix("http://") {
             let (name, bytes) = served(args, host.trim_end_matches('/')).await?;
@@ -36,8 +43,8 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
         if stores.is_empty() {
             return learned(args);
         }
-        let (name, bytes) = stored(args, stores).await?;
-        Ok((name, tensors::of_checkpoint(&bytes)))
+        let (name, blob, survivor) = stored(args, stores).await?;
+        Ok((name, tensors::of_checkpoint(&parameters(&blob, &survivor).await?)))
     })?;
     tensors::write(&args.file, &arrays)
         .map_err(|error| Usage(format!("{}: {error}; name another file", args.file.display())))?;
@@ -45,6 +52,56 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     let (arrays, size) = (arrays.len(), show_bytes(size as u64));
     print(format!("{name}: {arrays} arrays, {size}, in {}\n", args.file.display()).as_bytes())?;
     Ok(Exit::Success)
+}
+
+/// Copies the newest checkpoint of a store to a new file or folder, which appears only when it is complete.
+async fn raw(args: &ExportArgs) -> anyhow::Result<Exit> {
+    let (stores, target) = (stores(Path::new(&args.from)), &args.file);
+    if stores.is_empty() {
+        return Err(refuse(args, "--raw needs a store (node-N.redb)", "from a running node, use curl"));
+    }
+    ensure!(!target.exists(), Usage(format!("{}: it exists; name another one", target.display())));
+    let (name, blob, _) = stored(args, stores).await?;
+    let beside = tempfile::tempdir_in(target.parent().unwrap_or(Path::new("")))
+        .map_err(|error| Usage(format!("{}: {error}; name another place", target.display())))?;
+    let unfinished = beside.path().join("checkpoint");
+    match blob.files() {
+        None => copy(&blob, 0..blob.size(), &unfinished).await?,
+        Some(files) => {
+            fs::create_dir(&unfinished)?;
+            let mut offset = 0;
+            for file in files {
+                copy(&blob, offset..offset + file.bytes, &unfinished.join(&file.path)).await?;
+                offset += file.bytes;
+            }
+        }
+    }
+    fs::rename(&unfinished, target).with_context(|| format!("cannot write {}", target.display()))?;
+    print(format!("{name}: {}, in {}\n", show_bytes(blob.size()), target.display()).as_bytes())?;
+    Ok(Exit::Success)
+}
+
+async fn copy(blob: &PinnedBlob, range: Range<u64>, path: &Path) -> anyhow::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let (mut file, mut chunks) = (fs::File::create_new(path)?, pin!(blob.read(range)));
+    while let Some(bytes) =
+        chunks.try_next().await.context("the store is damaged; try that of another node")?
+    {
+        file.write_all(&bytes)?;
+    }
+    Ok(file.sync_all()?)
+}
+
+/// The bytes of a model. Profile `prototype` stores each array by itself, and `blob` is their index.
+async fn parameters(blob: &PinnedBlob, survivor: &Survivor) -> anyhow::Result<Bytes> {
+    ensure!(blob.files().is_none(), Usage("the checkpoint is a folder; add --raw".into()));
+    let (bytes, mut parts) = (blob.load().await?.bytes().clone(), BTreeMap::new());
+    for record in survivor.records() {
+        if let (Slot::Part(_), Some(part)) = (record.id.slot, survivor.bytes(record.digest)) {
+            parts.insert(record.id, part.load().await?.bytes().clone());
+        }
+    }
+    Ok(federated::assembled(&bytes, |id: CheckpointId| parts.get(&id).cloned()).unwrap_or(bytes))
 }
 
 fn refuse(args: &ExportArgs, wrong: impl std::fmt::Display, remedy: &str) -> anyhow::Error {
@@ -74,7 +131,7 @@ fn learned(args: &ExportArgs) -> anyhow::Result<(String, Vec<Tensor>)> {
 }
 
 /// The newest checkpoint of a job in the store that has seen most.
-async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(String, Bytes)> {
+async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(String, PinnedBlob, Survivor)> {
     let mut newest = None;
     let mut unread = None;
     for file in files {
@@ -95,41 +152,62 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
             None => refuse(args, "it has no checkpoint yet", "name another store"),
         });
     };
-    let (job, slot, before) = job_in(args, &survivor)?;
-    let found = survivor.newest_of(slot).and_then(|held| Some((held.id, survivor.bytes(held.digest)?)));
-    let (id, bytes) = found.ok_or_else(|| refuse(args, "it has no checkpoint yet", "name another store"))?;
-    let name = job.map_or_else(|| id.to_string(), |job| format!("round {} of job {job}", id.round - before));
-    // Profile `prototype` stores each array by itself.
-    let part = |id: CheckpointId| {
-        let held = survivor.newest_of(id.slot).filter(|held| held.id == id)?;
-        survivor.bytes(held.digest).cloned()
+    let jobs = jobs_in(&survivor).await;
+    let (name, slot) = if jobs.is_empty() {
+        refuse_name(args)?;
+        (survivor.newest().map(|held| held.id.to_string()).unwrap_or_default(), Slot::Global)
+    } else {
+        let names = || jobs.keys().map(String::as_str);
+        let job = args.job.as_deref().map_or_else(|| only_one_of(args, names()), Ok)?;
+        let unknown = || {
+            Usage::option(
+                "--job",
+                job,
+                "not in this store",
+                format!("use one of {}", names().collect::<Vec<_>>().join(", ")),
+            )
+        };
+        let (slot, round) = jobs.get(job).ok_or_else(unknown)?;
+        (format!("round {round} of job {job}"), *slot)
     };
-    let bytes = federated::assembled(bytes, part).unwrap_or_else(|| bytes.clone());
-    Ok((name, bytes))
+    let blob = survivor.newest_of(slot).and_then(|held| survivor.bytes(held.digest)).cloned();
+    Ok((name, blob.ok_or_else(|| refuse(args, "it has no checkpoint yet", "name another store"))?, survivor))
 }
 
-/// The job that was asked for, or the only one: its slot, and the rounds that earlier jobs had there. The store of a run has no names.
-fn job_in(args: &ExportArgs, survivor: &Survivor) -> anyhow::Result<(Option<String>, Slot, u64)> {
-    let directory = survivor.newest_of(DIRECTORY).and_then(|held| survivor.bytes(held.digest));
-    let Some(directory) = directory.and_then(|bytes| Directory::decode(bytes).ok()) else {
-        refuse_name(args)?;
-        return Ok((None, Slot::Global, 0));
+/// The slot and the newest round of each job. The store of a run has none.
+async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
+    match jobs_in_old_format(survivor).await {
+        Some(jobs) => jobs,
+        None => {
+            let oldest_first = Stored::all(survivor.records()).into_iter().rev();
+            oldest_first.map(|stored| (stored.job.to_string(), (stored.job.slot(), stored.round))).collect()
+        }
+    }
+}
+
+/// Before slots had names, part 0 listed the numbered slot of each job, and the rounds of earlier jobs in it.
+async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slot, u64)>> {
+    #[derive(Deserialize)]
+    struct Place {
+        number: u16,
+        before: u64,
+    }
+
+    let list = survivor.bytes(survivor.newest_of(Slot::Part(0))?.digest)?.load().await.ok()?;
+    let places: BTreeMap<String, Place> = serde_json::from_slice(list.bytes()).ok()?;
+    let newest = |(job, place): (String, Place)| {
+        let slot = if place.number == 0 { Slot::Global } else { Slot::Part(place.number) };
+        let round =
+            survivor.newest_of(slot)?.id.round.checked_sub(place.before).filter(|round| *round > 0)?;
+        Some((job, (slot, round)))
     };
-    let slots = directory.slots();
-    let job = match &args.job {
-        Some(job) => job.as_str(),
-        None => only_one_of(args, slots.keys().copied())?,
-    };
-    let Some((slot, before)) = slots.get(job) else {
-        let jobs = slots.keys().copied().collect::<Vec<_>>().join(", ");
-        return Err(Usage::option("--job", job, "not in this store", format!("use one of {jobs}")).into());
-    };
-    Ok((Some(job.to_owned()), *slot, *before))
+    Some(places.into_iter().filter_map(newest).collect())
 }
 
 /// The only one of `jobs` that is no other one's evaluations.
 fn only_one_of<'a>(args: &ExportArgs, jobs: impl Iterator<Item = &'a str>) -> anyhow::Result<&'a str> {
-    match jobs.filter(|name| !name.ends_with(EVALUATIONS)).collect::<Vec<_>>()[..] {
+    match jobs.filter(|name| name.parse().is_ok_and(|job: JobName| !job.is_auxiliary())).collect::<Vec<_>>()[..]
+    {
         [] => Err(refuse(args, "it has no job yet", "name another one")),
         [job] => Ok(job),
         ref several => {
@@ -152,7 +230,7 @@ fn stores(from: &Path) -> Vec<PathBuf> {
 }
 
 async fn read(file: &Path) -> Result<Option<Survivor>, StorageError> {
-    let storage = Storage::open(file)?;
+    let storage = Storage::inspect(file)?;
     let survivor = Survivor::read(&storage).await;
     storage.close().await;
     survivor

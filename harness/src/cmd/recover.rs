@@ -95,12 +95,13 @@ async fn look(args: &RecoverArgs, folder: &Path) -> anyhow::Result<Old> {
 
 async fn open(disk: &DiskStore, node: NodeId) -> Found {
     let file = disk.file(node);
-    // Opening would make it.
+
     if !file.exists() {
         return Found::Missing;
     }
     let read = async {
-        let storage = Storage::open(file)?;
+        let storage = Storage::inspect(file)?;
+        storage.require_current_format()?;
         storage.identify(node, &disk.cluster).await?;
         let survivor = Survivor::read(&storage).await;
         storage.close().await;

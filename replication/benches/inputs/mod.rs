@@ -7,7 +7,7 @@ use replication::bench::{Neighbourhood, Proposal};
 use replication::conformance::parameters;
 use replication::transport::frame::{self, Status};
 use replication::transport::{Class, Frame};
-use replication::{Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Slot};
+use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
 /// Bytes of the job's model.
 pub(crate) const CHECKPOINT_BYTES: usize = 248_024;
@@ -71,10 +71,4 @@ pub(crate) fn neighbourhood(nodes: u64) -> Neighbourhood {
 /// One that has taken note of them.
 pub(crate) fn noted(nodes: u64) -> Neighbourhood {
     neighbourhood(nodes).with_announcements()
-}
-
-/// One that holds the job's parameters, and their digest.
-pub(crate) fn holding() -> (Neighbourhood, Digest) {
-    let model = model();
-    (neighbourhood(10).holding(&model), Digest::of(&model))
 }

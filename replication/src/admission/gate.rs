@@ -14,11 +14,11 @@ use tokio::task::JoinSet;
 
 use super::standing::{ClusterId, Mark, Report, Standing, Ticket};
 use crate::changes::Changes;
-use crate::checkpoint::{Digest, Epoch, NodeId};
+use crate::checkpoint::{Epoch, NodeId};
 use crate::config::Site;
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::refill::{Donor, Refill};
-use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::storage::{Batch, Storage, StorageError};
 use crate::supervisor::Supervisor;
 use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
@@ -287,11 +287,8 @@ impl Handler for Inbox {
             wire::ADMISSION_TABLES => {
                 Frame::default().with_segment(wire::encode(&gate.donor().await.map_err(unreadable)?))
             }
-            wire::ADMISSION_BLOB => {
-                let digest: Digest = wire::decode(&request.head)?;
-                let bytes = BlobTable::read(&gate.storage, digest).await.map_err(unreadable)?;
-                Frame::new(0, wire::encode(&bytes.is_some())).with_segment(bytes.unwrap_or_default())
-            }
+            // A node that is being refilled is not a member yet.
+            wire::BLOB_PULL if stamp.is_none() => backend.handle(from, request).await?,
             _ if gate.witness(from, stamp) => backend.handle(from, request).await?,
             // The stamp tells the sender why.
             _ => Frame::default(),
@@ -300,7 +297,8 @@ impl Handler for Inbox {
     }
 }
 
-/// The transport of an admitted backend. Nodes that are not members of its cluster are unreachable.
+/// The transport of a backend, on which nodes that are not members of its cluster are unreachable. Before admission, it
+/// carries only the pulls of a refill.
 pub(super) struct Gated {
     pub(super) gate: Arc<Gate>,
     pub(super) inbox: Weak<Inbox>,
@@ -326,7 +324,9 @@ impl Transport for Gated {
 
     async fn request(&self, peer: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError> {
         if class.lane() == Lane::Control || !self.gate.state().excluded.contains(&peer) {
-            if let (response, true) = self.gate.request(peer, class, request).await? {
+            let is_refilling = !self.gate.state().admitted && request.tag == wire::BLOB_PULL;
+            let (response, is_member) = self.gate.request(peer, class, request).await?;
+            if is_member || is_refilling {
                 return Ok(response);
             }
             self.gate.state().excluded.insert(peer);

@@ -21,7 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -29,15 +28,15 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::gate::{Gate, Gated, Inbox};
 use self::standing::{Cluster, ClusterId, Mark, Report, Standing, Step, Survey};
-use crate::acknowledged::Record;
 use crate::backend::StoreConfig;
-use crate::blob::stall_timeout;
-use crate::checkpoint::{Digest, NodeId};
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Digest, NodeId, Record};
 use crate::config::{Opening, Site};
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::refill::{Donor, Donors, Seed, includes_leader};
-use crate::storage::{Batch, BlobTable, StorageError};
+use crate::storage::{Batch, StorageError};
 use crate::timers::Timers;
+use crate::transfer::{PullError, Transfers, stall_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
@@ -78,17 +77,27 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
         let Some((refill, storage)) = refill.zip(site.storage.clone()) else { return Ok(site) };
         let gate = Gate::open(&site, storage, refill, nonce).await?;
         let inbox = Inbox::serve(&gate);
+        let site = Site { blobs: Some(site.open_blobs()?), ..site };
+        let gated = |tasks| Arc::new(Gated { gate: gate.clone(), inbox: inbox.clone(), _tasks: tasks });
         let mut node = Applicant {
             gate: gate.clone(),
             timers: site.timers(),
+            transfers: Transfers::open(&Site { transport: gated(JoinSet::new()), ..site.clone() })?,
             mark: gate.mark(),
             nonce,
             fetched: BTreeMap::new(),
         };
-        node.apply(&initial, bootstrap, site.joins).await?;
+        let blobs = node.transfers.blobs().clone();
+        // A refill may need the space of what it replaces.
+        tokio::select! {
+            biased;
+            admitted = node.apply(&initial, bootstrap, site.joins) => admitted?,
+            () = blobs.collect_garbage() => {}
+        }
+        node.fetched.clear();
         let mut tasks = JoinSet::new();
         tasks.spawn(node.check_with_late_peers());
-        Ok(Site { observer: gate.clone(), transport: Arc::new(Gated { gate, inbox, _tasks: tasks }), ..site })
+        Ok(Site { observer: gate.clone(), transport: gated(tasks), ..site })
     })
 }
 
@@ -96,11 +105,12 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
 struct Applicant {
     gate: Arc<Gate>,
     timers: Timers,
+    transfers: Arc<Transfers>,
     /// The mark with which the store was opened or refilled. No peer may have seen a higher one before.
     mark: Mark,
     nonce: u64,
     /// Checkpoint bytes for the refill. They are kept between attempts.
-    fetched: BTreeMap<Digest, Bytes>,
+    fetched: BTreeMap<Digest, PinnedBlob>,
 }
 
 impl Applicant {
@@ -224,12 +234,9 @@ impl Applicant {
         cluster: Cluster,
     ) -> Result<bool, StorageError> {
         self.gate.report(AdmissionState::Refilling { from: donors.keys().copied().collect() });
-        let Some(seed) = self.download(donors).await else { return Ok(false) };
+        let Some(seed) = self.download(donors).await? else { return Ok(false) };
         let storage = &self.gate.storage;
-        for (digest, bytes) in std::mem::take(&mut self.fetched) {
-            storage.room().await;
-            BlobTable::write(storage, digest, bytes);
-        }
+        self.fetched.values().for_each(PinnedBlob::stage_as_recovered);
         let mut rows = Batch::default();
         for table in self.gate.backend.tables() {
             storage.load(table)?.into_iter().for_each(|(key, _)| rows.remove(table, key));
@@ -244,57 +251,59 @@ impl Applicant {
     /// Builds the seed and fetches its bytes; `None` if a donor fails.
     ///
     /// Bytes that no donor has any more are left out: a newer checkpoint has replaced them since the tables were read.
-    async fn download(&mut self, donors: &Donors) -> Option<Seed> {
+    async fn download(&mut self, donors: &Donors) -> Result<Option<Seed>, StorageError> {
         let mut lacking = BTreeSet::new();
         loop {
-            let seed = self.seed(donors, &lacking)?;
+            let Some(seed) = self.seed(donors, &lacking) else { return Ok(None) };
             self.fetched.retain(|digest, _| seed.records.iter().any(|record| record.digest == *digest));
             let lacked = lacking.len();
             for record in seed.records.iter().rev() {
                 let known = self.fetched.contains_key(&record.digest) || lacking.contains(&record.digest);
-                if !known && !self.fetch(record, donors).await? {
-                    lacking.insert(record.digest);
+                if !known {
+                    match self.fetch(record, donors).await {
+                        Ok(blob) => drop(self.fetched.insert(record.digest, blob)),
+                        Err(PullError::NotHere) => lacking.extend([record.digest]),
+                        Err(PullError::Storage(error)) => return Err(error),
+                        Err(_) => return Ok(None),
+                    }
                 }
             }
             if lacking.len() == lacked {
-                return Some(seed);
+                return Ok(Some(seed));
             }
         }
     }
 
-    /// Fetches the bytes of `record`. Returns whether any donor has them; `None` if that is unknown.
-    async fn fetch(&mut self, record: &Record, donors: &Donors) -> Option<bool> {
-        let digest = record.digest;
-        if let Ok(Some(bytes)) = BlobTable::read(&self.gate.storage, digest).await {
-            self.fetched.insert(digest, bytes);
-            return Some(true);
+    /// Fetches the bytes of `record`. Fails with [`PullError::NotHere`] only if all donors say so.
+    async fn fetch(&self, record: &Record, donors: &Donors) -> Result<PinnedBlob, PullError> {
+        if let Some(own) = self.transfers.blobs().incoming(record.digest) {
+            // The database of a rolled-back store may be older than its chunk file.
+            own.verify().await;
+            if let Some(blob) = own.complete().await? {
+                return Ok(blob);
+            }
         }
         let mut sources: Vec<_> =
             donors.iter().filter(|(node, _)| **node != self.gate.transport.local()).collect();
         // The leader's link is the busiest.
         sources.sort_by_key(|(_, donor)| donor.leads.is_some());
-        let mut all_answered = true;
+        let mut failure = PullError::NotHere;
         for (source, _) in sources {
-            let request = Frame::new(wire::ADMISSION_BLOB, wire::encode(&digest));
-            let response = self.transfer(*source, request, record.bytes).await;
-            match response
-                .and_then(|response| Some((wire::decode(&response.head).ok()?, response.into_body())))
-            {
-                Some((true, bytes)) if Digest::of(&bytes) == digest => {
-                    self.fetched.insert(digest, bytes);
-                    return Some(true);
+            match self.transfers.pull(*source, (record.id, record.digest, record.bytes), true).await {
+                Err(PullError::NotHere) => {}
+                Err(error @ (PullError::Busy(_) | PullError::Corrupt | PullError::Unanswered)) => {
+                    failure = error
                 }
-                Some((false, _)) => {}
-                _ => all_answered = false,
+                outcome => return outcome,
             }
         }
-        all_answered.then_some(false)
+        Err(failure)
     }
 
     /// The tables of all members of `cluster`; `None` if one of them does not send them.
     async fn donors(&self, survey: &Survey<'_>, cluster: ClusterId) -> Option<Donors> {
         let copy = |peer| async move {
-            let response = self.transfer(peer, Frame::new(wire::ADMISSION_TABLES, Vec::new()), 0).await?;
+            let response = self.transfer(peer, Frame::new(wire::ADMISSION_TABLES, Vec::new())).await?;
             Some((peer, wire::decode::<Donor>(&response.into_body()).ok()?))
         };
         let members = survey.members_of(cluster);
@@ -309,9 +318,9 @@ impl Applicant {
         None
     }
 
-    async fn transfer(&self, peer: NodeId, request: Frame, bytes: u64) -> Option<Frame> {
+    async fn transfer(&self, peer: NodeId, request: Frame) -> Option<Frame> {
         let response = self.gate.request(peer, Class::Blob, request);
-        Some(self.timers.transfer(Some(peer), stall_timeout(bytes), response).await.ok()?.ok()?.0)
+        Some(self.timers.transfer(Some(peer), stall_timeout(0), response).await.ok()?.ok()?.0)
     }
 
     /// The reports of those `peers` that answer.
@@ -376,8 +385,6 @@ pub(crate) fn decode(frame: &Frame, is_request: bool) -> Result<(), crate::trans
     match (frame.tag, is_request) {
         (wire::ADMISSION_SURVEY, true) => wire::stable(&frame, wire::again::<Option<AdmissionState>>),
         (wire::ADMISSION_SURVEY, false) => wire::stable(&frame, wire::again::<Report>),
-        (wire::ADMISSION_BLOB, true) => wire::stable(&frame, wire::again::<Digest>),
-        (wire::ADMISSION_BLOB, false) => wire::stable(&frame, wire::again::<bool>),
         (_, true) => Ok(()),
         (_, false) => wire::decode::<Donor>(&frame.into_body()).map(drop),
     }

@@ -13,9 +13,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::election::Action;
 use super::network::{Heartbeat, Source, Status};
-use super::node::{EPOCH, Node, Selector};
-use crate::acknowledged::{Acknowledged, Record};
-use crate::checkpoint::{Checkpoint, Epoch, NodeId, Slot};
+use super::node::{EPOCH, Node};
+use crate::acknowledged::{Acknowledged, Query};
+use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record, Slot};
 use crate::event::StoreEvent;
 use crate::lifeline::{self, Follower};
 use crate::members;
@@ -177,13 +177,18 @@ async fn take_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
         .filter(|slot| !matches!(slot, Slot::Worker { .. }))
         .filter_map(|slot| merged.newest(slot))
         .collect();
+    // Until the new epoch refers to them.
+    let mut pinned = Vec::new();
     for newest in inherited {
         let has = |(_, records): &&(Status, Vec<Record>)| records.contains(newest);
         let holders: Vec<NodeId> =
             answers.iter().filter(|(_, answer)| has(answer)).map(|(peer, _)| *peer).collect();
-        if let Err(error) = node.exchange.fetch(newest.digest, newest.bytes, &holders).await {
-            tracing::warn!(%error, id = %newest.id, "no peer serves the newest checkpoint: not taking over yet");
-            return false;
+        match node.transfers.fetch(newest, &holders).await {
+            Ok(blob) => pinned.push(blob),
+            Err(error) => {
+                tracing::warn!(%error, id = %newest.id, "no peer serves the newest checkpoint: not taking over yet");
+                return false;
+            }
         }
     }
     let started = start_epoch(node, before, &reported).await;
@@ -260,14 +265,13 @@ async fn start_epoch(node: &Node, before: Option<Epoch>, reported: &[Record]) ->
     state.members = members;
     let merged = merge(&state.acknowledged, node.config.known(), reported);
     let slots: BTreeSet<Slot> = state.acknowledged.slots().chain(merged.slots()).collect();
+    merged.records().for_each(|record| node.transfers.blobs().refer(record.id, record.digest));
     node.archive.save(&merged, slots);
     let kept: BTreeSet<_> = merged.records().map(|record| record.digest).collect();
     for record in state.acknowledged.records().filter(|record| !kept.contains(&record.digest)) {
-        node.exchange.blobs().release(record.digest);
+        node.transfers.blobs().release(record.digest);
     }
-    for digest in kept {
-        node.exchange.blobs().refer(digest);
-    }
+
     state.acknowledged = merged;
     state.pending.clear();
     state.election.start(next, Instant::now());
@@ -283,10 +287,12 @@ async fn restore(node: &Node) {
 }
 
 async fn restore_slot(node: &Node, slot: Slot) {
-    let Some(Record { id, digest, metadata, .. }) = node.find(Selector::Newest(slot)) else { return };
-    let (Some(epoch), Some(parameters)) = (node.current(), node.exchange.blobs().get(digest)) else { return };
-    let checkpoint = Checkpoint::already_verified(id, digest, parameters, metadata);
-    let timeout = node.put_timeout(checkpoint.parameters().len() as u64);
+    let Some(record) = node.find(Query::Newest(slot)) else { return };
+    let (Some(epoch), Some(blob)) = (node.current(), node.transfers.blobs().get(record.digest)) else {
+        return;
+    };
+    let (id, checkpoint) = (record.id, Checkpoint::of_record(record, blob));
+    let timeout = node.put_timeout(checkpoint.blob().size());
     match node.timers.transfer(None, timeout, node.spread(epoch, &checkpoint, Source::There, false)).await {
         Ok(Ok(_)) => {}
         Ok(Err(error)) => tracing::info!(%error, %id, "not restored"),

@@ -1,9 +1,8 @@
 //! Decoders of the messages of this backend, for [`crate::fuzz`].
 
 use super::network::{Heartbeat, MembersUpdate, Status, StoreRequest};
-use super::node::Selector;
-use crate::acknowledged::Record;
-use crate::checkpoint::Epoch;
+use crate::acknowledged::Query;
+use crate::checkpoint::{Epoch, Record};
 use crate::error::StoreError;
 use crate::members::Place;
 use crate::transport::{Frame, Refusal};
@@ -15,7 +14,7 @@ pub(crate) fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BACKUP_MEMBERS => stable(frame, again::<MembersUpdate>),
         wire::BACKUP_STORE => stable(frame, again::<StoreRequest>),
         wire::BACKUP_HAND_OVER => stable(frame, again::<Epoch>),
-        wire::BACKUP_READ => stable(frame, again::<Selector>),
+        wire::BACKUP_READ => stable(frame, again::<Query>),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
     }
 }

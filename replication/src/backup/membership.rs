@@ -24,8 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use super::failover::send_heartbeat;
 use super::network::{MembersUpdate, Source};
 use super::node::Node;
-use crate::acknowledged::Record;
-use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, NodeId, Slot};
+use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::members::{self, Answer, Members, Place, Request, Step, step};
 use crate::transport::{Class, Frame};
@@ -153,8 +152,8 @@ impl Node {
         // Prefers the leaving node as a source: it has the checkpoints of which it is a holder.
         sources.sort_by_key(|node| *node != gone);
         for record in records {
-            let Record { id, digest, bytes, metadata } = record;
-            let parameters = match self.exchange.fetch(digest, bytes, &sources).await {
+            let Record { id, bytes, .. } = record;
+            let parameters = match self.transfers.fetch(&record, &sources).await {
                 Ok(parameters) => parameters,
                 // Either it was never acknowledged, or more nodes were lost than the backend tolerates.
                 Err(error) if !self.is_newest(id) => {
@@ -163,7 +162,7 @@ impl Node {
                 }
                 Err(error) => return Err(error),
             };
-            let checkpoint = Checkpoint::already_verified(id, digest, parameters, metadata);
+            let checkpoint = Checkpoint::of_record(record, parameters);
             let timeout = self.put_timeout(bytes);
             let spread = self.spread(epoch, &checkpoint, Source::There, true);
             let late = |_| StoreError::Unavailable { reason: format!("too few backups for {id}") };

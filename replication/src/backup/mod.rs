@@ -42,12 +42,12 @@ use tokio::time::Instant;
 
 use self::config::BackupConfig;
 use self::election::Election;
-use self::node::{Node, Selector, State};
+use self::node::{Node, State};
 pub use self::settings::{BACKUP, Backup};
-use crate::acknowledged::{Acknowledged, Record};
+use crate::acknowledged::{Acknowledged, Query};
 use crate::archive::{Archive, Opened};
-use crate::blob::{Exchange, stall_timeout};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, Held, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::forward;
@@ -55,13 +55,15 @@ use crate::lifeline::Follower;
 use crate::members::{self, Members};
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
+use crate::transfer::{Transfers, stall_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
 pub struct BackupStore {
     node: Arc<Node>,
     /// The newest checkpoint of each slot that was returned. Nothing older is returned later, whoever leads.
-    returned: Mutex<BTreeMap<Slot, Checkpoint>>,
+    /// Bytes that are in memory stay with it, since all their holders may be cut off by then.
+    returned: Mutex<BTreeMap<Slot, (Record, Option<Blob>)>>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
 }
 
@@ -93,7 +95,8 @@ impl BackupStore {
 
     async fn start(config: BackupConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let timers = site.timers();
+        let transfers = Transfers::open(&site)?;
+        let timers = transfers.timers().clone();
         let Site { transport, observer, storage, lifeline, joins, replaces, .. } = site;
         let (local, mut config) = (transport.local(), config);
         if !config.nodes.contains(&local) {
@@ -107,7 +110,7 @@ impl BackupStore {
         let (nodes, backups) = (config.nodes.clone(), config.backups);
         let names: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
         let cluster = format!("{backups} backups among nodes {}", names.join(", "));
-        let Opened { archive, rows, blobs } = Archive::open(storage, local, &cluster).await?;
+        let Opened { archive, rows } = Archive::open(storage, transfers.blobs(), local, &cluster).await?;
         let begins = || if joins { Members::unknown() } else { Members::founding(nodes) };
         let members: Members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(begins);
         let nodes = members.nodes().clone();
@@ -128,7 +131,7 @@ impl BackupStore {
         };
         let node = Arc::new(Node {
             config,
-            exchange: Exchange::new(transport.clone(), timers.clone(), blobs, observer.clone()),
+            transfers: transfers.clone(),
             timers,
             provided: watch::Sender::new(None),
             archive,
@@ -143,6 +146,7 @@ impl BackupStore {
         });
         transport.serve(Arc::new(network::Inbox(node.clone())));
         let mut tasks = JoinSet::new();
+        tasks.spawn(transfers.maintain());
         tasks.spawn(failover::run(node.clone(), Follower::new(lifeline, local)));
         if joins {
             tasks.spawn(membership::join(node.clone(), replaces));
@@ -150,31 +154,31 @@ impl BackupStore {
         Ok(Arc::new(Self { node, returned: Mutex::default(), tasks: tokio::sync::Mutex::new(tasks) }))
     }
 
-    /// Bytes of the checkpoints in the memory of this node.
+    /// Bytes of the checkpoints in this node's chunk store.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
-        self.node.exchange.blobs().total_bytes()
+        self.node.transfers.blobs().total_bytes()
     }
 
-    async fn forward(&self, checkpoint: Checkpoint) -> Result<Receipt, StoreError> {
+    async fn forward(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
         let to = checkpoint.id().epoch.node;
-        let bytes = checkpoint.parameters().len() as u64;
+        let bytes = checkpoint.blob().size();
         let timeout = self.node.put_timeout(bytes) + stall_timeout(bytes);
         let transport = self.node.transport.as_ref();
-        let writing = forward::put(transport, wire::BACKUP_FORWARD, &checkpoint, false);
+        let writing = forward::put(transport, &checkpoint, false);
         let late =
             Err(StoreError::Unavailable { reason: format!("node {to} did not answer within {timeout:?}") });
         self.node.timers.transfer(None, timeout, writing).await.unwrap_or(late)
     }
 
     /// Reads the record from the aggregator or, if that does not respond, from this node.
-    async fn find(&self, selector: Selector) -> Result<Option<Record>, StoreError> {
-        let known = || self.node.find(selector);
+    async fn find(&self, query: Query) -> Result<Option<Record>, StoreError> {
+        let known = || self.node.find(query);
         let asked = match self.node.current() {
             Some(epoch) if epoch.node != self.node.local() => epoch.node,
             _ => return Ok(known()),
         };
-        let frame = Frame::new(wire::BACKUP_READ, wire::encode(&selector));
+        let frame = Frame::new(wire::BACKUP_READ, wire::encode(&query));
         let request = self.node.transport.request(asked, Class::Digest, frame);
         let reason = match tokio::time::timeout(self.node.response_timeout(), request).await {
             Ok(Ok(response)) => match wire::decode::<Option<Record>>(&response.head) {
@@ -187,10 +191,10 @@ impl BackupStore {
         known().map(Some).ok_or(StoreError::Unavailable { reason })
     }
 
-    async fn read(&self, selector: Selector) -> Result<Option<Checkpoint>, StoreError> {
+    async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let mut missing = None;
         loop {
-            let Some(record) = self.find(selector).await? else { return Ok(None) };
+            let Some(record) = self.find(query).await? else { return Ok(None) };
             let id = record.id;
             match self.fetch(record).await {
                 // Its holders may have given up the bytes for those of a newer checkpoint.
@@ -200,16 +204,15 @@ impl BackupStore {
         }
     }
 
-    async fn fetch(&self, record: Record) -> Result<Checkpoint, StoreError> {
-        let Record { id, digest, bytes, metadata } = record;
+    async fn fetch(&self, record: Record) -> Result<Checkpoint<PinnedBlob>, StoreError> {
         // The aggregator has the bytes, and its backups come next in the order.
         let (local, connected) = (self.node.local(), self.node.connected());
         let first = self.node.current().map_or(local, |epoch| epoch.node);
         let order: Vec<NodeId> =
             std::iter::once(first).chain(self.node.state().election.after(first)).collect();
         let holders: Vec<NodeId> = order.into_iter().filter(|node| connected.contains(node)).collect();
-        let parameters = self.node.exchange.fetch(digest, bytes, &holders).await?;
-        Ok(Checkpoint::already_verified(id, digest, parameters, metadata))
+        let blob = self.node.transfers.fetch(&record, &holders).await?;
+        Ok(Checkpoint::of_record(record, blob))
     }
 }
 
@@ -224,7 +227,15 @@ impl Drop for Transfer<'_> {
 
 #[async_trait]
 impl CheckpointStore for BackupStore {
-    async fn put_carried(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
+    fn blobs(&self) -> &Blobs {
+        self.node.transfers.blobs()
+    }
+
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
         let (current, local) = (self.node.current(), self.node.local());
         match current {
@@ -243,19 +254,41 @@ impl CheckpointStore for BackupStore {
         self.node.provided.send_replace(Some(blob));
     }
 
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
-        let found = self.read(Selector::Newest(slot)).await?;
-        let mut returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(found) = found
-            && returned.get(&slot).is_none_or(|returned| found.id() > returned.id())
-        {
-            returned.insert(slot, found);
-        }
-        Ok(returned.get(&slot).cloned())
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let found = self.read(query).await?;
+        let Query::Newest(slot) = query else { return Ok(found) };
+        let (newer, bytes) = {
+            let mut returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner);
+            match returned
+                .get(&slot)
+                .filter(|(before, _)| Some(before.id) > found.as_ref().map(Checkpoint::id))
+            {
+                Some(newer) => newer.clone(),
+                None => {
+                    returned.extend(
+                        found
+                            .as_ref()
+                            .map(|found| (slot, (found.record().clone(), found.blob().in_memory()))),
+                    );
+                    return Ok(found);
+                }
+            }
+        };
+        Ok(Some(match bytes {
+            Some(bytes) => Checkpoint::of_record(newer, self.blobs().import(&bytes).await?),
+            None => self.fetch(newer).await?,
+        }))
     }
 
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
-        self.read(Selector::Named(id)).await
+    fn known(&self) -> Vec<Record> {
+        self.node.known()
+    }
+
+    async fn list(&self) -> Result<Vec<Record>, StoreError> {
+        match self.node.current() {
+            Some(epoch) if epoch.node == self.node.local() => Ok(self.known()),
+            current => forward::records((&self.node.timers, &*self.node.transport), current).await,
+        }
     }
 
     fn held(&self) -> Option<Held> {
@@ -274,16 +307,12 @@ impl CheckpointStore for BackupStore {
     }
 
     fn receivers(&self) -> Vec<NodeId> {
-        let (connected, state) = (self.node.connected(), self.node.state());
-        let mut receivers = state.election.candidates(&connected);
-        receivers.retain(|node| Some(*node) != state.leaving);
-        receivers.truncate(self.node.config.backups as usize);
-        receivers
+        self.node.receivers()
     }
 
     fn holds(&self, digest: Digest) -> bool {
         let provided = self.node.provided.borrow().as_ref().is_some_and(|blob| blob.digest() == digest);
-        provided || self.node.exchange.blobs().get(digest).is_some()
+        provided || self.node.transfers.blobs().holds(digest)
     }
 
     fn progress(&self) -> u64 {
@@ -371,6 +400,7 @@ impl CheckpointStore for BackupStore {
         self.node.state().closed = true;
         self.tasks.lock().await.shutdown().await;
         self.node.background().abort_all();
+        self.node.transfers.close();
         self.node.aggregator.send_replace(None);
         self.node.archive.close().await;
     }

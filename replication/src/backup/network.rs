@@ -8,14 +8,16 @@ use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::node::{Node, Selector};
-use crate::acknowledged::Record;
-use crate::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId};
+use super::node::Node;
+use crate::acknowledged::Query;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Checkpoint, Epoch, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
 use crate::forward;
 use crate::members::{Members, Place};
 use crate::store::Carrier;
+use crate::transfer::Transfers;
 use crate::transport::{Frame, Handler, Refusal};
 use crate::wire;
 
@@ -25,7 +27,7 @@ const MAX_COUNTER: u64 = u64::MAX / 2;
 /// Where a backup gets the bytes of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Source {
-    /// From the message.
+    /// From the message if they are small, otherwise from the aggregator.
     Here,
     /// From the caller of `put`, which sends them to all nodes: the backup waits for them.
     Carried,
@@ -112,7 +114,7 @@ impl Inbox {
         let order: StoreRequest = wire::decode(&request.head)?;
         self.authentic(order.epoch, from)?;
         let StoreRequest { epoch, record, .. } = &order;
-        if record.bytes > MAX_PARAMETER_BYTES || record.id.epoch > *epoch {
+        if record.bytes > MAX_CHECKPOINT_BYTES || record.id.epoch > *epoch {
             return Err(self.refuse(from, format!("{} cannot be stored in epoch {epoch}", record.id)));
         }
         if let Err(current) = self.0.on_aggregator_epoch(*epoch) {
@@ -124,23 +126,21 @@ impl Inbox {
 
     async fn obtain(&self, from: NodeId, order: StoreRequest, request: Frame) -> Result<(), StoreError> {
         let StoreRequest { epoch, record, source, fills } = order;
-        let blobs = self.0.exchange.blobs();
         self.0.archive.room().await;
-        if source == Source::Here {
-            let staged = blobs.stage_verified(record.digest, request.into_body(), from);
-            staged.inspect_err(|_| {
-                self.0.observer.observe(StoreEvent::CorruptBlob { from, digest: record.digest });
-            })?;
-        } else {
-            let carried = source == Source::Carried;
-            let timeout = if carried { self.0.carrier_timeout(record.bytes) } else { Duration::ZERO };
-            self.0.take_provided(record.digest, timeout).await;
-        }
-        let parameters = self.0.exchange.fetch(record.digest, record.bytes, &[from]).await?;
-        let Record { id, digest, metadata, .. } = record;
-        let checkpoint = Checkpoint::already_verified(id, digest, parameters, metadata);
+        let provided = match source {
+            Source::Here => None,
+            Source::Carried => {
+                self.0.take_provided(record.digest, self.0.carrier_timeout(record.bytes)).await
+            }
+            Source::There => self.0.take_provided(record.digest, Duration::ZERO).await,
+        };
+        let blob = match provided {
+            Some(blob) => blob,
+            None => self.0.transfers.obtain(from, &record, request).await?,
+        };
+        let checkpoint = Checkpoint::of_record(record, blob);
         checkpoint.within_limits()?;
-        self.0.store(Record::from(&checkpoint), epoch, fills).await
+        self.0.store(checkpoint.record().clone(), epoch, fills).await
     }
 
     fn status(&self) -> Frame {
@@ -166,16 +166,17 @@ impl Inbox {
     }
 
     fn read(&self, request: &Frame) -> Result<Frame, Refusal> {
-        let selector: Selector = wire::decode(&request.head)?;
+        let query: Query = wire::decode(&request.head)?;
         if !self.0.state().election.leads() {
             return Err(Refusal("this node is not the aggregator".into()));
         }
-        Ok(answer(&self.0.find(selector)))
+        Ok(answer(&self.0.find(query)))
     }
 
     async fn forwarded(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let write = async |checkpoint: Checkpoint| self.0.put(checkpoint, from, Carrier::Store).await;
-        forward::answer(from, request, self.0.exchange.blobs(), self.0.observer.as_ref(), write).await
+        let write =
+            async |checkpoint: Checkpoint<PinnedBlob>| self.0.put(checkpoint, from, Carrier::Store).await;
+        forward::answer(from, request, &self.0.transfers, write).await
     }
 }
 
@@ -191,10 +192,11 @@ impl Handler for Inbox {
             wire::BACKUP_ENQUIRE => Ok(self.status()),
             wire::BACKUP_HAND_OVER => self.hand_over(from, &request),
             wire::BACKUP_READ => self.read(&request),
-            wire::BACKUP_FORWARD => self.forwarded(from, request).await,
+            wire::FORWARD_PUT => self.forwarded(from, request).await,
             wire::BACKUP_MEMBERS => self.members(from, &request).await,
             wire::MEMBERSHIP => Ok(answer(&self.0.on_membership(from, wire::decode(&request.head)?).await)),
-            wire::BLOB_PULL => self.0.exchange.on_pull(&request),
+            wire::RECORDS => Ok(forward::list(&self.0.known())),
+            tag if Transfers::takes(tag) => self.0.transfers.handle(from, request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         }
     }

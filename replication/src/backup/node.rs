@@ -5,28 +5,21 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::config::BackupConfig;
 use super::election::{Election, Observed};
-use crate::acknowledged::{Acknowledged, Admission, Record};
+use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::archive::Archive;
-use crate::blob::{Exchange, stall_timeout};
-use crate::checkpoint::{Blob, CheckpointId, Epoch, Held, NodeId, Slot};
+use crate::checkpoint::{Blob, CheckpointId, Epoch, Held, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::members::Members;
 use crate::timers::Timers;
+use crate::transfer::{Transfers, stall_timeout};
 use crate::transport::Transport;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Selector {
-    Newest(Slot),
-    Named(CheckpointId),
-}
 
 /// Key of the highest seen epoch on disk.
 pub(super) const EPOCH: &str = "epoch";
@@ -53,7 +46,7 @@ pub(super) struct State {
 pub(super) struct Node {
     pub(super) config: BackupConfig,
     pub(super) transport: Arc<dyn Transport>,
-    pub(super) exchange: Exchange,
+    pub(super) transfers: Arc<Transfers>,
     pub(super) timers: Timers,
     /// The last bytes that the caller has provided.
     pub(super) provided: watch::Sender<Option<Blob>>,
@@ -161,35 +154,48 @@ impl Node {
         let (admission, mut released) =
             if fills { state.acknowledged.fill(record) } else { state.acknowledged.overrule(record, epoch) };
         if admission == Admission::New {
-            self.exchange.blobs().refer(digest);
+            self.transfers.blobs().refer(id, digest);
             self.observer.observe(StoreEvent::Applied { id, digest, bytes });
             released.extend(state.acknowledged.replace_older(id, self.config.retained));
         }
         self.archive.save(&state.acknowledged, [id.slot]);
         // Only after the rows that refer to them are gone.
         for digest in released {
-            self.exchange.blobs().release(digest);
+            self.transfers.blobs().release(digest);
         }
         admission.into_result(id)
     }
 
     /// Finds a checkpoint, without the pending writes of this node.
-    pub(super) fn find(&self, selector: Selector) -> Option<Record> {
+    pub(super) fn find(&self, query: Query) -> Option<Record> {
         let State { acknowledged, pending, .. } = &*self.state();
-        match selector {
-            Selector::Newest(slot) => {
+        match query {
+            Query::Newest(slot) => {
                 acknowledged.newest_first(slot).find(|record| !pending.contains(&record.id)).cloned()
             }
-            Selector::Named(id) => {
-                acknowledged.find(id).filter(|record| !pending.contains(&record.id)).cloned()
-            }
+            Query::Named(id) => acknowledged.find(id).filter(|record| !pending.contains(&record.id)).cloned(),
         }
+    }
+
+    /// The checkpoints that this node holds, without its pending writes.
+    pub(super) fn known(&self) -> Vec<Record> {
+        let State { acknowledged, pending, .. } = &*self.state();
+        acknowledged.records().filter(|record| !pending.contains(&record.id)).cloned().collect()
+    }
+
+    /// The nodes that get the bytes of a checkpoint which this one writes.
+    pub(super) fn receivers(&self) -> Vec<NodeId> {
+        let (connected, state) = (self.connected(), self.state());
+        let mut receivers = state.election.candidates(&connected);
+        receivers.retain(|node| Some(*node) != state.leaving);
+        receivers.truncate(self.config.backups as usize);
+        receivers
     }
 
     pub(super) fn held(&self) -> Option<Held> {
         let State { acknowledged, pending, .. } = &*self.state();
-        let blobs = self.exchange.blobs();
-        let here = |record: &&Record| !pending.contains(&record.id) && blobs.get(record.digest).is_some();
+        let blobs = self.transfers.blobs();
+        let here = |record: &&Record| !pending.contains(&record.id) && blobs.holds(record.digest);
         acknowledged
             .newest_first(Slot::Global)
             .find(here)

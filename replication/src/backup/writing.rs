@@ -8,11 +8,12 @@ use futures_util::stream::FuturesUnordered;
 
 use super::network::{Source, StoreRequest};
 use super::node::Node;
-use crate::acknowledged::{Admission, Record};
-use crate::blob::{processing_time, provision_timeout};
+use crate::acknowledged::Admission;
+use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, Guarantee, Receipt};
+use crate::transfer::{Transfers, processing_time, provision_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
@@ -26,32 +27,35 @@ impl Node {
         Duration::from_millis(self.config.window.to_ms) + provision_timeout(bytes, self.connected().len() + 1)
     }
 
-    /// Takes the bytes of `digest` if the caller has provided them, or does so before it stalls for `timeout`.
-    pub(super) async fn take_provided(&self, digest: Digest, timeout: Duration) {
-        let blobs = self.exchange.blobs();
+    /// Takes the bytes of `digest` if they have arrived or the caller has provided them, or either happens before
+    /// transfers stall for `timeout`.
+    pub(super) async fn take_provided(&self, digest: Digest, timeout: Duration) -> Option<PinnedBlob> {
+        let blobs = self.transfers.blobs();
         let mut provided = self.provided.subscribe();
         let wanted = |blob: &Option<Blob>| blob.as_ref().is_some_and(|blob| blob.digest() == digest);
-        tokio::select! {
+        let provided = tokio::select! {
             biased;
-            _ = blobs.arrival(digest) => {}
-            Ok(blob) = provided.wait_for(wanted) => blob.iter().for_each(|blob| blobs.provide(blob)),
-            () = std::future::ready(()), if timeout.is_zero() => {}
-            () = self.timers.stalled(None, timeout) => {}
-        }
+            blob = blobs.arrival(digest) => return Some(blob),
+            Ok(blob) = provided.wait_for(wanted) => blob.clone(),
+            () = std::future::ready(()), if timeout.is_zero() => None,
+            () = self.timers.stalled(None, timeout) => None,
+        };
+        blobs.import(&provided?).await.ok()
     }
 
     /// Replicates a checkpoint that `from` has written, and acknowledges it.
     pub(super) async fn put(
         &self,
-        checkpoint: Checkpoint,
+        checkpoint: Checkpoint<PinnedBlob>,
         from: NodeId,
         carrier: Carrier,
     ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
-        let record = Record::from(&checkpoint);
+        let record = checkpoint.record().clone();
         let (id, epoch) = (record.id, record.id.epoch);
         self.archive.room().await;
-        let source = match (self.begin(&checkpoint, from)?, carrier) {
+        let is_pending = self.begin(&checkpoint, from)?;
+        let source = match (is_pending, self.transfers.spread(&checkpoint, carrier, self.receivers())) {
             (false, _) => Source::There,
             (true, Carrier::Store) => Source::Here,
             (true, Carrier::Caller) => Source::Carried,
@@ -85,7 +89,7 @@ impl Node {
         if !released.is_empty() {
             self.archive.save(&state.acknowledged, [id.slot]);
         }
-        released.into_iter().for_each(|digest| self.exchange.blobs().release(digest));
+        released.into_iter().for_each(|digest| self.transfers.blobs().release(digest));
         let guarantee = Guarantee::Holders { holders: holders.len() as u32 };
         Ok(Receipt { id, digest, guarantee, holders: holders.into_iter().collect() })
     }
@@ -94,7 +98,7 @@ impl Node {
     async fn hold_and_spread(
         &self,
         epoch: Epoch,
-        checkpoint: &Checkpoint,
+        checkpoint: &Checkpoint<PinnedBlob>,
         source: Source,
     ) -> Result<BTreeSet<NodeId>, StoreError> {
         let held = async { Ok::<_, StoreError>(self.archive.flush().await?) };
@@ -104,7 +108,7 @@ impl Node {
 
     /// Checks that `from` may write this checkpoint now, and inserts it as pending; false if it is
     /// acknowledged already.
-    fn begin(&self, checkpoint: &Checkpoint, from: NodeId) -> Result<bool, StoreError> {
+    fn begin(&self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<bool, StoreError> {
         let id = checkpoint.id();
         let mut state = self.state();
         if state.closed {
@@ -124,20 +128,19 @@ impl Node {
         if state.handing_over {
             return Err(StoreError::Unavailable { reason: "this node is handing over".into() });
         }
-        let record = Record::from(checkpoint);
+        let record = checkpoint.record().clone();
         let (digest, bytes) = (record.digest, record.bytes);
         let (admission, released) = state.acknowledged.insert(record);
         admission.into_result(id)?;
         if admission == Admission::New {
             state.pending.insert(id);
-            self.exchange.blobs().stage(digest, checkpoint.parameters().clone());
-            self.exchange.blobs().refer(digest);
+            self.transfers.blobs().refer(id, digest);
             self.archive.save(&state.acknowledged, [id.slot]);
             self.observer.observe(crate::StoreEvent::Applied { id, digest, bytes });
         }
         // Only after the rows that refer to them are gone.
         for digest in released {
-            self.exchange.blobs().release(digest);
+            self.transfers.blobs().release(digest);
         }
         Ok(state.pending.contains(&id))
     }
@@ -150,16 +153,16 @@ impl Node {
     pub(super) async fn spread(
         &self,
         epoch: Epoch,
-        checkpoint: &Checkpoint,
+        checkpoint: &Checkpoint<PinnedBlob>,
         mut source: Source,
         fills: bool,
     ) -> Result<BTreeSet<NodeId>, StoreError> {
         let wanted = self.config.backups as usize + 1;
         let mut holders = BTreeSet::from([self.local()]);
         let mut timeout = Duration::from_millis(self.config.heartbeat_ms * HEDGE_HEARTBEATS)
-            + processing_time(checkpoint.parameters().len() as u64);
+            + processing_time(checkpoint.blob().size());
         if source == Source::Carried {
-            timeout += self.carrier_timeout(checkpoint.parameters().len() as u64);
+            timeout += self.carrier_timeout(checkpoint.blob().size());
         }
         loop {
             let connected = self.connected();
@@ -212,16 +215,15 @@ impl Node {
         &self,
         backup: NodeId,
         epoch: Epoch,
-        checkpoint: &Checkpoint,
+        checkpoint: &Checkpoint<PinnedBlob>,
         (source, fills): (Source, bool),
     ) -> (NodeId, Result<(), StoreError>) {
-        let request = StoreRequest { epoch, record: Record::from(checkpoint), source, fills };
+        let request = StoreRequest { epoch, record: checkpoint.record().clone(), source, fills };
         let mut frame = Frame::new(wire::BACKUP_STORE, wire::encode(&request));
-        let mut class = Class::Digest;
         if source == Source::Here {
-            frame = frame.with_segment(checkpoint.parameters().clone());
-            class = Class::Blob;
+            frame = Transfers::attach(frame, checkpoint.blob());
         }
+        let class = if frame.body.is_empty() { Class::Digest } else { Class::Blob };
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let answer = match self.transport.request(backup, class, frame).await {
             Ok(response) => wire::decode::<Result<(), StoreError>>(&response.head)

@@ -9,8 +9,9 @@ use std::fmt::Write as _;
 use serde::{Deserialize, Serialize};
 
 use super::election::MAX_COUNTER;
-use crate::acknowledged::Record;
-use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase, Slot};
+use crate::checkpoint::{
+    CheckpointId, Digest, Epoch, MAX_CHECKPOINT_BYTES, Metadata, NodeId, Phase, Record, Slot,
+};
 use crate::wire;
 
 /// Limit on one value in gossip state, in bytes.
@@ -51,13 +52,13 @@ impl Announcement {
     pub(super) fn writer(&self) -> NodeId {
         match self.id.slot {
             Slot::Worker { node, .. } => node,
-            Slot::Global | Slot::Part(_) => self.id.epoch.node,
+            Slot::Global | Slot::Part(_) | Slot::Named(_) => self.id.epoch.node,
         }
     }
 
     /// Whether such a checkpoint is possible. Its writer need not be a member any more.
     pub(super) fn plausible(&self) -> bool {
-        self.bytes <= MAX_PARAMETER_BYTES && self.id.epoch.counter <= MAX_COUNTER
+        self.bytes <= MAX_CHECKPOINT_BYTES && self.id.epoch.counter <= MAX_COUNTER
     }
 
     /// Encodes the announcement as a value of gossip state.

@@ -1,11 +1,10 @@
-//! One node of a large cluster, for benchmarks: it reads the announcements of its peers, plans what to fetch,
-//! and serves chunks. Nothing is sent.
+//! One node of a large cluster, for benchmarks: it reads the announcements of its peers and plans what to fetch.
+//! Nothing is sent.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::runtime::Runtime;
@@ -16,15 +15,14 @@ use super::announce::{Announcement, metadata_digest};
 use super::config::GossipConfig;
 use super::core::{Core, Peer};
 use super::detector::Detector;
-use super::fetch::{CHUNK_BYTES, Fetch, Step};
-use super::messages::PullRequest;
+use super::fetch::{Fetch, Step};
+
 use super::recovery::Recovered;
 use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Epoch, Metadata, NodeId, Phase, Slot};
+use crate::config::Site;
 use crate::event::Silent;
-use crate::timers::Timers;
-use crate::transport::Frame;
+use crate::transfer::Transfers;
 use crate::transport::channel::{ChannelNetwork, LinkSpec};
-use crate::wire;
 
 const LOCAL: NodeId = NodeId(1);
 const WRITER: NodeId = NodeId(2);
@@ -64,17 +62,15 @@ impl Neighbourhood {
         let config = GossipConfig::example(gossip, nodes);
         let core = runtime.block_on(async {
             let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
-            let Ok(recovered) = Recovered::read(&config, LOCAL, false, None).await else {
+            let Ok(transfers) = Transfers::open(&Site::new(transport.clone(), Arc::new(Silent))) else {
+                panic!("no storage, no error")
+            };
+            let Ok(recovered) = Recovered::read(&config, LOCAL, false, (None, transfers.blobs())).await
+            else {
                 panic!("no storage, no error")
             };
             let rng = ChaCha8Rng::seed_from_u64(1);
-            Arc::new(Core::new(
-                config,
-                (transport.clone(), Timers::new(transport), Arc::new(Silent)),
-                recovered,
-                1,
-                rng,
-            ))
+            Arc::new(Core::new(config, (transport, transfers, Arc::new(Silent)), recovered, 1, rng))
         });
         for peer in core.state().peers.values_mut() {
             *peer = Peer { connected: true, alive: Some(true), ..Peer::default() };
@@ -103,41 +99,17 @@ impl Neighbourhood {
         self
     }
 
-    /// Plans the fetch of all missing checkpoints, as if each chunk arrived at once. Returns the number of
-    /// chunks.
+    /// Chooses a source for each missing checkpoint. Returns the number of those that have one.
     #[must_use]
     pub fn plan(&self) -> usize {
         let now = Instant::now();
-        let mut chunks = 0;
-        for announced in self.core.missing() {
-            let mut fetch = Fetch::new(announced.bytes, announced.writer());
-            loop {
-                let holders = self.core.sources(&announced);
-                let step = fetch.next(&holders, now, &mut self.core.state().rng);
-                let Step::Ask { peer, offset, .. } = step else { break };
-                fetch.received(peer, CHUNK_BYTES.min(announced.bytes - offset));
-                chunks += 1;
-            }
-        }
-        chunks
-    }
-
-    /// Adds `bytes` to those that this node holds.
-    #[must_use]
-    pub fn holding(self, bytes: &Bytes) -> Self {
-        self.core.blobs.stage(Digest::of(bytes), bytes.clone());
-        self
-    }
-
-    /// Serves all chunks of a digest to one peer. Returns the bytes served.
-    #[must_use]
-    pub fn serve(&self, digest: Digest, bytes: u64) -> usize {
-        let chunks = (0..bytes).step_by(CHUNK_BYTES as usize);
-        let served = chunks.map(|offset| {
-            let request =
-                Frame::new(wire::GOSSIP_PULL, wire::encode(&PullRequest { digest, offset, insist: true }));
-            self.core.on_pull(WRITER, &request).map_or(0, |answer| answer.body_len())
-        });
-        served.sum()
+        let has_source = |announced: &Announcement| {
+            let holders = self.core.sources(announced);
+            matches!(
+                Fetch::new(announced.writer()).next(&holders, now, &mut self.core.state().rng),
+                Step::Ask { .. }
+            )
+        };
+        self.core.missing().into_iter().filter(has_source).count()
     }
 }

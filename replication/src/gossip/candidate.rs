@@ -15,10 +15,10 @@ use super::catalogue::Learned;
 use super::core::{Core, State};
 use super::election::Decision;
 use super::messages::{PromiseRequest, PromiseResponse};
-use crate::blob::stall_timeout;
 use crate::checkpoint::{Epoch, NodeId, Slot};
 use crate::lifeline::Follower;
 use crate::members::Members;
+use crate::transfer::stall_timeout;
 use crate::transport::{Class, Frame};
 use crate::wire;
 

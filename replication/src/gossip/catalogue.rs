@@ -9,11 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::announce::{Announcement, Order, metadata_digest, order};
-use crate::acknowledged::Record;
-use crate::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot};
 
 /// Most slots that are kept: enough for every tensor of a large model for every worker.
-const MAX_SLOTS: usize = 16_384;
+pub(super) const MAX_SLOTS: usize = 16_384;
 
 /// Fewest checkpoints of a slot that a node knows: the one that is here, and the one that is on its way.
 const LEAST_KNOWN: usize = 2;
@@ -198,6 +197,11 @@ impl Catalogue {
         self.slots.get(&slot).into_iter().flat_map(BTreeMap::values).rev()
     }
 
+    /// The slots with known checkpoints, in order.
+    pub(super) fn slots(&self) -> impl Iterator<Item = Slot> {
+        self.slots.keys().copied()
+    }
+
     /// Every known checkpoint, by slot, oldest first.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.slots.values().flat_map(BTreeMap::values)
@@ -217,15 +221,16 @@ impl Catalogue {
         self.newest_first(Slot::Global).find(|entry| entry.held)
     }
 
-    /// The checkpoints that this node announces, at most `limit`: all global ones that it holds, then the
-    /// newest one of each other slot.
+    /// The checkpoints that this node announces. At most `limit` of them are the global ones that it holds, and then the
+    /// newest one of each part. Beyond that it announces the newest one of every named slot.
     pub(super) fn to_announce(&self, limit: usize) -> Vec<Announcement> {
         let global = self.newest_first(Slot::Global).filter(|entry| entry.held);
         let others = self.slots.iter().filter(|(slot, _)| **slot != Slot::Global);
         let newest = others.filter_map(|(_, entries)| entries.values().rev().find(|entry| entry.held));
-        let mut newest: Vec<Announcement> = newest.map(|entry| entry.announced).collect();
-        newest.sort_by_key(|announced| std::cmp::Reverse((announced.order(), announced.id.slot)));
-        global.map(|entry| entry.announced).chain(newest).take(limit).collect()
+        let (named, mut parts): (Vec<Announcement>, Vec<Announcement>) =
+            newest.map(|entry| entry.announced).partition(|announced| announced.id.slot.is_state());
+        parts.sort_by_key(|announced| std::cmp::Reverse((announced.order(), announced.id.slot)));
+        global.map(|entry| entry.announced).chain(parts).take(limit).chain(named).collect()
     }
 }
 

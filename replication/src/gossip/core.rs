@@ -21,13 +21,13 @@ use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
 use super::recovery::{Recovered, keep_promises, keep_slot};
 use crate::archive::Archive;
-use crate::blob::Blobs;
+use crate::blobs::Blobs;
 use crate::changes::Changes;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
 use crate::event::{Observer, StoreEvent};
 use crate::members::{Members, Place};
-use crate::swarm;
 use crate::timers::Timers;
+use crate::transfer::{Transfers, swarm};
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
 
@@ -91,8 +91,6 @@ pub(super) struct State {
     /// The checkpoint from which this node continues as aggregator.
     pub(super) base: Option<CheckpointId>,
     pub(super) fetching: BTreeSet<Digest>,
-    /// See [`RumourResponse::pulled`].
-    pub(super) pulled: u8,
     pub(super) rng: ChaCha8Rng,
     pub(super) handing_over: Option<Epoch>,
     suspected: Option<Epoch>,
@@ -111,6 +109,7 @@ pub(super) struct Core {
     pub(super) observer: Arc<dyn Observer>,
     pub(super) archive: Archive,
     pub(super) blobs: Blobs,
+    pub(super) transfers: Arc<Transfers>,
     pub(super) changes: Changes,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
     /// Held during a change of the membership, so that there is one at a time.
@@ -130,7 +129,7 @@ impl State {
         let inherited = self.election.is_linear()
             && self.election.is_aggregator()
             && !matches!(slot, Slot::Worker { .. })
-            && self.catalogue.fits_announcement(MAX_ANNOUNCED);
+            && (matches!(slot, Slot::Named(_)) || self.catalogue.fits_announcement(MAX_ANNOUNCED));
         let since = self.election.current().filter(|_| inherited);
         let entries = self.catalogue.newest_first(slot);
         entries
@@ -188,13 +187,13 @@ impl State {
 impl Core {
     pub(super) fn new(
         config: GossipConfig,
-        (transport, timers, observer): (Arc<dyn Transport>, Timers, Arc<dyn Observer>),
+        (transport, transfers, observer): (Arc<dyn Transport>, Arc<Transfers>, Arc<dyn Observer>),
         recovered: Recovered,
         score: u32,
         rng: ChaCha8Rng,
     ) -> Self {
         let local = transport.local();
-        let Recovered { archive, blobs, catalogue, promises, members, .. } = recovered;
+        let Recovered { archive, catalogue, promises, members, .. } = recovered;
         let cluster = (members.len(), config.linear());
         let election = Election::new(local, cluster, config.interval(), promises, Instant::now());
         let freshest = catalogue.held_global().map(|entry| entry.announced.order());
@@ -214,7 +213,7 @@ impl Core {
             committed: None,
             base: None,
             fetching: BTreeSet::new(),
-            pulled: 0,
+
             rng,
             handing_over: None,
             suspected: None,
@@ -226,10 +225,11 @@ impl Core {
             config,
             local,
             transport,
-            timers,
+            timers: transfers.timers().clone(),
             observer,
             archive,
-            blobs,
+            blobs: transfers.blobs().clone(),
+            transfers,
             changes: Changes::default(),
             aggregator: watch::Sender::new(None),
             changing: tokio::sync::Mutex::new(()),
@@ -264,6 +264,7 @@ impl Core {
         self.state().closed = true;
         background.abort_all();
         drop(background);
+        self.transfers.close();
         self.changes.notify();
     }
 
@@ -316,16 +317,12 @@ impl Core {
     /// The bytes of `digest` may be here: marks the checkpoints that are complete with them as held, and
     /// acknowledges them to their writers.
     pub(super) fn bytes_arrived(self: &Arc<Self>, digest: Digest) {
-        if self.blobs.get(digest).is_none() {
-            return;
-        }
+        let Some(_pinned) = self.blobs.get(digest) else { return };
         let held = {
             let mut state = self.state();
             let held = state.catalogue.arrived(digest, self.local);
-            if !held.is_empty() {
-                self.blobs.refer(digest);
-            }
             for announced in &held {
+                self.blobs.refer(announced.id, digest);
                 // A candidate that was promised a later epoch may count on what this node held then. The writer waits until
                 // enough others have the new checkpoint.
                 let is_fenced = state.election.fences(announced.id.epoch).is_some();

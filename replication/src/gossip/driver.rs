@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::MAX_ANNOUNCED;
 use super::announce::{Announcement, epoch_to_text, parse_epoch};
+use super::catalogue::MAX_SLOTS;
 use super::config::GossipConfig;
 use super::core::Core;
 use super::detector::{PauseGuard, Silence, Suspicions};
@@ -77,7 +78,7 @@ struct PeerGossip {
 
 impl PeerGossip {
     fn read(life: u64, state: &NodeState) -> Self {
-        let holds = state.iter_prefix(RECORD).take(MAX_ANNOUNCED);
+        let holds = state.iter_prefix(RECORD).take(MAX_ANNOUNCED + MAX_SLOTS);
         Self {
             version: (life, state.max_version()),
             score: state.get(SCORE).and_then(|score| score.parse().ok()),

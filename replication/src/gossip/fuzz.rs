@@ -2,8 +2,8 @@
 
 use super::announce::{Announcement, MAX_VALUE_BYTES, epoch_to_text, parse_epoch};
 use super::messages::{
-    HandOver, Have, MembersResponse, MembersUpdate, PromiseRequest, PromiseResponse, PullRequest,
-    PullResponse, Rumour, RumourResponse, Yield,
+    HandOver, Have, MembersResponse, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse,
+    Yield,
 };
 use super::network::Addresses;
 use crate::checkpoint::{CheckpointId, Epoch, Metadata, NodeId};
@@ -15,7 +15,6 @@ pub(crate) fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::GOSSIP_MESSAGE => gossip_message(&frame.head),
         wire::GOSSIP_RUMOUR => stable(frame, again::<Rumour>),
         wire::GOSSIP_HAVE => stable(frame, again::<Have>),
-        wire::GOSSIP_PULL => stable(frame, again::<PullRequest>),
         wire::GOSSIP_DESCRIBE => stable(frame, again::<CheckpointId>),
         wire::GOSSIP_PROMISE => stable(frame, again::<PromiseRequest>),
         wire::GOSSIP_CLAIM => stable(frame, again::<Epoch>),
@@ -30,7 +29,6 @@ pub(crate) fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::GOSSIP_MESSAGE => gossip_message(&frame.head),
         wire::GOSSIP_RUMOUR | wire::GOSSIP_HAVE => stable(frame, again::<RumourResponse>),
-        wire::GOSSIP_PULL => stable(frame, again::<PullResponse>),
         wire::GOSSIP_DESCRIBE => stable(frame, again::<Option<Metadata>>),
         wire::GOSSIP_PROMISE => stable(frame, again::<PromiseResponse>),
         wire::GOSSIP_MEMBERS => stable(frame, again::<MembersResponse>),

@@ -14,6 +14,7 @@ use super::messages::{
 use super::network::Bridge;
 use crate::checkpoint::{Epoch, NodeId};
 use crate::event::StoreEvent;
+use crate::transfer::Transfers;
 use crate::transport::{Frame, Handler, Refusal};
 use crate::wire;
 
@@ -29,7 +30,8 @@ impl Handler for Inbox {
             wire::GOSSIP_MESSAGE => self.bridge.on_message(from, request).await,
             wire::GOSSIP_RUMOUR => self.on_rumour(from, wire::decode(&request.head)?),
             wire::GOSSIP_HAVE => self.on_have(from, wire::decode(&request.head)?),
-            wire::GOSSIP_PULL => self.core.on_pull(from, &request),
+            wire::BLOB_PULL => self.core.on_pull(from, wire::decode(&request.head)?).await,
+            tag if Transfers::takes(tag) => self.core.transfers.handle(from, request).await,
             wire::GOSSIP_DESCRIBE => self.core.on_describe(&request),
             wire::GOSSIP_PROMISE => self.on_promise_request(from, wire::decode(&request.head)?).await,
             wire::GOSSIP_CLAIM => self.on_claim(from, wire::decode(&request.head)?),
@@ -66,7 +68,8 @@ impl Inbox {
     fn on_rumour(&self, from: NodeId, rumour: Rumour) -> Result<Frame, Refusal> {
         let announced = rumour.announced;
         let fenced_by = self.core.state().election.fences(announced.id.epoch);
-        let pulled = self.core.state().pulled;
+        let is_fetching = !self.core.state().fetching.is_empty();
+        let pulled = if is_fetching { self.core.transport.progress(None) as u8 } else { 0 };
         let respond = |fenced_by| Ok(Frame::new(0, wire::encode(&RumourResponse { fenced_by, pulled })));
         if fenced_by.is_some() {
             return respond(fenced_by);

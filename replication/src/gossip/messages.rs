@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::announce::Announcement;
-use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
 use crate::members::{Members, Place};
 
 /// Largest metadata that is sent with a rumour, in bytes.
@@ -27,7 +27,7 @@ pub(super) struct Rumour {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct RumourResponse {
     pub(super) fenced_by: Option<Epoch>,
-    /// Chunks that the receiver has pulled, modulo 256. Shows a writer the progress of transfers between other nodes.
+    /// Changes while the receiver pulls bytes. Shows a writer the progress of transfers between other nodes.
     pub(super) pulled: u8,
 }
 
@@ -38,25 +38,6 @@ pub(super) struct Have {
     pub(super) digest: Digest,
     /// The configuration of the sender.
     pub(super) members: Place,
-}
-
-/// Requests a chunk of a checkpoint.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct PullRequest {
-    pub(super) digest: Digest,
-    pub(super) offset: u64,
-    /// No other holder serves it.
-    pub(super) insist: bool,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) enum PullResponse {
-    /// The chunk is in the frame's body.
-    Chunk,
-    /// The receiver is busy: ask again later, or ask one of these holders.
-    Busy { holders: Vec<NodeId> },
-    /// The receiver does not hold the bytes.
-    NotHere,
 }
 
 /// A candidate requests a promise of its epoch.

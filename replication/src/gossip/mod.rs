@@ -49,17 +49,20 @@ use self::core::{Core, MESSAGE_TIMEOUT};
 pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
 use self::messages::HandOver;
 pub use self::settings::{GOSSIP, Gossip};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
+use crate::acknowledged::Query;
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::lifeline::Follower;
 use crate::members;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
+use crate::transfer::Transfers;
 use crate::transport::{Class, Frame, TransportError};
 use crate::wire;
 
-/// Most checkpoints that a node announces in its gossip state.
+/// Most checkpoints that a node announces in its gossip state, beside those of named slots.
 const MAX_ANNOUNCED: usize = 64;
 
 /// How long a leadership transfer may take, beyond two detection timeouts.
@@ -92,7 +95,7 @@ impl GossipStore {
     }
 
     async fn start(config: GossipConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
-        let timers = site.timers();
+        let transfers = Transfers::open(&site)?;
         let Site { transport, supervisor, observer, resources, storage, lifeline, joins, replaces, .. } =
             site;
         let (local, mut config) = (transport.local(), config);
@@ -103,12 +106,19 @@ impl GossipStore {
         }
         let addresses = network::Addresses::new(&config.nodes);
         addresses.learn(local);
-        let recovered = recovery::Recovered::read(&config, local, joins, storage).await?;
+        let recovered =
+            recovery::Recovered::read(&config, local, joins, (storage, transfers.blobs())).await?;
         let id = network::Addresses::id(local, recovered.life);
         let rng = ChaCha8Rng::seed_from_u64(config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let chitchat = driver::chitchat_config(&config, id);
         let score = resources.score();
-        let core = Arc::new(Core::new(config, (transport.clone(), timers, observer), recovered, score, rng));
+        let core = Arc::new(Core::new(
+            config,
+            (transport.clone(), transfers.clone(), observer),
+            recovered,
+            score,
+            rng,
+        ));
         let (bridge, ends) = network::Bridge::new(addresses.clone());
         transport.serve(Arc::new(inbox::Inbox { core: core.clone(), bridge: bridge.clone() }));
         let mut tasks = JoinSet::new();
@@ -138,6 +148,7 @@ impl GossipStore {
             },
         };
         tasks.spawn(gossiping.supervise("gossip", driver.run()));
+        tasks.spawn(transfers.maintain());
         tasks.spawn(candidate::run(core.clone()));
         tasks.spawn(membership::run(core.clone()));
         if joins {
@@ -151,16 +162,46 @@ impl GossipStore {
         Ok(Arc::new(Self { core, tasks: Mutex::new(tasks) }))
     }
 
-    /// Bytes of the checkpoints in the memory of this node.
+    /// Bytes of the checkpoints in this node's chunk store.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.core.blobs.total_bytes()
     }
 
-    async fn read(&self, announced: &Announcement) -> Option<Checkpoint> {
+    async fn read(&self, announced: &Announcement) -> Option<Checkpoint<PinnedBlob>> {
         let parameters = self.core.bytes(announced).await?;
         let metadata = self.core.state().catalogue.find(announced.id)?.metadata.clone()?;
-        Some(Checkpoint::already_verified(announced.id, announced.digest, parameters, metadata))
+        Some(Checkpoint::pinned(announced.id, parameters, metadata))
+    }
+
+    async fn open_newest(&self, slot: Slot) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let deadline = self.read_deadline();
+        loop {
+            let known: Vec<Announcement> = self.core.state().newest_first(slot).copied().collect();
+            for announced in &known {
+                if let Some(checkpoint) = self.read(announced).await {
+                    let mut state = self.core.state();
+                    if slot == Slot::Global && state.election.is_aggregator() {
+                        state.base = state.base.max(Some(announced.id));
+                    }
+                    return Ok(Some(checkpoint));
+                }
+            }
+            let Some(newest) = known.first() else { return Ok(None) };
+            self.pause_until(deadline, newest).await?;
+        }
+    }
+
+    async fn open_named(&self, id: CheckpointId) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let deadline = self.read_deadline();
+        loop {
+            let known = self.core.state().catalogue.find(id).map(|entry| entry.announced);
+            let Some(announced) = known else { return Ok(None) };
+            if let Some(checkpoint) = self.read(&announced).await {
+                return Ok(Some(checkpoint));
+            }
+            self.pause_until(deadline, &announced).await?;
+        }
     }
 
     fn read_deadline(&self) -> Instant {
@@ -266,43 +307,40 @@ impl GossipStore {
 
 #[async_trait]
 impl CheckpointStore for GossipStore {
-    async fn put_carried(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
+    fn blobs(&self) -> &Blobs {
+        &self.core.blobs
+    }
+
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
         self.core.put(checkpoint, carrier).await
     }
 
     fn provide(&self, blob: Blob) {
-        self.core.blobs.provide(&blob);
-        self.core.bytes_arrived(blob.digest());
+        let digest = blob.digest();
+        self.core.blobs.provide(blob);
+        self.core.bytes_arrived(digest);
     }
 
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
-        let deadline = self.read_deadline();
-        loop {
-            let known: Vec<Announcement> = self.core.state().newest_first(slot).copied().collect();
-            for announced in &known {
-                if let Some(checkpoint) = self.read(announced).await {
-                    let mut state = self.core.state();
-                    if slot == Slot::Global && state.election.is_aggregator() {
-                        state.base = state.base.max(Some(announced.id));
-                    }
-                    return Ok(Some(checkpoint));
-                }
-            }
-            let Some(newest) = known.first() else { return Ok(None) };
-            self.pause_until(deadline, newest).await?;
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        match query {
+            Query::Newest(slot) => self.open_newest(slot).await,
+            Query::Named(id) => self.open_named(id).await,
         }
     }
 
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
-        let deadline = self.read_deadline();
-        loop {
-            let known = self.core.state().catalogue.find(id).map(|entry| entry.announced);
-            let Some(announced) = known else { return Ok(None) };
-            if let Some(checkpoint) = self.read(&announced).await {
-                return Ok(Some(checkpoint));
-            }
-            self.pause_until(deadline, &announced).await?;
-        }
+    fn known(&self) -> Vec<Record> {
+        let state = self.core.state();
+        let record = |&Announcement { id, digest, bytes, .. }: &Announcement| {
+            Some(Record { id, digest, bytes, metadata: state.catalogue.find(id)?.metadata.clone()? })
+        };
+        let mut records: Vec<Record> =
+            state.catalogue.slots().flat_map(|slot| state.newest_first(slot)).filter_map(record).collect();
+        records.sort_by_key(|record| (record.id.slot, record.id));
+        records
     }
 
     fn held(&self) -> Option<Held> {
@@ -316,13 +354,7 @@ impl CheckpointStore for GossipStore {
     }
 
     fn candidates(&self) -> Vec<NodeId> {
-        let mut live = self.core.state().live_members(self.core.local);
-        live.remove(&self.core.local);
-        live.into_iter().collect()
-    }
-
-    fn holds(&self, digest: Digest) -> bool {
-        self.core.blobs.get(digest).is_some()
+        self.core.candidates()
     }
 
     fn progress(&self) -> u64 {

@@ -4,18 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
 use rand::seq::IndexedRandom;
 use tokio::time::Instant;
 
 use super::announce::Announcement;
 use super::core::{Core, MESSAGE_TIMEOUT};
-use super::fetch::{CHUNK_BYTES, Fetch, Step};
-use super::messages::{MAX_REFERRALS, PullRequest, PullResponse};
-use crate::blob::{processing_time, provision_timeout, stall_timeout};
-use crate::checkpoint::{Blob, CheckpointId, Metadata, NodeId};
+use super::fetch::{Fetch, Step};
+use super::messages::MAX_REFERRALS;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{CheckpointId, Metadata, NodeId};
 use crate::event::StoreEvent;
-use crate::transport::frame::MAX_UNPROVEN_BYTES;
+use crate::transfer::protocol::{Pull, Pulled};
+use crate::transfer::{PullError, processing_time, provision_timeout, stall_timeout};
+
 use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
@@ -53,16 +54,20 @@ impl Core {
                 return;
             }
         }
-        let core = self.clone();
+        let (core, queued) =
+            (self.clone(), self.transfers.enqueue(self.local, announced.id, announced.bytes));
         self.spawn(async move {
             if carried {
                 let timeout = provision_timeout(announced.bytes, core.state().members.len());
                 let known = || core.state().catalogue.find(announced.id).is_some();
-                core.blobs.is_overdue(&core.timers, digest, timeout, known).await;
+                core.transfers.is_overdue(digest, timeout, known).await;
             }
-            if core.describe(&announced).await && core.blobs.get(digest).is_none() {
+            // Keeps the bytes until the catalogue refers to them.
+            let mut _pinned = None;
+            if core.describe(&announced).await && !core.blobs.holds(digest) {
+                queued.turn().await;
                 let timeout = stall_timeout(announced.bytes) * (core.state().members.len() as u32).max(1);
-                let _ = core.timers.transfer(None, timeout, core.pull(&announced)).await;
+                _pinned = core.timers.transfer(None, timeout, core.pull(&announced)).await.ok();
             }
             core.bytes_arrived(digest);
             core.state().fetching.remove(&digest);
@@ -78,19 +83,12 @@ impl Core {
         state.reachable_of(holders)
     }
 
-    /// Sends a request to `peer`. Returns none if it refuses, exceeds the timeout, or becomes suspected.
-    async fn send_request(
-        &self,
-        peer: NodeId,
-        class: Class,
-        request: Frame,
-        timeout: Duration,
-    ) -> Option<Frame> {
-        let request = self.transport.request(peer, class, request);
+    /// Awaits `work`, which depends on `peer`. Returns none if that becomes suspected.
+    async fn unless_suspected<T>(&self, peer: NodeId, work: impl Future<Output = T>) -> Option<T> {
         let suspected = || !self.state().live(self.local).contains(&peer);
         tokio::select! {
             biased;
-            answer = self.timers.transfer(Some(peer), timeout, request) => answer.ok()?.ok(),
+            output = work => Some(output),
             () = self.changes.until(|| suspected().then_some(())) => None,
         }
     }
@@ -105,8 +103,10 @@ impl Core {
             let Some(peer) = left.choose(&mut self.state().rng).copied() else { return false };
             left.retain(|other| *other != peer);
             let request = Frame::new(wire::GOSSIP_DESCRIBE, wire::encode(&announced.id));
-            let answer = self.send_request(peer, Class::Digest, request, MESSAGE_TIMEOUT).await;
-            let Some(response) = answer else { continue };
+            let request = self.transport.request(peer, Class::Digest, request);
+            let answer =
+                self.unless_suspected(peer, self.timers.transfer(Some(peer), MESSAGE_TIMEOUT, request)).await;
+            let Some(Ok(Ok(response))) = answer else { continue };
             if let Ok(Some(metadata)) = wire::decode::<Option<Metadata>>(&response.head) {
                 self.state().catalogue.describe(announced.id, metadata);
             }
@@ -114,129 +114,81 @@ impl Core {
         true
     }
 
-    /// Requests chunks until all bytes are here and match, or no holder is left.
-    async fn pull(self: &Arc<Self>, announced: &Announcement) {
-        let digest = announced.digest;
-        let mut fetch = Fetch::new(announced.bytes, announced.writer());
-        // An announcement is not proof of a size, so no more memory is reserved for it than for the header of
-        // a frame.
-        let mut received = BytesMut::with_capacity(announced.bytes.min(MAX_UNPROVEN_BYTES as u64) as usize);
-        loop {
-            // Whoever sends the bytes to all nodes may have been faster, or a newer checkpoint has taken the place of this one.
-            if self.state().catalogue.find(announced.id).is_none_or(|entry| entry.held) {
-                return;
-            }
-            let holders = self.sources(announced);
-            let step = fetch.next(&holders, Instant::now(), &mut self.state().rng);
-            match step {
-                Step::Stuck => return,
-                Step::WaitUntil(until) => {
-                    tokio::select! {
-                        biased;
-                        _ = self.blobs.arrival(digest) => return,
-                        () = tokio::time::sleep_until(until) => {}
-                    }
-                }
-                Step::Ask { peer, offset, insist } => {
-                    let pull = PullRequest { digest, offset, insist };
-                    self.request_chunk(announced, &mut fetch, &mut received, (peer, pull)).await;
-                }
-                Step::Complete => {
-                    let bytes = std::mem::take(&mut received).freeze();
-                    if let Some(blob) = Blob::verified(digest, bytes) {
-                        self.archive.room().await;
-                        self.blobs.provide(&blob);
-                        return;
-                    }
-                    if let Some(from) = fetch.mismatched() {
-                        self.state().catalogue.not_held_by(digest, from);
-                        self.observer.observe(StoreEvent::CorruptBlob { from, digest });
+    /// Pulls from one holder after the other until all bytes are here, or no holder is left.
+    async fn pull(self: &Arc<Self>, announced: &Announcement) -> Option<PinnedBlob> {
+        let Announcement { id, digest, bytes, .. } = *announced;
+        let pulling = async {
+            let mut fetch = Fetch::new(announced.writer());
+            loop {
+                let holders = self.sources(announced);
+                let step = fetch.next(&holders, Instant::now(), &mut self.state().rng);
+                match step {
+                    Step::Stuck => return None,
+                    Step::WaitUntil(until) => tokio::time::sleep_until(until).await,
+                    Step::Ask { peer, insist } => {
+                        let pulled = self
+                            .unless_suspected(peer, self.transfers.pull(peer, (id, digest, bytes), insist))
+                            .await;
+                        match pulled.unwrap_or(Err(PullError::Unanswered)) {
+                            Ok(blob) => return Some(blob),
+                            Err(PullError::Storage(_)) => return None,
+                            Err(error) => self.on_pull_error(announced, &mut fetch, peer, error),
+                        }
                     }
                 }
             }
+        };
+        let is_replaced = || self.state().catalogue.find(id).is_none().then_some(());
+        tokio::select! {
+            biased;
+            // A swarm or the caller may be faster.
+            blob = self.blobs.arrival(digest) => Some(blob),
+            () = self.changes.until(is_replaced) => None,
+            pulled = pulling => pulled,
         }
     }
 
-    /// Requests one chunk and handles the result.
-    async fn request_chunk(
-        &self,
-        announced: &Announcement,
-        fetch: &mut Fetch,
-        received: &mut BytesMut,
-        (peer, pull): (NodeId, PullRequest),
-    ) {
-        let left = announced.bytes - pull.offset;
-        let request = Frame::new(wire::GOSSIP_PULL, wire::encode(&pull));
-        let timeout = stall_timeout(left.min(CHUNK_BYTES));
-        let Some(response) = self.send_request(peer, Class::Blob, request, timeout).await else {
-            if fetch.failed(peer) {
-                received.clear();
+    fn on_pull_error(&self, announced: &Announcement, fetch: &mut Fetch, peer: NodeId, error: PullError) {
+        let mut state = self.state();
+        if let PullError::Busy(holders) = error {
+            fetch.defer(peer, Instant::now(), BUSY_PAUSE + processing_time(announced.bytes), &mut state.rng);
+            for holder in holders.into_iter().take(MAX_REFERRALS) {
+                if state.peers.contains_key(&holder) && !fetch.is_banned(holder) {
+                    state.catalogue.held_by(announced.id, holder);
+                }
             }
             return;
-        };
-        match wire::decode(&response.head) {
-            Ok(PullResponse::Chunk) if response.body_len() as u64 == left.min(CHUNK_BYTES) => {
-                let chunk = response.into_body();
-                fetch.received(peer, chunk.len() as u64);
-                received.extend_from_slice(&chunk);
-                let mut state = self.state();
-                state.pulled = state.pulled.wrapping_add(1);
-            }
-            Ok(PullResponse::Busy { holders }) => {
-                let pause = BUSY_PAUSE + processing_time(announced.bytes);
-                let mut state = self.state();
-                fetch.defer(peer, Instant::now(), pause, &mut state.rng);
-                for holder in holders.into_iter().take(MAX_REFERRALS) {
-                    if state.peers.contains_key(&holder) && !fetch.is_banned(holder) {
-                        state.catalogue.held_by(announced.id, holder);
-                    }
-                }
-            }
-            // A chunk of the wrong size is not part of these bytes.
-            Ok(PullResponse::NotHere | PullResponse::Chunk) | Err(_) => {
-                if fetch.failed(peer) {
-                    received.clear();
-                }
-                let is_newest = {
-                    let mut state = self.state();
-                    state.catalogue.not_held_by(pull.digest, peer);
-                    let newest = state.catalogue.newest_first(announced.id.slot).next();
-                    newest.is_none_or(|newest| newest.announced.order() <= announced.order())
-                };
-                // Whoever has a newer checkpoint may have given up this one.
-                if is_newest {
-                    self.observer.observe(StoreEvent::FalseClaim { from: peer, digest: pull.digest });
-                }
-            }
+        }
+        fetch.ban(peer);
+        if error != PullError::Unanswered {
+            state.catalogue.not_held_by(announced.digest, peer);
+        }
+        // A node that has a newer checkpoint may have given up this one.
+        let newest =
+            state.catalogue.newest_first(announced.id.slot).next().map(|newest| newest.announced.order());
+        drop(state);
+        if error == PullError::NotHere && newest <= Some(announced.order()) {
+            self.observer.observe(StoreEvent::FalseClaim { from: peer, digest: announced.digest });
         }
     }
 
-    /// Handles a request for a chunk.
-    pub(super) fn on_pull(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
-        let PullRequest { digest, offset, insist } = wire::decode(&request.head)?;
-        let answer = |pulled: &PullResponse| Frame::new(0, wire::encode(pulled));
-        let Some(bytes) = self.blobs.get(digest) else { return Ok(answer(&PullResponse::NotHere)) };
-        let total = bytes.len() as u64;
-        if offset > total {
-            return Err(Refusal(format!("offset {offset} is beyond the {total} bytes of {digest}")));
+    /// Serves a pull, unless this node has done its share.
+    pub(super) async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
+        if let Some(total) = self.blobs.get(pull.digest).map(|blob| blob.size()) {
+            let (mut state, upload) = (self.state(), (from, pull.digest));
+            let mut holders = state.catalogue.holders(pull.digest);
+            holders.retain(|holder| *holder != from && *holder != self.local);
+            let left = pull.left_bytes.min(total);
+            if !state.uploads.admit(upload, (left, total), (!holders.is_empty(), pull.insist), Instant::now())
+            {
+                let holders = holders.into_iter().take(MAX_REFERRALS).collect();
+                return Ok(Frame::new(0, wire::encode(&Pulled::Busy { holders })));
+            }
+            if pull.is_last {
+                state.uploads.finished(upload);
+            }
         }
-        let end = total.min(offset + CHUNK_BYTES);
-        let mut state = self.state();
-        let mut holders = state.catalogue.holders(digest);
-        holders.retain(|holder| *holder != from && *holder != self.local);
-        if !state.uploads.admit(
-            (from, digest),
-            (total - offset, total),
-            (!holders.is_empty(), insist),
-            Instant::now(),
-        ) {
-            let holders = holders.into_iter().take(MAX_REFERRALS).collect();
-            return Ok(answer(&PullResponse::Busy { holders }));
-        }
-        if end == total {
-            state.uploads.finished((from, digest));
-        }
-        Ok(answer(&PullResponse::Chunk).with_segment(bytes.slice(offset as usize..end as usize)))
+        self.transfers.on_pull(from, pull).await
     }
 
     /// Handles a request for metadata.
@@ -247,7 +199,7 @@ impl Core {
     }
 
     /// The bytes of a checkpoint, fetched if necessary; none if that fails.
-    pub(super) async fn bytes(self: &Arc<Self>, announced: &Announcement) -> Option<Bytes> {
+    pub(super) async fn bytes(self: &Arc<Self>, announced: &Announcement) -> Option<PinnedBlob> {
         self.fetch(*announced, false);
         self.changes
             .until(|| {

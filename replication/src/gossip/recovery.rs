@@ -9,7 +9,7 @@ use super::catalogue::Catalogue;
 use super::config::GossipConfig;
 use super::election::Promises;
 use crate::archive::{Archive, Opened};
-use crate::blob::Blobs;
+use crate::blobs::Blobs;
 use crate::checkpoint::{NodeId, Slot};
 use crate::members::{self, Members};
 use crate::storage::{Storage, StorageError};
@@ -22,7 +22,7 @@ const LIFE: &str = "life";
 /// The state that a node starts with.
 pub(super) struct Recovered {
     pub(super) archive: Archive,
-    pub(super) blobs: Blobs,
+
     pub(super) catalogue: Catalogue,
     pub(super) promises: Promises,
     pub(super) members: Members,
@@ -40,19 +40,19 @@ impl Recovered {
         config: &GossipConfig,
         local: NodeId,
         joins: bool,
-        storage: Option<Storage>,
+        (storage, blobs): (Option<Storage>, &Blobs),
     ) -> Result<Self, StorageError> {
         let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
         let cluster = format!("gossip among nodes {} with {} holders", nodes.join(", "), config.holders);
         // A refilled store has forgotten its earlier lives, but the peers have not.
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
-        let Opened { archive, rows, blobs } = Archive::open(storage, local, &cluster).await?;
+        let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
         let mut catalogue = Catalogue::new(config.retained);
         for record in rows.into_iter().flat_map(|(_, records)| records) {
             let announced = Announcement::from(&record);
             catalogue.learn(announced, None);
             catalogue.describe(announced.id, record.metadata);
-            if blobs.get(record.digest).is_none() {
+            if !blobs.holds(record.digest) {
                 return Err(archive.damaged(format!("the bytes of {} are gone", record.id)));
             }
             catalogue.arrived(record.digest, local);
@@ -67,7 +67,7 @@ impl Recovered {
         };
         archive.save_state(LIFE, &life);
         archive.flush_state().await?;
-        Ok(Self { archive, blobs, catalogue, promises, members, life })
+        Ok(Self { archive, catalogue, promises, members, life })
     }
 }
 

@@ -9,12 +9,12 @@ use super::core::Core;
 use super::core::State;
 use super::election::Election;
 use super::messages::RumourResponse;
-use crate::acknowledged::Record;
-use crate::blob::stall_timeout;
+
+use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, Guarantee, Receipt};
-use crate::swarm;
+use crate::transfer::{stall_timeout, swarm};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
@@ -22,17 +22,20 @@ impl Core {
     /// Writes a checkpoint, as the aggregator of its epoch or as the worker that owns its slot.
     pub(super) async fn put(
         self: &Arc<Self>,
-        checkpoint: Checkpoint,
+        checkpoint: Checkpoint<PinnedBlob>,
         carrier: Carrier,
     ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
-        let record = Record::from(&checkpoint);
+        let record = checkpoint.record().clone();
         let announced = Announcement::from(&record);
         let (id, epoch) = (announced.id, announced.id.epoch);
         self.admit(&announced)?;
         self.archive.room().await;
-        let parameters = checkpoint.parameters().clone();
-        self.blobs.stage(announced.digest, parameters);
+        let carrier = if epoch.node == self.local {
+            self.transfers.spread(&checkpoint, carrier, self.candidates())
+        } else {
+            carrier
+        };
         self.learn(announced, Some(record.metadata), None);
         let timeout =
             Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(announced.bytes));
@@ -54,6 +57,11 @@ impl Core {
                 Err(StoreError::Unavailable { reason })
             }
         }
+    }
+
+    /// The other live members, in ascending order.
+    pub(super) fn candidates(&self) -> Vec<NodeId> {
+        self.state().live_members(self.local).into_iter().filter(|node| *node != self.local).collect()
     }
 
     /// Checks that this node may write the checkpoint, and that it is newer than what its slot holds.
@@ -190,7 +198,7 @@ fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId
     let before = if id.slot == Slot::Global { state.base? } else { newest.id };
     let later = place > (before.round, before.phase);
     // Parts of a phase that the previous epoch did not finish are written again.
-    let again = id.slot != Slot::Global && place == (before.round, before.phase);
+    let again = !id.slot.is_state() && place == (before.round, before.phase);
     let same_bytes =
         state.catalogue.find(before).is_some_and(|entry| entry.announced.digest == announced.digest);
     let inherited = same_bytes && id.repeats(before);

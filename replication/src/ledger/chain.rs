@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::context::{Turns, Value};
-use crate::acknowledged::{Acknowledged, Admission, Record};
-use crate::checkpoint::{Digest, Epoch, MAX_METADATA_BYTES, MAX_PARAMETER_BYTES, NodeId};
+use crate::acknowledged::{Acknowledged, Admission};
+use crate::checkpoint::{Digest, Epoch, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES, NodeId, Record};
 use crate::transport::signer::{Signature, Signer};
 use crate::wire;
 
@@ -160,7 +160,7 @@ impl Chain {
         } else if !puts.is_empty() || members.is_some() {
             return Err("the first block of an epoch changes nothing else");
         }
-        let of_epoch = |record: &Record| record.id.epoch == *epoch && record.bytes <= MAX_PARAMETER_BYTES;
+        let of_epoch = |record: &Record| record.id.epoch == *epoch && record.bytes <= MAX_CHECKPOINT_BYTES;
         if !puts.iter().all(of_epoch) || (puts.len() > 1 && !fits(puts)) {
             return Err("its checkpoints are of another epoch, or too large");
         }

@@ -15,11 +15,11 @@ use super::context::{Ledger, Proposal, Value};
 use super::core::{Action, Core};
 use super::message::{Entry, Message, checked};
 use super::node::{Caught, Event, Node};
-use crate::blob::provision_timeout;
 use crate::checkpoint::Epoch;
 use crate::event::StoreEvent;
 use crate::lifeline::{self, Follower};
 use crate::storage::StorageError;
+use crate::transfer::provision_timeout;
 
 /// The consensus task of a member.
 pub(super) struct Driver {
@@ -208,9 +208,8 @@ impl Driver {
             self.node.observer.observe(StoreEvent::Refused { from: proposal.node, reason });
             return self.core.step(checked(proposal, false));
         }
-        let blobs = self.node.exchange.blobs();
-        let here =
-            proposal.value.block().content.puts.iter().all(|record| blobs.get(record.digest).is_some());
+
+        let here = self.node.stage(&proposal.value.block().content);
         if here && !self.node.journal.is_durable() {
             return self.core.step(checked(proposal, true));
         }

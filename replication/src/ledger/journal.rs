@@ -15,11 +15,11 @@ use bytes::Bytes;
 use super::chain::{Chain, Position};
 use super::history::{History, Snapshot};
 use super::message::{Certified, Entry};
-use crate::acknowledged::{Acknowledged, Record};
+use crate::acknowledged::Acknowledged;
 use crate::archive::{CHECKPOINTS, NODE_STATE};
-use crate::blob::Blobs;
-use crate::checkpoint::{Epoch, NodeId, Slot};
-use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::blobs::Blobs;
+use crate::checkpoint::{Epoch, NodeId, Record, Slot};
+use crate::storage::{Batch, Storage, StorageError};
 
 pub(super) const POSITION: &str = "ledger_position";
 pub(super) const BLOCKS: &str = "ledger_blocks";
@@ -36,7 +36,7 @@ pub(super) struct Journal(Option<Storage>);
 /// The state that a member finds when it starts.
 pub(super) struct Opened {
     pub(super) journal: Journal,
-    pub(super) blobs: Blobs,
+
     pub(super) chain: Chain,
     pub(super) history: History,
     /// What it said about the next block, in order.
@@ -53,32 +53,24 @@ impl Journal {
     /// # Errors
     /// [`StorageError`]: the file belongs to another node, or its content is invalid.
     pub(super) async fn open(
-        storage: Option<Storage>,
+        (storage, blobs): (Option<Storage>, &Blobs),
         node: NodeId,
         founders: BTreeSet<NodeId>,
         retained: usize,
     ) -> Result<Opened, StorageError> {
         let Some(storage) = storage else {
             let chain = Chain::founded(founders, None, Acknowledged::new(retained));
-            let (journal, blobs) = (Self(None), Blobs::default());
-            return Ok(Opened { journal, blobs, chain, history: History::default(), log: Vec::new() });
+            return Ok(Opened { journal: Self(None), chain, history: History::default(), log: Vec::new() });
         };
         let names: Vec<String> = founders.iter().map(NodeId::to_string).collect();
         storage.claim(node, &format!("the ledger of nodes {}", names.join(", "))).await?;
-        let (table, found) = BlobTable::open(storage.clone())?;
+
         let row = |(slot, records): (Bytes, Bytes)| {
             Ok::<(Slot, VecDeque<Record>), StorageError>((storage.decode(&slot)?, storage.decode(&records)?))
         };
         let rows = storage.load(CHECKPOINTS)?.into_iter().map(row).collect::<Result<Vec<_>, _>>()?;
         let acknowledged = Acknowledged::of_rows(retained, rows);
-        let blobs = Blobs::on_disk(table.clone());
-        for record in acknowledged.records() {
-            blobs.refer(record.digest);
-        }
-        // Others too: this node may have voted for a block because it had its bytes.
-        found.into_iter().for_each(|(digest, bytes)| blobs.stage(digest, bytes));
-        table.sweep();
-
+        acknowledged.records().for_each(|record| blobs.refer(record.id, record.digest));
         let positions: BTreeMap<Bytes, Bytes> = storage.load(POSITION)?.into_iter().collect();
         let chain = match positions.get(POSITION_KEY) {
             Some(position) => Chain::at(storage.decode::<Position>(position)?, acknowledged),
@@ -94,7 +86,7 @@ impl Journal {
         let decode = |(_, entry): (Bytes, Bytes)| storage.decode::<Entry>(&entry);
         let log = storage.load(LOG)?.into_iter().map(decode).collect::<Result<Vec<_>, _>>()?;
         let history = History::of(blocks, snapshot);
-        Ok(Opened { journal: Self(Some(storage)), blobs, chain, history, log })
+        Ok(Opened { journal: Self(Some(storage)), chain, history, log })
     }
 
     pub(super) fn is_durable(&self) -> bool {

@@ -56,18 +56,17 @@ pub(crate) use self::lies::contradict;
 use self::node::{Node, State};
 pub(crate) use self::settings::Everyone;
 pub use self::settings::LEDGER;
-use crate::acknowledged::{Query, Record};
-use crate::blob::{Exchange, stall_timeout};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
+use crate::acknowledged::Query;
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Checkpoint, Epoch, Held, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
-use crate::distribution::Distribution;
 use crate::error::StoreError;
 use crate::forward;
 use crate::lifeline::Follower;
 use crate::members;
 use crate::store::{Carrier, CheckpointStore, Confirmation, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
-use crate::wire;
+use crate::transfer::{Distribution, Transfers, stall_timeout};
 
 /// Messages that wait for the consensus task. A sender waits while there is no room.
 const MAX_EVENTS: usize = 1024;
@@ -103,7 +102,8 @@ impl LedgerStore {
 
     async fn start(mut config: LedgerConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let timers = site.timers();
+        let transfers = Transfers::open(&site)?;
+        let timers = transfers.timers().clone();
         let Site { transport, supervisor, observer, storage, lifeline, joins, replaces, .. } = site;
         let local = transport.local();
         if !config.nodes.contains(&local) {
@@ -113,21 +113,20 @@ impl LedgerStore {
             // Only the founders remain.
             config.nodes.remove(&local);
         }
-        let Opened { journal, blobs, chain, history, log } =
-            Journal::open(storage, local, config.nodes.clone(), config.retained).await?;
+        let Opened { journal, chain, history, log } =
+            Journal::open((storage, transfers.blobs()), local, config.nodes.clone(), config.retained).await?;
         let signer = transport.signer();
         let core = Core::new(local, chain.turns(), signer.clone());
-        let exchange = Exchange::new(transport.clone(), timers.clone(), blobs, observer.clone());
         let pause = Duration::from_millis(config.heartbeat_ms);
         let (events, said) = mpsc::channel(MAX_EVENTS);
         let (caught, caught_up) = mpsc::channel(MAX_EVENTS);
         let node = Arc::new(Node {
-            distribution: Distribution::new(exchange.clone(), transport.clone(), pause),
+            distribution: Distribution::new(transfers.clone(), pause),
             heights: watch::Sender::new(chain.height()),
             config,
             transport: transport.clone(),
             signer,
-            exchange,
+            transfers: transfers.clone(),
             timers,
             journal,
             observer,
@@ -149,6 +148,7 @@ impl LedgerStore {
                 supervisor.fail(&error.to_string());
             }
         });
+        tasks.spawn(transfers.maintain());
         tasks.spawn(heartbeat::run(node.clone()));
         tasks.spawn(catching_up::run(node.clone(), caught));
         if joins {
@@ -158,29 +158,20 @@ impl LedgerStore {
     }
 
     fn find(&self, query: Query) -> Option<Record> {
-        let state = self.node.state();
-        let acknowledged = state.chain.acknowledged();
-        match query {
-            Query::Newest(slot) => acknowledged.newest(slot),
-            Query::Named(id) => acknowledged.find(id),
-        }
-        .cloned()
+        self.node.state().chain.acknowledged().select(query).cloned()
     }
 
     /// Reads what this node knows. Its bytes may still be on their way.
-    async fn read(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
+    async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + self.node.put_timeout(0);
         loop {
             let Some(record) = self.find(query) else { return Ok(None) };
             match self.node.bytes(&record).await {
                 Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
-                    let arrival = self.node.exchange.blobs().arrival(record.digest);
+                    let arrival = self.node.transfers.blobs().arrival(record.digest);
                     let _ = tokio::time::timeout(self.node.heartbeat(), arrival).await;
                 }
-                parameters => {
-                    let Record { id, digest, metadata, .. } = record;
-                    return Ok(Some(Checkpoint::already_verified(id, digest, parameters?, metadata)));
-                }
+                blob => return Ok(Some(Checkpoint::of_record(record, blob?))),
             }
         }
     }
@@ -188,7 +179,15 @@ impl LedgerStore {
 
 #[async_trait]
 impl CheckpointStore for LedgerStore {
-    async fn put_carried(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
+    fn blobs(&self) -> &Blobs {
+        self.node.transfers.blobs()
+    }
+
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
         let (current, local) = (self.node.current(), self.node.local());
         match current {
@@ -196,9 +195,9 @@ impl CheckpointStore for LedgerStore {
                 if !matches!(checkpoint.id().slot, Slot::Worker { node, .. } if node == local) {
                     return Err(StoreError::NotAggregator { current });
                 }
-                let bytes = checkpoint.parameters().len() as u64;
+                let bytes = checkpoint.blob().size();
                 let timeout = self.node.put_timeout(bytes) + stall_timeout(bytes);
-                let to = (self.node.transport.as_ref(), wire::FORWARD_PUT);
+                let to = self.node.transport.as_ref();
                 forward::put_within((&self.node.timers, timeout), to, self.aggregator(), &checkpoint, false)
                     .await
             }
@@ -206,25 +205,21 @@ impl CheckpointStore for LedgerStore {
         }
     }
 
-    fn provide(&self, blob: Blob) {
-        self.node.exchange.blobs().provide(&blob);
-    }
-
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
-        if let Some(epoch) = self.node.led() {
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        if let (Query::Newest(_), Some(epoch)) = (query, self.node.led()) {
             self.node.confirm_lead(epoch).await?;
         }
-        self.read(Query::Newest(slot)).await
+        self.read(query).await
     }
 
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
-        self.read(Query::Named(id)).await
+    fn known(&self) -> Vec<Record> {
+        self.node.state().chain.acknowledged().records().cloned().collect()
     }
 
     fn held(&self) -> Option<Held> {
-        let (state, blobs) = (self.node.state(), self.node.exchange.blobs());
+        let (state, blobs) = (self.node.state(), self.node.transfers.blobs());
         let mut newest = state.chain.acknowledged().newest_first(Slot::Global);
-        let held = newest.find(|record| blobs.get(record.digest).is_some())?;
+        let held = newest.find(|record| blobs.holds(record.digest))?;
         Some(Held { id: held.id, digest: held.digest })
     }
 
@@ -234,10 +229,6 @@ impl CheckpointStore for LedgerStore {
 
     fn candidates(&self) -> Vec<NodeId> {
         self.node.peers().into_iter().collect()
-    }
-
-    fn holds(&self, digest: Digest) -> bool {
-        self.node.exchange.blobs().get(digest).is_some()
     }
 
     fn progress(&self) -> u64 {

@@ -7,9 +7,11 @@ use serde::Serialize;
 
 use super::message::{BLOCKS, CONSENSUS, HEARTBEAT, Message, SNAPSHOT};
 use super::node::{Event, Node};
+use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, NodeId};
 use crate::forward;
 use crate::store::Carrier;
+use crate::transfer::Transfers;
 use crate::transport::{Frame, Handler, Refusal};
 use crate::wire;
 
@@ -72,13 +74,13 @@ impl Handler for Inbox {
             BLOCKS => self.blocks(&request),
             SNAPSHOT => self.snapshot(&request),
             wire::FORWARD_PUT => {
-                let write = async |checkpoint: Checkpoint| node.put(checkpoint, from, Carrier::Store).await;
-                forward::answer(from, request, node.exchange.blobs(), node.observer.as_ref(), write).await
+                let write = async |checkpoint: Checkpoint<PinnedBlob>| {
+                    node.put(checkpoint, from, Carrier::Store).await
+                };
+                forward::answer(from, request, &node.transfers, write).await
             }
             wire::MEMBERSHIP => Ok(answer(&node.on_membership(from, wire::decode(&request.head)?).await)),
-            wire::BLOB_PUSH => node.exchange.on_push(from, request).await,
-            wire::BLOB_PULL => node.exchange.on_pull(&request),
-            wire::BLOB_AWAIT => node.exchange.on_await(&request).await,
+            tag if Transfers::takes(tag) => node.transfers.handle(from, request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         }
     }

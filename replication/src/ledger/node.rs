@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_malachitebft_core_types::Round;
-use bytes::Bytes;
+
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -17,13 +17,13 @@ use super::context::Proposal;
 use super::history::{History, Snapshot};
 use super::journal::Journal;
 use super::message::{CONSENSUS, Certified, Message};
-use crate::acknowledged::{Admission, Record};
-use crate::blob::{Exchange, provision_timeout, stall_timeout};
-use crate::checkpoint::{Epoch, NodeId};
-use crate::distribution::Distribution;
+use crate::acknowledged::Admission;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Epoch, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::timers::Timers;
+use crate::transfer::{Distribution, Transfers, provision_timeout, stall_timeout};
 use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
@@ -84,7 +84,7 @@ pub(super) struct Node {
     pub(super) config: LedgerConfig,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) signer: Arc<dyn Signer>,
-    pub(super) exchange: Exchange,
+    pub(super) transfers: Arc<Transfers>,
     pub(super) timers: Timers,
     pub(super) distribution: Distribution,
     pub(super) journal: Journal,
@@ -248,10 +248,10 @@ impl Node {
         for (record, admission) in content.puts.iter().zip(&changes.admissions) {
             if *admission == Admission::New {
                 let Record { id, digest, bytes, .. } = *record;
-                self.exchange.blobs().refer(digest);
+                self.transfers.blobs().refer(id, digest);
                 self.observer.observe(StoreEvent::Applied { id, digest, bytes });
-                if self.exchange.blobs().get(digest).is_none() {
-                    self.background().spawn(self.clone().complete(record.clone()));
+                if !self.transfers.blobs().holds(digest) {
+                    self.background().spawn(self.complete(record.clone()));
                 }
             }
             while let Some(at) = state.waiting.iter().position(|waiting| waiting.record == *record) {
@@ -263,7 +263,7 @@ impl Node {
         let (discarded, snapshot) = state.history.add(block.clone(), &state.chain);
         self.journal.commit(&state.chain, Some(&block), slots, &discarded, snapshot.as_ref(), logged);
         // Only after the rows that refer to them are gone.
-        changes.released.into_iter().for_each(|digest| self.exchange.blobs().release(digest));
+        changes.released.into_iter().for_each(|digest| self.transfers.blobs().release(digest));
         if changes.new_epoch {
             let began_now = live || state.claimed == Some(content.epoch);
             state.leads = began_now && content.epoch.node == self.local();
@@ -287,13 +287,13 @@ impl Node {
     /// Replaces the state with a later one of other members.
     pub(super) fn install(self: &Arc<Self>, snapshot: Snapshot, chain: Chain, logged: u64) {
         let state = &mut *self.state();
-        let (before, blobs) = (state.chain.acknowledged().clone(), self.exchange.blobs());
+        let (before, blobs) = (state.chain.acknowledged().clone(), self.transfers.blobs());
         state.chain = chain;
         let now = state.chain.acknowledged();
         for record in now.records().filter(|record| before.find(record.id).is_none()) {
-            blobs.refer(record.digest);
-            if blobs.get(record.digest).is_none() {
-                self.background().spawn(self.clone().complete(record.clone()));
+            blobs.refer(record.id, record.digest);
+            if !blobs.holds(record.digest) {
+                self.background().spawn(self.complete(record.clone()));
             }
         }
         let slots: BTreeSet<_> = before.slots().chain(now.slots()).collect();
@@ -319,30 +319,38 @@ impl Node {
     }
 
     /// Fetches the bytes of an acknowledged checkpoint, unless they come by themselves.
-    async fn complete(self: Arc<Self>, record: Record) {
-        let needed = || self.state().chain.acknowledged().refers_to(record.digest);
-        while self
-            .exchange
-            .blobs()
-            .is_overdue(&self.timers, record.digest, self.heartbeat() * 10, needed)
-            .await
-            && self.bytes(&record).await.is_err()
-        {}
+    fn complete(self: &Arc<Self>, record: Record) -> impl Future<Output = ()> + use<> {
+        let (node, queued) = (self.clone(), self.transfers.enqueue(self.local(), record.id, record.bytes));
+        async move {
+            let needed = || node.state().chain.acknowledged().refers_to(record.digest);
+            queued.turn().await;
+            while node.transfers.is_overdue(record.digest, node.heartbeat() * 10, needed).await
+                && node.bytes(&record).await.is_err()
+            {}
+        }
     }
 
-    pub(super) async fn bytes(&self, record: &Record) -> Result<Bytes, StoreError> {
-        self.exchange.bytes_of(record, self.peers(), self.current(), self.config.seed).await
+    pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
+        self.transfers.bytes_of(record, self.peers(), self.current(), self.config.seed).await
+    }
+
+    /// Keeps the bytes of a proposed block until it is decided. Returns whether they are all here.
+    pub(super) fn stage(&self, content: &Content) -> bool {
+        let stage = |record: &Record| {
+            self.transfers.blobs().get(record.digest).map(|blob| blob.stage(Some(record.id)))
+        };
+        content.puts.iter().all(|record| stage(record).is_some())
     }
 
     /// Tells the consensus task that the bytes of a proposed block are here, once they are.
     pub(super) async fn obtain(self: Arc<Self>, proposal: Proposal, height: u64) {
-        let missing = |record: &&Record| self.exchange.blobs().get(record.digest).is_none();
+        let missing = |record: &&Record| !self.transfers.blobs().holds(record.digest);
         let content = &proposal.value.block().content;
         for record in content.puts.iter().filter(missing) {
             // Its writer sends them to everybody.
             let mut wait = provision_timeout(record.bytes, self.config.nodes.len());
             let undecided = || self.state().chain.height() < height;
-            while self.exchange.blobs().is_overdue(&self.timers, record.digest, wait, undecided).await
+            while self.transfers.is_overdue(record.digest, wait, undecided).await
                 && self.bytes(record).await.is_err()
             {
                 wait = self.heartbeat();
@@ -351,7 +359,8 @@ impl Node {
                 return;
             }
         }
-        if self.exchange.blobs().flush().await.is_ok() {
+        self.stage(content);
+        if self.transfers.blobs().flush().await.is_ok() {
             // The task ends with the store.
             let _ = self.events.send(Event::Checked(proposal)).await;
         }

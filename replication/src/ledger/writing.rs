@@ -6,21 +6,22 @@ use tokio::sync::oneshot;
 
 use super::chain::quorum_of;
 use super::node::{Node, Waiting};
-use crate::acknowledged::{Record, may_write};
-use crate::checkpoint::{Checkpoint, NodeId};
-use crate::distribution::Known;
+use crate::acknowledged::may_write;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Checkpoint, NodeId, Record};
 use crate::error::StoreError;
 use crate::store::{Carrier, Guarantee, Receipt};
+use crate::transfer::Known;
 
 impl Node {
     pub(super) async fn put(
         &self,
-        checkpoint: Checkpoint,
+        checkpoint: Checkpoint<PinnedBlob>,
         from: NodeId,
         carrier: Carrier,
     ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
-        let (id, record, current) = (checkpoint.id(), Record::from(&checkpoint), self.current());
+        let (id, record, current) = (checkpoint.id(), checkpoint.record().clone(), self.current());
         may_write(id, (from, self.local()), current)?;
         {
             let state = self.state();
@@ -43,7 +44,7 @@ impl Node {
             () = self.timers.stalled(None, timeout) => {
                 let members = self.state().chain.members().len();
                 let reason = format!("fewer than {} of {members} nodes agreed within {timeout:?}", quorum_of(members));
-                let full = self.exchange.blobs().is_full();
+                let full = self.transfers.blobs().is_full();
                 Err(if full { StoreError::DiskFull { reason } } else { StoreError::Unavailable { reason } })
             }
         }
@@ -51,21 +52,20 @@ impl Node {
 
     async fn replicate(
         &self,
-        checkpoint: &Checkpoint,
+        checkpoint: &Checkpoint<PinnedBlob>,
         record: Record,
         carrier: Carrier,
     ) -> Result<Receipt, StoreError> {
-        let (id, digest, parameters) = (record.id, record.digest, checkpoint.parameters());
-        let blobs = self.exchange.blobs();
+        let (id, digest) = (record.id, record.digest);
+        let blobs = self.transfers.blobs();
         blobs.room().await;
-        blobs.stage(digest, parameters.clone());
+        checkpoint.blob().stage(Some(id));
         let flushed = blobs.flush();
         let known = Known::of(&record, self.state().chain.acknowledged());
         let peers = self.peers();
         let quorum = quorum_of(peers.len() + 1);
         let enough = |holders: &BTreeSet<NodeId>| holders.len() >= quorum;
-        let holders =
-            self.distribution.distribute((&record, parameters), carrier, known, &peers, enough).await;
+        let holders = self.distribution.distribute(checkpoint, carrier, known, &peers, enough).await?;
         flushed.await?;
         let (outcome, decided) = oneshot::channel();
         self.state().waiting.push_back(Waiting { record, outcome });

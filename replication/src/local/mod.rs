@@ -18,16 +18,18 @@ use tokio::time::MissedTickBehavior;
 
 pub(crate) use self::settings::Alone;
 pub use self::settings::{LOCAL, NONE};
-use crate::acknowledged::{Acknowledged, Admission, Query, Record};
+use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::archive::{Archive, Opened};
-use crate::blob::{Blobs, stall_timeout};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, MAX_PARAMETER_BYTES, NodeId, Slot};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, Held, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Resolved, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
+use crate::forward;
 use crate::storage::StorageError;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
-use crate::timers::Timers;
+use crate::transfer::{Transfers, stall_timeout};
+
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -55,7 +57,7 @@ struct Node {
     observer: Arc<dyn Observer>,
     aggregator: watch::Sender<Option<Epoch>>,
     archive: Archive,
-    blobs: Blobs,
+    transfers: Arc<Transfers>,
     state: Mutex<State>,
 }
 
@@ -91,6 +93,7 @@ impl LocalStore {
         if config.heartbeat_ms == 0 {
             return Err(ConfigError::NoHeartbeat);
         }
+        let transfers = Transfers::open(&site)?;
         let Site { transport, observer, storage, joins, .. } = site;
         if joins {
             return Err(ConfigError::FixedMembers);
@@ -100,10 +103,13 @@ impl LocalStore {
             return Err(ConfigError::NotANode(local));
         };
         let cluster = format!("the aggregator {lowest} without replication");
-        let Opened { archive, rows, blobs } = Archive::open(storage, local, &cluster).await?;
+        let Opened { archive, rows } = Archive::open(storage, transfers.blobs(), local, &cluster).await?;
         let acknowledged = Acknowledged::of_rows(config.retained, rows);
-        let epoch =
-            if local == lowest { Some(begin(lowest, &archive, &acknowledged, &blobs).await?) } else { None };
+        let epoch = if local == lowest {
+            Some(begin(lowest, &archive, &acknowledged, transfers.blobs()).await?)
+        } else {
+            None
+        };
         let node = Arc::new(Node {
             config,
             lowest,
@@ -111,11 +117,12 @@ impl LocalStore {
             observer: observer.clone(),
             aggregator: watch::Sender::new(epoch),
             archive,
-            blobs,
+            transfers: transfers.clone(),
             state: Mutex::new(State { acknowledged, pending: BTreeSet::new(), closed: false }),
         });
         transport.serve(Arc::new(Inbox(node.clone())));
         let mut tasks = JoinSet::new();
+        tasks.spawn(transfers.maintain());
         if let Some(epoch) = epoch {
             observer.observe(StoreEvent::AggregatorChanged { epoch: Some(epoch) });
             tasks.spawn(announce(node.clone(), epoch));
@@ -131,7 +138,7 @@ async fn begin(
     acknowledged: &Acknowledged,
     blobs: &Blobs,
 ) -> Result<Epoch, StorageError> {
-    if let Some(record) = acknowledged.records().find(|record| blobs.get(record.digest).is_none()) {
+    if let Some(record) = acknowledged.records().find(|record| !blobs.holds(record.digest)) {
         return Err(archive.damaged(format!("the bytes of {} are missing", record.id)));
     }
     let counter = archive.load_state::<u64>(COUNTER)?.unwrap_or(0).saturating_add(1);
@@ -218,9 +225,9 @@ impl Node {
     }
 
     /// On the aggregator: stores and acknowledges a write of `from`.
-    async fn put(&self, checkpoint: &Checkpoint, from: NodeId) -> Result<Receipt, StoreError> {
+    async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
-        let record = Record::from(checkpoint);
+        let record = checkpoint.record().clone();
         let Record { id, digest, bytes, .. } = record;
         {
             let mut state = self.open()?;
@@ -229,13 +236,12 @@ impl Node {
             admission.into_result(id)?;
             if admission == Admission::New {
                 state.pending.insert(id);
-                self.blobs.stage(digest, checkpoint.parameters().clone());
-                self.blobs.refer(digest);
+                self.transfers.blobs().refer(id, digest);
                 self.archive.save(&state.acknowledged, [id.slot]);
             }
             // Only after the rows that referred to them were replaced.
             for digest in released {
-                self.blobs.release(digest);
+                self.transfers.blobs().release(digest);
             }
         }
         self.archive.flush().await?;
@@ -250,16 +256,22 @@ impl Node {
     }
 
     /// On the aggregator: finds an acknowledged checkpoint.
-    fn find(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
+    fn find(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let state = self.open()?;
         let acknowledged = |record: &&Record| !state.pending.contains(&record.id);
         let found = match query {
             Query::Newest(slot) => state.acknowledged.newest_first(slot).find(acknowledged),
             Query::Named(id) => state.acknowledged.find(id).filter(acknowledged),
         };
-        let Some(Record { id, digest, metadata, .. }) = found.cloned() else { return Ok(None) };
-        let parameters = self.blobs.get(digest).ok_or(StoreError::Missing { digest })?;
-        Ok(Some(Checkpoint::already_verified(id, digest, parameters, metadata)))
+        let Some(record) = found.cloned() else { return Ok(None) };
+        let blob =
+            self.transfers.blobs().get(record.digest).ok_or(StoreError::Missing { digest: record.digest })?;
+        Ok(Some(Checkpoint::of_record(record, blob)))
+    }
+
+    fn known(&self) -> Vec<Record> {
+        let State { acknowledged, pending, .. } = &*self.state();
+        acknowledged.records().filter(|record| !pending.contains(&record.id)).cloned().collect()
     }
 
     /// Sends a request to the aggregator, and retries while it is unreachable.
@@ -279,12 +291,12 @@ impl Node {
             }
         };
         let unavailable = |reason: String| StoreError::Unavailable { reason };
-        let answer = Timers::new(self.transport.clone()).transfer(Some(self.lowest), timeout, request).await;
+        let answer = self.transfers.timers().transfer(Some(self.lowest), timeout, request).await;
         let late = || unavailable(format!("the aggregator {} did not answer in {timeout:?}", self.lowest));
         answer.map_err(|_| late())?.map_err(|error| unavailable(error.to_string()))
     }
 
-    async fn read(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
+    async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         if self.leads() {
             return self.find(query);
         }
@@ -293,21 +305,20 @@ impl Node {
         let answer = self.ask(Frame::new(wire::LOCAL_READ, wire::encode(&query)), timeout).await?;
         let record: Option<Record> =
             wire::decode(&answer.head).map_err(|refusal| StoreError::Unavailable { reason: refusal.0 })?;
-        let Some(Record { id, digest, metadata, .. }) = record else { return Ok(None) };
-        let checkpoint = Checkpoint::verified(id, digest, answer.into_body(), metadata, self.lowest);
-        checkpoint.map(Some).inspect_err(|_| {
-            self.observer.observe(StoreEvent::CorruptBlob { from: self.lowest, digest });
-        })
+        let Some(record) = record else { return Ok(None) };
+        let blob = self.transfers.obtain(self.lowest, &record, answer).await?;
+        Ok(Some(Checkpoint::of_record(record, blob)))
     }
 
     /// On a worker: forwards a write to the aggregator.
-    async fn forward(&self, checkpoint: &Checkpoint) -> Result<Receipt, StoreError> {
+    async fn forward(&self, checkpoint: &Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
         drop(self.open()?);
         self.may_write(checkpoint.id(), self.local())?;
-        let record = Record::from(checkpoint);
-        let timeout = self.timeout().max(stall_timeout(record.bytes));
-        let frame = Frame::new(wire::LOCAL_FORWARD, wire::encode(&record))
-            .with_segment(checkpoint.parameters().clone());
+        let timeout = self.timeout().max(stall_timeout(checkpoint.blob().size()));
+        let frame = Transfers::attach(
+            Frame::new(wire::FORWARD_PUT, wire::encode(checkpoint.record())),
+            checkpoint.blob(),
+        );
         let answer = self.ask(frame, timeout).await?;
         wire::decode::<Result<Receipt, StoreError>>(&answer.head)
             .map_err(|refusal| StoreError::Unavailable { reason: refusal.0 })?
@@ -330,7 +341,15 @@ impl Node {
 
 #[async_trait]
 impl CheckpointStore for LocalStore {
-    async fn put_carried(&self, checkpoint: Checkpoint, _carrier: Carrier) -> Result<Receipt, StoreError> {
+    fn blobs(&self) -> &Blobs {
+        self.node.transfers.blobs()
+    }
+
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        _carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
         if self.node.leads() {
             self.node.put(&checkpoint, self.node.lowest).await
@@ -339,14 +358,19 @@ impl CheckpointStore for LocalStore {
         }
     }
 
-    fn provide(&self, _blob: Blob) {}
-
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
-        self.node.read(Query::Newest(slot)).await
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        self.node.read(query).await
     }
 
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
-        self.node.read(Query::Named(id)).await
+    fn known(&self) -> Vec<Record> {
+        self.node.known()
+    }
+
+    async fn list(&self) -> Result<Vec<Record>, StoreError> {
+        if self.node.leads() {
+            return Ok(self.known());
+        }
+        forward::records((self.node.transfers.timers(), &*self.node.transport), self.node.current()).await
     }
 
     fn held(&self) -> Option<Held> {
@@ -391,6 +415,7 @@ impl CheckpointStore for LocalStore {
     async fn close(&self) {
         self.node.state().closed = true;
         self.tasks.lock().await.shutdown().await;
+        self.node.transfers.close();
         self.node.archive.close().await;
     }
 }
@@ -416,26 +441,19 @@ impl Inbox {
     fn read(&self, request: &Frame) -> Result<Frame, Refusal> {
         let found = self.0.find(wire::decode(&request.head)?);
         let found = found.map_err(|error| Refusal(error.to_string()))?;
-        let answer = Frame::new(0, wire::encode(&found.as_ref().map(Record::from)));
+        let answer = Frame::new(0, wire::encode(&found.as_ref().map(Checkpoint::record)));
         Ok(match found {
-            Some(checkpoint) => answer.with_segment(checkpoint.parameters().clone()),
+            Some(checkpoint) => Transfers::attach(answer, checkpoint.blob()),
             None => answer,
         })
     }
 
     async fn forwarded(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let Record { id, digest, bytes, metadata } = wire::decode(&request.head)?;
-        if bytes > MAX_PARAMETER_BYTES || !self.0.config.nodes.contains(&from) {
-            return Err(self.refuse(from, format!("{id} is not stored here")));
+        if !self.0.config.nodes.contains(&from) {
+            return Err(self.refuse(from, format!("node {from} is not a member")));
         }
-        let outcome = match Checkpoint::verified(id, digest, request.into_body(), metadata, from) {
-            Ok(checkpoint) => self.0.put(&checkpoint, from).await,
-            Err(error) => {
-                self.0.observer.observe(StoreEvent::CorruptBlob { from, digest });
-                Err(error)
-            }
-        };
-        Ok(Frame::new(0, wire::encode(&outcome)))
+        let write = async |checkpoint: Checkpoint<PinnedBlob>| self.0.put(&checkpoint, from).await;
+        forward::answer(from, request, &self.0.transfers, write).await
     }
 }
 
@@ -447,11 +465,13 @@ impl Handler for Inbox {
         }
         match request.tag {
             wire::LOCAL_EPOCH => self.epoch(from, &request),
-            wire::LOCAL_READ | wire::LOCAL_FORWARD if !self.0.leads() => {
+            wire::LOCAL_READ | wire::FORWARD_PUT | wire::RECORDS if !self.0.leads() => {
                 Err(Refusal("this node is not the aggregator".into()))
             }
             wire::LOCAL_READ => self.read(&request),
-            wire::LOCAL_FORWARD => self.forwarded(from, request).await,
+            wire::FORWARD_PUT => self.forwarded(from, request).await,
+            wire::RECORDS => Ok(forward::list(&self.0.known())),
+            wire::BLOB_PULL => self.0.transfers.handle(from, request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         }
     }

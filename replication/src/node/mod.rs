@@ -258,6 +258,7 @@ impl Starting {
             replaces: config.replaces,
             lifeline: planes.lifeline.clone(),
             exchange: config.store.settings.shared.exchange,
+            compression: config.store.settings.shared.compression,
             carrier: config.carries_checkpoints.then(|| planes.learning.clone()),
             adaptive: config.store.settings.shared.adaptive,
             ..Site::new(planes.replication.clone(), config.observer.clone())

@@ -5,7 +5,7 @@ use openraft::entry::RaftEntry as _;
 
 use super::network::{Append, decode_append, encode_append};
 use super::types::{Command, Entry, LogId, Vote};
-use crate::acknowledged::Record;
+
 use crate::checkpoint::Checkpoint;
 use crate::storage::Storage;
 use crate::transport::{Frame, Refusal};
@@ -19,8 +19,8 @@ impl Proposal {
     #[must_use]
     pub fn of(checkpoints: &[Checkpoint], inline: bool) -> Self {
         let entry = |(index, checkpoint): (u64, &Checkpoint)| {
-            let parameters = inline.then(|| checkpoint.parameters().clone());
-            let command = Command { record: Record::from(checkpoint), inline, parameters };
+            let parameters = inline.then(|| checkpoint.blob().clone());
+            let command = Command { record: checkpoint.record().clone(), inline, parameters };
             Entry::new(LogId::new_term_index(1, index), EntryPayload::Normal(command))
         };
         let entries = (1..).zip(checkpoints).map(entry).collect();

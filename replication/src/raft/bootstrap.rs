@@ -170,10 +170,9 @@ impl Proposer {
             self.group.notified_epoch().is_some() || self.raft.is_initialized().await.unwrap_or(true);
         // In this order, `complete` covers at least the entries up to `applied`.
         let applied = self.applied();
-        let blobs = self.exchange.blobs();
-        let complete = self
-            .machine
-            .read(|acknowledged| acknowledged.records().all(|record| blobs.get(record.digest).is_some()));
+        let blobs = self.transfers.blobs();
+        let complete =
+            self.machine.read(|acknowledged| acknowledged.records().all(|record| blobs.holds(record.digest)));
         let leaving = self.leaving.load(Ordering::Relaxed);
         Report { resources: self.resources, in_group, applied, complete, leaving }
     }

@@ -2,8 +2,8 @@
 //!
 //! Reads are served from memory. With storage, changes are written in order, and flushed where openraft
 //! relies on it: an entry before its callback, a vote before it is answered. The bytes of `inline` entries
-//! are in the table of blobs, which the state machine shares, so they are stored only once, both on disk and
-//! in memory. They are written before their entry and removed after it.
+//! are pinned in the chunk store, which the state machine shares, so they are stored only once.
+//! They are written before their entry and removed after it.
 //!
 //! The log counts the bytes of its entries. When there are too many, [`super::RaftStore`] triggers a
 //! snapshot, after which openraft purges the log.
@@ -14,14 +14,14 @@ use std::io;
 use std::ops::RangeBounds;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 
 use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::checkpoint::Digest;
-use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::Blob;
+use crate::storage::{Batch, Storage, StorageError};
 
 /// Limit on the checkpoint bytes of one replication message, which has at least one entry ...
 const READ_LIMIT_BYTES: usize = 4 * 1024 * 1024;
@@ -32,6 +32,8 @@ const READ_LIMIT_HEAD_BYTES: usize = 512 * 1024;
 struct Content {
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
+    /// Keeps the bytes of inline entries on disk, by index.
+    pins: BTreeMap<u64, PinnedBlob>,
     inline_bytes: usize,
     committed: Option<LogId>,
     vote: Option<Vote>,
@@ -63,10 +65,10 @@ pub(super) const STATE: &str = "raft_state";
 pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const PURGED: &[u8] = b"purged";
 
-/// The inline bytes of an entry, with their digest.
-fn inline(entry: &Entry) -> Option<(Digest, &Bytes)> {
+/// The bytes that an entry carries.
+pub(super) fn inline(entry: &Entry) -> Option<&Blob> {
     match &entry.payload {
-        EntryPayload::Normal(command) => Some((command.record.digest, command.parameters.as_ref()?)),
+        EntryPayload::Normal(command) => command.parameters.as_ref(),
         _ => None,
     }
 }
@@ -75,16 +77,15 @@ fn inline(entry: &Entry) -> Option<(Digest, &Bytes)> {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RaftLog {
     content: Arc<Mutex<Content>>,
-    table: Option<BlobTable>,
+    disk: Option<(Storage, Blobs)>,
 }
 
 impl RaftLog {
-    /// Loads the log from disk; `found` are the stored blobs.
+    /// Loads the log from disk.
     ///
     /// # Errors
     /// An entry or its bytes are missing.
-    pub(crate) fn open(table: BlobTable, found: &BTreeMap<Digest, Bytes>) -> Result<Self, StorageError> {
-        let storage = table.storage();
+    pub(crate) async fn open(storage: Storage, blobs: Blobs) -> Result<Self, StorageError> {
         let mut content = Content::default();
         for (key, value) in storage.load(STATE)? {
             match &key[..] {
@@ -103,16 +104,18 @@ impl RaftLog {
                 && command.inline
             {
                 let digest = command.record.digest;
-                let bytes = found.get(&digest);
-                let bytes = bytes.ok_or_else(|| storage.damaged(format!("the log lacks bytes {digest}")))?;
-                table.keep(digest, bytes);
-                command.parameters = Some(bytes.clone());
+                let lacking = || storage.damaged(format!("the log lacks bytes {digest}"));
+                let pinned = blobs.get(digest).ok_or_else(lacking)?;
+                command.parameters = Some(pinned.load().await.map_err(|_| lacking())?);
+                // From now on the entry keeps them, and no longer than it is in the log.
+                pinned.unstage();
+                content.pins.insert(next, pinned);
             }
             content.inline_bytes += inline_bytes(&entry);
             content.entries.insert(entry.index(), entry);
             next = next.saturating_add(1);
         }
-        Ok(Self { content: Arc::new(Mutex::new(content)), table: Some(table) })
+        Ok(Self { content: Arc::new(Mutex::new(content)), disk: Some((storage, blobs)) })
     }
 
     fn content(&self) -> MutexGuard<'_, Content> {
@@ -120,7 +123,7 @@ impl RaftLog {
     }
 
     fn storage(&self) -> Option<&Storage> {
-        self.table.as_ref().map(BlobTable::storage)
+        self.disk.as_ref().map(|(storage, _)| storage)
     }
 
     /// The term of the last vote; 0 if there is none.
@@ -140,33 +143,34 @@ impl RaftLog {
         (content.entries.len(), content.inline_bytes)
     }
 
-    /// Writes changes, and then releases the bytes of removed entries.
-    fn write(&self, batch: Batch, removed: Vec<Entry>) {
-        let Some(table) = &self.table else { return };
-        table.storage().write(batch);
-        for entry in removed {
-            if let Some((digest, _)) = inline(&entry) {
-                table.release(digest);
-            }
+    /// Writes changes, and only then releases the bytes of `removed` entries.
+    fn write(&self, batch: Batch, removed: Vec<PinnedBlob>) {
+        if let Some(storage) = self.storage() {
+            storage.write(batch);
         }
+        drop(removed);
     }
 
-    /// Inserts an entry; returns the one that it replaces.
-    fn insert(&self, content: &mut Content, entry: Entry, batch: &mut Batch) -> Option<Entry> {
-        if let Some(table) = &self.table {
-            if let Some((digest, bytes)) = inline(&entry) {
-                table.keep(digest, bytes);
-            }
-            batch.put(ENTRIES, entry.index().to_be_bytes().to_vec(), Storage::encode(&entry));
+    /// Inserts an entry whose bytes are `pinned`; returns the bytes of the one that it replaces.
+    fn insert(
+        &self,
+        content: &mut Content,
+        (entry, pinned): (Entry, Option<PinnedBlob>),
+        batch: &mut Batch,
+    ) -> Option<PinnedBlob> {
+        let index = entry.index();
+        if self.disk.is_some() {
+            batch.put(ENTRIES, index.to_be_bytes().to_vec(), Storage::encode(&entry));
         }
         content.inline_bytes += inline_bytes(&entry);
-        let replaced = content.entries.insert(entry.index(), entry);
-        content.inline_bytes -= replaced.as_ref().map_or(0, inline_bytes);
+        content.inline_bytes -= content.entries.insert(index, entry).as_ref().map_or(0, inline_bytes);
+        let replaced = content.pins.remove(&index);
+        content.pins.extend(pinned.inspect(PinnedBlob::save).map(|pinned| (index, pinned)));
         replaced
     }
 
-    /// Removes and returns entries.
-    fn remove(content: &mut Content, indexes: impl RangeBounds<u64>, batch: &mut Batch) -> Vec<Entry> {
+    /// Removes entries, and returns their bytes.
+    fn remove(content: &mut Content, indexes: impl RangeBounds<u64>, batch: &mut Batch) -> Vec<PinnedBlob> {
         let indexes: Vec<u64> = content.entries.range(indexes).map(|(index, _)| *index).collect();
         let removed: Vec<Entry> =
             indexes.into_iter().filter_map(|index| content.entries.remove(&index)).collect();
@@ -174,7 +178,7 @@ impl RaftLog {
             content.inline_bytes -= inline_bytes(entry);
             batch.remove(ENTRIES, entry.index().to_be_bytes().to_vec());
         }
-        removed
+        removed.iter().filter_map(|entry| content.pins.remove(&entry.index())).collect()
     }
 }
 
@@ -242,13 +246,21 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I::IntoIter: OptionalSend,
     {
         // No backpressure here: it would block openraft's core. The callers that send or receive entries have
-        // already waited.
+        // already waited, and have written the chunks of large ones.
+        let mut prepared = Vec::new();
+        for entry in entries {
+            let pinned = match self.disk.as_ref().zip(inline(&entry)) {
+                Some(((_, blobs), blob)) => Some(blobs.import(blob).await.map_err(io::Error::other)?),
+                None => None,
+            };
+            prepared.push((entry, pinned));
+        }
         {
-            let mut content = self.content();
-            let (mut batch, mut replaced) = (Batch::default(), Vec::new());
-            for entry in entries {
-                replaced.extend(self.insert(&mut content, entry, &mut batch));
-            }
+            let (mut content, mut batch) = (self.content(), Batch::default());
+            let replaced = prepared
+                .into_iter()
+                .filter_map(|entry| self.insert(&mut content, entry, &mut batch))
+                .collect();
             self.write(batch, replaced);
         }
         match self.storage() {
@@ -287,8 +299,8 @@ mod tests {
 
     use super::super::types::Command;
     use super::*;
-    use crate::acknowledged::Record;
     use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
+    use crate::storage::Device;
 
     /// A disk that records its content at every flush.
     #[derive(Debug, Clone, Default)]
@@ -322,22 +334,32 @@ mod tests {
         }
     }
 
+    impl Device for Recorder {
+        fn files(self) -> [Box<dyn StorageBackend>; 2] {
+            [Box::new(self), Box::new(InMemoryBackend::new())]
+        }
+    }
+
+    async fn open(storage: Storage) -> RaftLog {
+        RaftLog::open(storage.clone(), Blobs::open(storage).unwrap()).await.unwrap()
+    }
+
     fn entry(term: u64, index: u64, round: u64) -> Entry {
         let epoch = Epoch { counter: term, node: NodeId(1) };
         let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
         let checkpoint = Checkpoint::new(id, vec![round as u8; 100].into(), Metadata::new());
-        let parameters = Some(checkpoint.parameters().clone());
-        let command = Command { record: Record::from(&checkpoint), inline: true, parameters };
+        let parameters = Some(checkpoint.blob().clone());
+        let command = Command { record: checkpoint.record().clone(), inline: true, parameters };
         Entry::new(LogId::new_term_index(term, index), EntryPayload::Normal(command))
     }
 
     #[tokio::test]
     async fn an_entry_never_lacks_its_bytes_wherever_the_writes_end() {
         let recorder = Recorder::default();
-        let (table, found) = BlobTable::open(Storage::eager_on(recorder.clone()).unwrap()).unwrap();
+        let storage = Storage::eager_on(recorder.clone()).unwrap();
         // Drops the states before the database was complete.
         recorder.flushed.lock().unwrap().clear();
-        let mut log = RaftLog::open(table, &found).unwrap();
+        let mut log = open(storage).await;
         log.append((0..4).map(|index| entry(1, index, index)), IOFlushed::noop()).await.unwrap();
         log.append([entry(2, 3, 7)], IOFlushed::noop()).await.unwrap();
         log.truncate_after(Some(entry(1, 1, 1).log_id)).await.unwrap();
@@ -347,26 +369,25 @@ mod tests {
         let states = recorder.flushed.lock().unwrap().clone();
         assert!(states.len() > 10, "{}", states.len());
         for content in states {
-            opened_again(&content);
+            opened_again(&content).await;
         }
     }
 
-    fn opened_again(content: &[u8]) -> RaftLog {
+    async fn opened_again(content: &[u8]) -> RaftLog {
         let disk = InMemoryBackend::new();
         disk.set_len(content.len() as u64).unwrap();
         disk.write(0, content).unwrap();
-        let (table, found) = BlobTable::open(Storage::inline_on(disk).unwrap()).unwrap();
-        RaftLog::open(table, &found).unwrap()
+        open(Storage::inline_on(disk).unwrap()).await
     }
 
     #[tokio::test]
     async fn the_last_index_that_can_be_is_one_as_well() {
         let recorder = Recorder::default();
-        let (table, found) = BlobTable::open(Storage::eager_on(recorder.clone()).unwrap()).unwrap();
-        let mut log = RaftLog::open(table, &found).unwrap();
+        let storage = Storage::eager_on(recorder.clone()).unwrap();
+        let mut log = open(storage).await;
         log.purge(entry(1, u64::MAX - 1, 1).log_id).await.unwrap();
         log.append([entry(1, u64::MAX, 2)], IOFlushed::noop()).await.unwrap();
         let content = recorder.flushed.lock().unwrap().last().unwrap().clone();
-        assert_eq!(opened_again(&content).size(), (1, 100));
+        assert_eq!(opened_again(&content).await.size(), (1, 100));
     }
 }

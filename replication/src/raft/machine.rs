@@ -7,16 +7,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::mpsc;
 
 use super::types::{Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::acknowledged::{Acknowledged, Admission, Record};
-use crate::blob::Blobs;
-use crate::checkpoint::{Digest, Slot};
+use crate::acknowledged::{Acknowledged, Admission};
+use crate::blobs::Blobs;
+use crate::checkpoint::{Blob, MAX_CHUNK_BYTES, Record, Slot};
 use crate::event::{Observer, StoreEvent};
 use crate::storage::{Batch, Storage, StorageError};
 
@@ -35,8 +34,8 @@ pub(crate) type RaftCore = openraft::Raft<TypeConfig, Machine>;
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     pub(crate) acknowledged: Acknowledged,
-    /// Bytes that are sent with the snapshot, by digest: those of `inline` entries. The others are pulled.
-    pub(crate) blobs: Vec<(Digest, Bytes)>,
+    /// Bytes that are sent with the snapshot: those of `inline` entries that are in memory. The others are pulled.
+    pub(crate) blobs: Vec<Blob>,
 }
 
 #[derive(Debug)]
@@ -103,7 +102,7 @@ impl Machine {
             (state.applied, state.membership, state.inline) = storage.decode(&applied)?;
         }
         for record in state.acknowledged.records() {
-            self.blobs.refer(record.digest);
+            self.blobs.refer(record.id, record.digest);
         }
         Ok(())
     }
@@ -178,9 +177,8 @@ impl Machine {
         let (admission, released) = state.acknowledged.insert(record.clone());
         if admission == Admission::New {
             state.inline = inline;
-            if let Some(parameters) = parameters {
-                self.blobs.stage(record.digest, parameters);
-            }
+            // Large ones are on disk already, because the log has pinned them.
+            let _pinned = parameters.and_then(|blob| self.blobs.insert(&blob));
             self.acknowledge(record);
         }
         // Only after this may the bytes be released that no row refers to any more.
@@ -192,7 +190,7 @@ impl Machine {
     }
 
     fn acknowledge(&self, record: Record) {
-        self.blobs.refer(record.digest);
+        self.blobs.refer(record.id, record.digest);
         self.observer.observe(StoreEvent::Applied {
             id: record.id,
             digest: record.digest,
@@ -202,7 +200,7 @@ impl Machine {
     }
 
     fn request_bytes(&self, record: Record) {
-        if self.blobs.get(record.digest).is_none() {
+        if !self.blobs.holds(record.digest) {
             // Fails only when the store is closing.
             let _ = self.missing.send(record);
         }
@@ -213,14 +211,20 @@ impl Machine {
         if state.inline {
             let mut room = MAX_SNAPSHOT_BYTES;
             for record in state.acknowledged.records() {
-                if let Some(bytes) = self.blobs.get(record.digest).filter(|bytes| bytes.len() <= room) {
-                    room -= bytes.len();
-                    blobs.insert(record.digest, bytes);
+                let blob = self.blobs.get(record.digest).and_then(|blob| blob.in_memory());
+                if let Some(blob) = blob.filter(|blob| fits_inline(blob) && blob.bytes().len() <= room) {
+                    room -= blob.bytes().len();
+                    blobs.insert(record.digest, blob);
                 }
             }
         }
-        Image { acknowledged: state.acknowledged.clone(), blobs: blobs.into_iter().collect() }
+        Image { acknowledged: state.acknowledged.clone(), blobs: blobs.into_values().collect() }
     }
+}
+
+/// Whether `blob` can travel inside Raft's messages, where its size tells whether a manifest precedes it.
+pub(super) fn fits_inline(blob: &Blob) -> bool {
+    blob.manifest().is_some() == (blob.bytes().len() > MAX_CHUNK_BYTES)
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for Machine {
@@ -265,11 +269,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let latest = image.acknowledged.latest().map(|record| record.id);
         {
             let mut state = self.state();
-            // Bytes that are already referred to need no staging.
-            for (digest, bytes) in image.blobs.iter().filter(|(digest, _)| self.blobs.get(*digest).is_none())
-            {
-                self.blobs.stage(*digest, bytes.clone());
-            }
+            // What cannot be inserted at once is pulled.
+            let _pinned: Vec<_> = image.blobs.iter().filter_map(|blob| self.blobs.insert(blob)).collect();
             let before = std::mem::replace(&mut state.acknowledged, image.acknowledged.clone());
             state.applied = meta.last_log_id;
             state.membership = meta.last_membership.clone();

@@ -69,22 +69,21 @@ use self::machine::RaftCore;
 use self::notice::GroupView;
 use self::proposer::Proposer;
 pub use self::recover::Survivor;
-use self::restore::Restored;
+
 pub(crate) use self::settings::Everyone;
 pub use self::settings::{EVERYONE, SUBSET, Subset};
-use crate::acknowledged::{Query, Record};
-use crate::blob::{Exchange, provision_timeout, stall_timeout};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, NodeId, Slot};
+use crate::acknowledged::Query;
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, NodeId, Record, Slot};
 use crate::config::Payload;
 use crate::config::{ConfigError, Opening, Site};
-use crate::distribution::Distribution;
 use crate::error::StoreError;
 use crate::forward;
 use crate::lifeline::Follower;
 use crate::storage::Storage;
 use crate::store::{Carrier, CheckpointStore, Confirmation, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
-use crate::wire;
+use crate::transfer::{Distribution, Queued, Transfers, provision_timeout, stall_timeout};
 
 /// The log is compacted above this many bytes of checkpoints ...
 const MAX_LOG_BYTES: usize = 8 * 1024 * 1024;
@@ -138,7 +137,8 @@ impl RaftStore {
 
     async fn start(config: RaftConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let timers = site.timers();
+        let transfers = Transfers::open(&site)?;
+        let timers = transfers.timers().clone();
         let Site { transport, supervisor, observer, resources, storage, joins, replaces, lifeline, .. } =
             site;
         let local = transport.local();
@@ -146,10 +146,10 @@ impl RaftStore {
             return Err(ConfigError::NotANode(local));
         }
         let (missing, missing_records) = mpsc::unbounded_channel();
-        let Restored { blobs, log, machine } =
-            restore::restore(local, &config, storage.clone(), observer.clone(), missing).await?;
+        let (log, machine) =
+            restore::restore(local, &config, (storage.clone(), transfers.blobs()), observer.clone(), missing)
+                .await?;
         let restored_term = log.term();
-        let exchange = Exchange::new(transport.clone(), timers.clone(), blobs, observer.clone());
         let peers = network::Peers {
             transport: transport.clone(),
             timers: timers.clone(),
@@ -170,7 +170,7 @@ impl RaftStore {
         let proposer = Arc::new(Proposer {
             raft: raft.clone(),
             machine,
-            exchange: exchange.clone(),
+            transfers: transfers.clone(),
             timers: timers.clone(),
             transport: transport.clone(),
             aggregator,
@@ -178,11 +178,7 @@ impl RaftStore {
             group: GroupView::new(raft.clone()),
             resources,
             observer: observer.clone(),
-            distribution: Distribution::new(
-                exchange.clone(),
-                transport.clone(),
-                Duration::from_millis(config.heartbeat_ms),
-            ),
+            distribution: Distribution::new(transfers.clone(), Duration::from_millis(config.heartbeat_ms)),
             background: std::sync::Mutex::default(),
             changing: Mutex::default(),
             leaving_voters: std::sync::Mutex::default(),
@@ -192,7 +188,7 @@ impl RaftStore {
         let contact = lease.contact();
         let inbox = network::Inbox {
             raft: raft.clone(),
-            exchange,
+            transfers: transfers.clone(),
             proposer: proposer.clone(),
             observer: observer.clone(),
             lease: lease.clone(),
@@ -214,6 +210,7 @@ impl RaftStore {
             supervisor.fail("openraft has stopped");
         });
         tasks.spawn(send_heartbeats(raft.clone(), Duration::from_millis(config.heartbeat_ms)));
+        tasks.spawn(transfers.maintain());
         tasks.spawn(compact(raft, log.clone()));
         tasks.spawn(complete(proposer.clone(), missing_records));
         tasks.spawn(membership::run(proposer.clone()));
@@ -238,10 +235,10 @@ impl RaftStore {
         *self.proposer.aggregator.borrow()
     }
 
-    /// Bytes of checkpoints in this node's memory, without the log.
+    /// Bytes of the checkpoints in this node's chunk store.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
-        self.proposer.exchange.blobs().total_bytes()
+        self.proposer.transfers.blobs().total_bytes()
     }
 
     /// Number of entries in this node's log, and the bytes of the checkpoints in them.
@@ -251,11 +248,11 @@ impl RaftStore {
     }
 
     /// Forwards a write to the leader.
-    async fn forward(&self, checkpoint: Checkpoint) -> Result<Receipt, StoreError> {
-        let bytes = checkpoint.parameters().len() as u64;
+    async fn forward(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        let bytes = checkpoint.blob().size();
         let timeout = self.proposer.timeout(bytes) + stall_timeout(bytes);
         let inline = self.proposer.config.payload == Payload::Inline;
-        let to = (self.proposer.transport.as_ref(), wire::FORWARD_PUT);
+        let to = self.proposer.transport.as_ref();
         forward::put_within((&self.proposer.timers, timeout), to, self.aggregator(), &checkpoint, inline)
             .await
     }
@@ -310,13 +307,20 @@ impl RaftStore {
         }
     }
 
+    async fn catch_up_if_leading(&self) -> Result<(), StoreError> {
+        if self.current().is_some_and(|epoch| epoch.node == self.local()) {
+            self.caught_up(Confirmation::Index).await?;
+        }
+        Ok(())
+    }
+
     /// Whether this node stores acknowledged checkpoints: every node if all vote, otherwise only the voters.
     fn holds_state(&self) -> bool {
         self.proposer.config.electorate == Electorate::Everyone || self.proposer.group.votes()
     }
 
     /// Reads locally if this node has the required state, otherwise from a voter. Retries until the timeout.
-    async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
+    async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
         loop {
@@ -341,7 +345,7 @@ impl RaftStore {
         self.returned.lock().unwrap_or_else(PoisonError::into_inner).get(&slot).copied()
     }
 
-    async fn read(&self, record: Option<Record>) -> Result<Option<Checkpoint>, StoreError> {
+    async fn read(&self, record: Option<Record>) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let Some(record) = record else { return Ok(None) };
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
@@ -349,19 +353,27 @@ impl RaftStore {
             match self.proposer.bytes(&record).await {
                 // The holders may reconnect.
                 Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
-                    let arrival = self.proposer.exchange.blobs().arrival(record.digest);
+                    let arrival = self.proposer.transfers.blobs().arrival(record.digest);
                     let _ = tokio::time::timeout(pause, arrival).await;
                 }
                 bytes => break bytes?,
             }
         };
-        Ok(Some(Checkpoint::already_verified(record.id, record.digest, parameters, record.metadata)))
+        Ok(Some(Checkpoint::of_record(record, parameters)))
     }
 }
 
 #[async_trait]
 impl CheckpointStore for RaftStore {
-    async fn put_carried(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
+    fn blobs(&self) -> &Blobs {
+        self.proposer.transfers.blobs()
+    }
+
+    async fn commit(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
         let current = self.current();
         match current {
@@ -380,15 +392,14 @@ impl CheckpointStore for RaftStore {
         // Before the bootstrap, this node may still become a voter.
         let outside = !voters.is_empty() && !voters.contains(&self.local());
         if self.guarantees().takes_provided && !outside {
-            self.proposer.exchange.blobs().provide(&blob);
+            self.proposer.transfers.blobs().provide(blob);
         }
     }
 
-    async fn newest(&self, slot: Slot) -> Result<Option<Checkpoint>, StoreError> {
-        if self.current().is_some_and(|epoch| epoch.node == self.local()) {
-            self.caught_up(Confirmation::Index).await?;
-        }
-        let newest = self.read_anywhere(Query::Newest(slot)).await?;
+    async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
+        let Query::Newest(slot) = query else { return self.read_anywhere(query).await };
+        self.catch_up_if_leading().await?;
+        let newest = self.read_anywhere(query).await?;
         if let Some(id) = newest.as_ref().map(Checkpoint::id) {
             let mut returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner);
             let before = returned.entry(slot).or_insert(id);
@@ -397,18 +408,26 @@ impl CheckpointStore for RaftStore {
         Ok(newest)
     }
 
-    async fn get(&self, id: CheckpointId) -> Result<Option<Checkpoint>, StoreError> {
-        self.read_anywhere(Query::Named(id)).await
+    fn known(&self) -> Vec<Record> {
+        if self.holds_state() { self.proposer.known() } else { Vec::new() }
+    }
+
+    async fn list(&self) -> Result<Vec<Record>, StoreError> {
+        if !self.holds_state() {
+            return forward::records((&self.proposer.timers, &*self.proposer.transport), self.current())
+                .await;
+        }
+        self.catch_up_if_leading().await?;
+        Ok(self.proposer.known())
     }
 
     fn held(&self) -> Option<Held> {
         if !self.holds_state() {
             return None;
         }
-        let blobs = self.proposer.exchange.blobs();
+        let blobs = self.proposer.transfers.blobs();
         self.proposer.machine.read(|acknowledged| {
-            let held =
-                acknowledged.newest_first(Slot::Global).find(|record| blobs.get(record.digest).is_some())?;
+            let held = acknowledged.newest_first(Slot::Global).find(|record| blobs.holds(record.digest))?;
             Some(Held { id: held.id, digest: held.digest })
         })
     }
@@ -420,10 +439,6 @@ impl CheckpointStore for RaftStore {
     fn candidates(&self) -> Vec<NodeId> {
         let local = self.local();
         self.proposer.group.voters().into_iter().filter(|node| *node != local).collect()
-    }
-
-    fn holds(&self, digest: Digest) -> bool {
-        self.proposer.exchange.blobs().get(digest).is_some()
     }
 
     fn progress(&self) -> u64 {
@@ -558,8 +573,13 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
     let mut fetching = FuturesUnordered::new();
     loop {
         tokio::select! {
+            // All missing checkpoints are queued before the first fetch begins, so that the newest goes first.
+            biased;
             record = missing.recv() => match record {
-                Some(record) => fetching.push(complete_one(&proposer, record)),
+                Some(record) => {
+                    let queued = proposer.transfers.enqueue(proposer.transport.local(), record.id, record.bytes);
+                    fetching.push(complete_one(&proposer, record, queued));
+                }
                 None => return,
             },
             Some(()) = fetching.next(), if !fetching.is_empty() => {}
@@ -583,7 +603,7 @@ async fn send_heartbeats(raft: RaftCore, interval: Duration) {
 
 /// The writer of a checkpoint pushes its bytes to every voter. So they are awaited while it leads and the
 /// push may be in progress, and then pulled from other holders.
-async fn complete_one(proposer: &Proposer, record: Record) {
+async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
     let mut aggregator = proposer.aggregator.clone();
     let writer = record.id.epoch;
     let needed = || proposer.machine.read(|acknowledged| acknowledged.refers_to(record.digest));
@@ -593,22 +613,23 @@ async fn complete_one(proposer: &Proposer, record: Record) {
             // The writer gets time to notice a failed delivery first.
             tokio::time::sleep(stall_timeout(0)).await;
             let idle = provision_timeout(record.bytes, 1);
-            proposer.exchange.blobs().is_overdue(&proposer.timers, record.digest, idle, needed).await
+            proposer.transfers.is_overdue(record.digest, idle, needed).await
         };
         tokio::select! {
             biased;
-            _ = proposer.exchange.blobs().arrival(record.digest) => return,
+            _ = proposer.transfers.blobs().arrival(record.digest) => return,
             _ = overdue => {}
             _ = aggregator.wait_for(|now| *now != Some(writer)) => {}
         }
     }
+    queued.turn().await;
     while needed() {
         match proposer.bytes(&record).await {
             Ok(_) => return,
             Err(error) => tracing::debug!(%error, id = %record.id, "no holder serves the bytes yet"),
         }
         let pause = Duration::from_millis(proposer.config.heartbeat_ms * 10);
-        if tokio::time::timeout(pause, proposer.exchange.blobs().arrival(record.digest)).await.is_ok() {
+        if tokio::time::timeout(pause, proposer.transfers.blobs().arrival(record.digest)).await.is_ok() {
             return;
         }
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -26,20 +26,23 @@ use tokio::time::Instant;
 
 use super::config::{ENTRIES_KEPT, Electorate};
 use super::lease::Lease;
-use super::log::RaftLog;
+use super::log::{RaftLog, inline};
 use super::machine::{Image, Machine, RaftCore, RaftSnapshot};
 use super::notice::Notice;
 use super::proposer::Proposer;
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use super::validate;
-use crate::acknowledged::{Acknowledged, Record};
-use crate::blob::{Exchange, stall_timeout};
-use crate::checkpoint::{Checkpoint, Digest, MAX_PARAMETER_BYTES, NodeId};
+use crate::acknowledged::Acknowledged;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{
+    Blob, Checkpoint, Digest, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, Manifest, NodeId, Record,
+};
 use crate::event::{Observer, StoreEvent};
 use crate::forward;
 use crate::store::Carrier;
 use crate::supervisor::Supervisor;
 use crate::timers::Timers;
+use crate::transfer::{Transfers, frame_timeout};
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
 
@@ -93,7 +96,7 @@ impl Peer {
         check: impl FnOnce(&T) -> Result<(), Refusal>,
     ) -> Result<T, TransportError> {
         let (peer, Peers { transport, timers, reply_timeout, .. }) = (self.target, &self.peers);
-        let idle = stall_timeout(frame.body_len() as u64);
+        let idle = frame_timeout(frame.body_len() as u64);
         let response = match class {
             Class::Heartbeat => timers.reply(*reply_timeout, self.heartbeat(frame)).await,
             Class::Election => timers.reply(*reply_timeout, transport.request(peer, class, frame)).await,
@@ -210,12 +213,16 @@ impl RaftNetworkV2<TypeConfig> for Peer {
 
 pub(super) fn encode_append(rpc: &Append) -> Frame {
     let mut frame = Frame::new(wire::RAFT_APPEND, wire::encode(rpc));
-    for entry in &rpc.entries {
-        if let EntryPayload::Normal(command) = &entry.payload {
-            frame.body.extend(command.parameters.clone());
-        }
-    }
+    rpc.entries.iter().filter_map(inline).for_each(|blob| append_blob(&mut frame, blob));
     frame
+}
+
+/// Appends `blob` to the body. A large one follows its manifest, and that its length as 4 bytes in network order.
+fn append_blob(frame: &mut Frame, blob: &Blob) {
+    if let Some(manifest) = blob.manifest().map(|manifest| manifest.encoded()) {
+        frame.body.extend([Bytes::copy_from_slice(&(manifest.len() as u32).to_be_bytes()), manifest.clone()]);
+    }
+    frame.body.push(blob.bytes().clone());
 }
 
 /// Takes `bytes` from the front of `body`.
@@ -226,14 +233,16 @@ fn take(body: &mut Bytes, bytes: u64) -> Result<Bytes, Refusal> {
         .ok_or_else(|| Refusal(format!("the body ends before a segment of {bytes} bytes")))
 }
 
-/// Takes `bytes` from the front of `body` and checks them against `digest`.
-fn take_verified(body: &mut Bytes, bytes: u64, digest: Digest) -> Result<Bytes, Refusal> {
-    let taken = take(body, bytes)?;
-    if Digest::of(&taken) == digest {
-        Ok(taken)
+/// Takes a blob of `bytes` from the front of `body` and checks it against `digest`.
+fn take_verified(body: &mut Bytes, bytes: u64, digest: Digest) -> Result<Blob, Refusal> {
+    let blob = if bytes > MAX_CHUNK_BYTES as u64 {
+        let length = take(body, 4)?.get_u32();
+        let (manifest, bytes) = (take(body, length.into())?, take(body, bytes)?);
+        Manifest::verified(digest, manifest).and_then(|manifest| Blob::of_manifest(manifest, bytes))
     } else {
-        Err(Refusal(format!("bytes do not match digest {digest}")))
-    }
+        Blob::verified(digest, take(body, bytes)?)
+    };
+    blob.ok_or_else(|| Refusal(format!("bytes do not match digest {digest}")))
 }
 
 fn nothing_left(body: &Bytes) -> Result<(), Refusal> {
@@ -251,9 +260,9 @@ pub(super) fn decode_append(frame: Frame) -> Result<Append, Refusal> {
         next = next.saturating_add(1);
         if let EntryPayload::Normal(command) = &mut entry.payload {
             let Record { bytes, digest, .. } = command.record;
-            if bytes > MAX_PARAMETER_BYTES {
+            if bytes > MAX_CHECKPOINT_BYTES {
                 return Err(Refusal(format!(
-                    "a checkpoint of {bytes} bytes exceeds the limit of {MAX_PARAMETER_BYTES}"
+                    "a checkpoint of {bytes} bytes exceeds the limit of {MAX_CHECKPOINT_BYTES}"
                 )));
             }
             if command.inline {
@@ -272,11 +281,11 @@ type SnapshotIndex = (Acknowledged, Vec<(Digest, u64)>);
 
 pub(super) fn encode_snapshot(vote: &Vote, meta: &SnapshotMeta, image: &Image) -> Frame {
     let lengths: Vec<(Digest, u64)> =
-        image.blobs.iter().map(|(digest, bytes)| (*digest, bytes.len() as u64)).collect();
+        image.blobs.iter().map(|blob| (blob.digest(), blob.bytes().len() as u64)).collect();
     let index = wire::encode(&(&image.acknowledged, lengths));
     let head = wire::encode(&(vote, meta, index.len() as u64));
     let mut frame = Frame::new(wire::RAFT_SNAPSHOT, head).with_segment(index);
-    frame.body.extend(image.blobs.iter().map(|(_, bytes)| bytes.clone()));
+    image.blobs.iter().for_each(|blob| append_blob(&mut frame, blob));
     frame
 }
 
@@ -286,7 +295,7 @@ pub(super) fn decode_snapshot(frame: Frame) -> Result<(Vote, RaftSnapshot), Refu
     let (acknowledged, lengths): SnapshotIndex = wire::decode(&take(&mut body, index_bytes)?)?;
     let mut blobs = Vec::new();
     for (digest, bytes) in lengths {
-        blobs.push((digest, take_verified(&mut body, bytes, digest)?));
+        blobs.push(take_verified(&mut body, bytes, digest)?);
     }
     nothing_left(&body)?;
     Ok((vote, RaftSnapshot { meta, snapshot: Image { acknowledged, blobs } }))
@@ -295,7 +304,7 @@ pub(super) fn decode_snapshot(frame: Frame) -> Result<(Vote, RaftSnapshot), Refu
 /// Answers the replication plane's requests on one node.
 pub(crate) struct Inbox {
     pub(crate) raft: RaftCore,
-    pub(crate) exchange: Exchange,
+    pub(crate) transfers: Arc<Transfers>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) lease: Arc<Lease>,
@@ -363,11 +372,18 @@ impl Inbox {
             self.lease.renew(received).await;
         }
         if !rpc.entries.is_empty() {
-            self.exchange.blobs().room().await;
+            self.transfers.blobs().room().await;
+        }
+        // Chunks are written here, so that openraft's core does not wait for them.
+        let mut pinned = Vec::new();
+        for blob in rpc.entries.iter().filter_map(inline).filter(|blob| blob.manifest().is_some()) {
+            pinned
+                .push(self.transfers.blobs().import(blob).await.map_err(|error| Refusal(error.to_string()))?);
         }
         let (raft, lease) = (self.raft.clone(), self.lease.clone());
         uncancelled(async move {
             let answer = raft.append_entries(rpc).await;
+            drop(pinned);
             if let Ok(AppendEntriesResponse::Success | AppendEntriesResponse::Conflict) = answer {
                 lease.renew(received).await;
             }
@@ -442,8 +458,10 @@ impl Inbox {
     }
 
     async fn forwarded_put(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        let write = async |checkpoint: Checkpoint| self.proposer.put(checkpoint, from, Carrier::Store).await;
-        forward::answer(from, request, self.exchange.blobs(), self.observer.as_ref(), write).await
+        let write = async |checkpoint: Checkpoint<PinnedBlob>| {
+            self.proposer.put(checkpoint, from, Carrier::Store).await
+        };
+        forward::answer(from, request, &self.transfers, write).await
     }
 }
 
@@ -474,9 +492,8 @@ impl Handler for Inbox {
             wire::NOTICE => self.notice(from, &request),
             wire::MEMBERSHIP => self.proposer.on_membership(from, &request).await,
             wire::READ => self.proposer.on_read(&request).await,
-            wire::BLOB_PUSH => self.exchange.on_push(from, request).await,
-            wire::BLOB_PULL => self.exchange.on_pull(&request),
-            wire::BLOB_AWAIT => self.exchange.on_await(&request).await,
+            wire::RECORDS => Ok(forward::list(&self.proposer.known())),
+            tag if Transfers::takes(tag) => self.transfers.handle(from, request).await,
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         }
     }
@@ -496,8 +513,7 @@ mod tests {
     fn entry(index: u64, parameters: Vec<u8>, inline: bool) -> EntryOf<TypeConfig> {
         let epoch = Epoch { counter: 2, node: NodeId(1) };
         let id = CheckpointId { epoch, round: index, phase: Phase::AggregateFit, slot: Slot::Global };
-        let parameters = Bytes::from(parameters);
-        let record = Record::from(&Checkpoint::new(id, parameters.clone(), Metadata::new()));
+        let (record, parameters) = Checkpoint::new(id, parameters.into(), Metadata::new()).into_parts();
         let command = Command { record, inline, parameters: inline.then_some(parameters) };
         let leader = Vote::new(2, 1).leader_id;
         EntryOf::<TypeConfig>::new(LogId::new(leader.to_committed(), index), EntryPayload::Normal(command))

@@ -5,26 +5,25 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::config::RaftConfig;
-use super::machine::{Machine, RaftCore};
+use super::machine::{Machine, RaftCore, fits_inline};
 use super::notice::GroupView;
 use super::types::{Answer, Command, LogId};
-use crate::acknowledged::{Record, may_write};
-use crate::blob::{Exchange, stall_timeout};
-use crate::checkpoint::{Checkpoint, Epoch, NodeId};
+use crate::acknowledged::may_write;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId, Record};
 use crate::config::Payload;
-use crate::distribution::{Distribution, Known};
 use crate::error::StoreError;
 use crate::event::Observer;
 use crate::store::{Carrier, Guarantee, Receipt};
 use crate::suitability::Resources;
 use crate::timers::Timers;
+use crate::transfer::{Distribution, Known, Transfers, frame_timeout, stall_timeout};
 use crate::transport::Transport;
 
 /// Writes checkpoints on the leader, for itself and for followers. Also holds the state that the other parts
@@ -32,7 +31,7 @@ use crate::transport::Transport;
 pub(crate) struct Proposer {
     pub(super) raft: RaftCore,
     pub(super) machine: Machine,
-    pub(super) exchange: Exchange,
+    pub(super) transfers: Arc<Transfers>,
     pub(super) timers: Timers,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) aggregator: watch::Receiver<Option<Epoch>>,
@@ -52,12 +51,14 @@ pub(crate) struct Proposer {
 
 impl Proposer {
     pub(super) fn timeout(&self, bytes: u64) -> Duration {
-        Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(bytes))
+        let idle =
+            if self.config.payload == Payload::Inline { frame_timeout(bytes) } else { stall_timeout(bytes) };
+        Duration::from_millis(self.config.min_put_timeout_ms).max(idle)
     }
 
     pub(crate) async fn put(
         &self,
-        checkpoint: Checkpoint,
+        checkpoint: Checkpoint<PinnedBlob>,
         from: NodeId,
         carrier: Carrier,
     ) -> Result<Receipt, StoreError> {
@@ -65,13 +66,13 @@ impl Proposer {
         let id = checkpoint.id();
         let current = *self.aggregator.borrow();
         may_write(id, (from, self.transport.local()), current)?;
-        self.machine.read(|acknowledged| acknowledged.admit(&Record::from(&checkpoint))).into_result(id)?;
+        self.machine.read(|acknowledged| acknowledged.admit(checkpoint.record())).into_result(id)?;
         let mut aggregator = self.aggregator.clone();
         let epoch_ended = async move {
             // An error means that the store is closing.
             let _ = aggregator.wait_for(|now| *now != current).await;
         };
-        let timeout = self.timeout(checkpoint.parameters().len() as u64);
+        let timeout = self.timeout(checkpoint.blob().size());
 
         tokio::select! {
             biased;
@@ -80,7 +81,7 @@ impl Proposer {
             () = self.timers.stalled(None, timeout) => {
                 let reason = format!("no majority of {} voters within {timeout:?}", self.voters());
                 // The full disk is the reason even though a majority of the others would have sufficed.
-                let full = self.exchange.blobs().is_full();
+                let full = self.transfers.blobs().is_full();
                 Err(if full { StoreError::DiskFull { reason } } else { StoreError::Unavailable { reason } })
             }
         }
@@ -115,27 +116,31 @@ impl Proposer {
         Duration::from_millis(self.config.window.to_ms).mul_f64(self.election_scale())
     }
 
-    async fn replicate(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Receipt, StoreError> {
-        self.exchange.blobs().room().await;
-        let record = Record::from(&checkpoint);
-        let parameters = checkpoint.parameters().clone();
-        let holders = match self.config.payload {
-            Payload::Inline => None,
-            Payload::Digest => {
-                let blobs = self.exchange.blobs();
-                blobs.stage(record.digest, parameters.clone());
-                let flushed = blobs.flush();
-                let known = self.machine.read(|acknowledged| Known::of(&record, acknowledged));
-                let (voters, enough) = (self.group.voters(), |holders: &_| self.group.is_majority(holders));
-                let bytes = (&record, &parameters);
-                let holders = self.distribution.distribute(bytes, carrier, known, &voters, enough).await;
-                flushed.await?;
-                Some(holders)
+    async fn replicate(
+        &self,
+        checkpoint: Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Receipt, StoreError> {
+        self.transfers.blobs().room().await;
+        let parameters = match self.config.payload {
+            Payload::Inline => {
+                checkpoint.record().within(MAX_PARAMETER_BYTES)?;
+                Some(checkpoint.blob().load().await?).filter(fits_inline)
             }
+            Payload::Digest => None,
         };
-        let inline = holders.is_none();
+        let mut holders = None;
+        if parameters.is_none() {
+            checkpoint.blob().stage(Some(checkpoint.id()));
+            let flushed = self.transfers.blobs().flush();
+            let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
+            let (voters, enough) = (self.group.voters(), |holders: &_| self.group.is_majority(holders));
+            holders = Some(self.distribution.distribute(&checkpoint, carrier, known, &voters, enough).await?);
+            flushed.await?;
+        }
+        let (record, _pinned) = checkpoint.into_parts();
         let (id, digest) = (record.id, record.digest);
-        let command = Command { record, inline, parameters: inline.then_some(parameters) };
+        let command = Command { record, inline: parameters.is_some(), parameters };
         let (answer, log_id) = self.propose(command).await?;
         match answer {
             Answer::Admitted(admission) => admission.into_result(id)?,
@@ -148,7 +153,10 @@ impl Proposer {
                 });
             }
         }
-        let holders = holders.unwrap_or_else(|| self.holders_of(log_id));
+        let holders = match holders {
+            Some(holders) => holders,
+            None => self.majority_of(log_id).await,
+        };
         let of = self.voters();
         Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, holders })
     }
@@ -187,6 +195,23 @@ impl Proposer {
         }
     }
 
+    /// The voters that hold a committed entry. openraft answers the writer before it updates its metrics.
+    async fn majority_of(&self, log_id: LogId) -> Vec<NodeId> {
+        let mut metrics = self.raft.data_metrics();
+        loop {
+            let holders = self.holders_of(log_id);
+            if holders.len() > self.group.voters().len() / 2 {
+                return holders;
+            }
+            // A node that has lost leadership meanwhile gets no more metrics about the others.
+            let leads = metrics.borrow_watched().replication.is_some();
+            let patience = Duration::from_millis(self.config.heartbeat_ms);
+            if !leads || !matches!(tokio::time::timeout(patience, metrics.changed()).await, Ok(Ok(()))) {
+                return holders;
+            }
+        }
+    }
+
     fn holders_of(&self, log_id: LogId) -> Vec<NodeId> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -199,9 +224,9 @@ impl Proposer {
         holders.intersection(&self.group.voters()).copied().collect()
     }
 
-    pub(super) async fn bytes(&self, record: &Record) -> Result<Bytes, StoreError> {
+    pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
         let current = *self.aggregator.borrow();
-        self.exchange.bytes_of(record, self.group.voters(), current, self.config.seed).await
+        self.transfers.bytes_of(record, self.group.voters(), current, self.config.seed).await
     }
 
     /// Index of the last applied log entry.

@@ -11,18 +11,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use openraft::RaftLogReader;
 use tokio::sync::mpsc;
 
 use super::log::{PURGED, RaftLog, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS, Machine};
 use super::types::{LogId, StoredMembership, Vote};
-use crate::acknowledged::Record;
-use crate::blob::Blobs;
-use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Held, NodeId, Slot};
+use crate::archive::copy_blobs;
+use crate::blobs::{Blobs, PinnedBlob};
+use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Held, NodeId, Record, Slot};
 use crate::event::Silent;
-use crate::storage::{Batch, BlobTable, Storage, StorageError};
+use crate::storage::{Batch, Storage, StorageError};
 
 /// The state of a group in one node's storage.
 #[derive(Debug, Clone)]
@@ -34,7 +33,7 @@ pub struct Survivor {
     term: u64,
     /// Acknowledged checkpoints whose bytes are available, oldest first.
     slots: BTreeMap<Slot, VecDeque<Record>>,
-    bytes: BTreeMap<Digest, Bytes>,
+    bytes: BTreeMap<Digest, PinnedBlob>,
     lacking: Vec<CheckpointId>,
 }
 
@@ -43,14 +42,11 @@ impl Survivor {
     ///
     /// # Errors
     /// [`StorageError`]: the content is invalid.
-    pub async fn read(storage: &Storage) -> Result<Option<Self>, StorageError> {
-        let (table, found) = BlobTable::open(storage.clone())?;
-        let mut log = RaftLog::open(table, &found)?;
-        let (blobs, (missing, _missed)) = (Blobs::default(), mpsc::unbounded_channel());
-        for (digest, bytes) in &found {
-            blobs.stage(*digest, bytes.clone());
-        }
-        let machine = Machine::new(DEFAULT_RETAINED, blobs, Arc::new(Silent), missing);
+    pub(crate) async fn read(storage: &Storage, found: &Blobs) -> Result<Option<Self>, StorageError> {
+        let mut log = RaftLog::open(storage.clone(), found.clone()).await?;
+        let (missing, _missed) = mpsc::unbounded_channel();
+        // With a chunk store of its own, because applying entries releases blobs.
+        let machine = Machine::new(DEFAULT_RETAINED, Blobs::default(), Arc::new(Silent), missing);
         machine.load(storage, DEFAULT_RETAINED)?;
         let next = machine.applied().0.map_or(0, |applied| applied.index.saturating_add(1));
         let rest = log.try_get_log_entries(next..).await;
@@ -64,9 +60,9 @@ impl Survivor {
         let mut bytes = BTreeMap::new();
         machine.read(|acknowledged| {
             for record in acknowledged.records() {
-                match found.get(&record.digest) {
+                match found.get(record.digest) {
                     Some(found) => {
-                        bytes.insert(record.digest, found.clone());
+                        bytes.insert(record.digest, found);
                         slots.entry(record.id.slot).or_default().push_back(record.clone());
                     }
                     None => lacking.push(record.id),
@@ -95,6 +91,11 @@ impl Survivor {
         self.membership.membership().voter_ids().map(NodeId).collect()
     }
 
+    /// The checkpoints whose bytes are available, by slot, oldest first.
+    pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
+        self.slots.values().flatten()
+    }
+
     /// The newest checkpoint of the job's state whose bytes are available.
     #[must_use]
     pub fn newest(&self) -> Option<Held> {
@@ -109,7 +110,7 @@ impl Survivor {
     }
 
     #[must_use]
-    pub fn bytes(&self, digest: Digest) -> Option<&Bytes> {
+    pub fn bytes(&self, digest: Digest) -> Option<&PinnedBlob> {
         self.bytes.get(&digest)
     }
 
@@ -127,11 +128,7 @@ impl Survivor {
         if !storage.load(STATE)?.is_empty() || !storage.load(APPLIED)?.is_empty() {
             return Err(storage.damaged("it should be empty, and holds a group's state".into()));
         }
-        let (table, _) = BlobTable::open(storage.clone())?;
-        for (digest, bytes) in &self.bytes {
-            storage.room().await;
-            table.keep(*digest, bytes);
-        }
+        copy_blobs(self.bytes.values(), storage).await?;
         let mut batch = Batch::default();
         for (slot, records) in &self.slots {
             batch.put(CHECKPOINTS, Storage::encode(slot), Storage::encode(records));

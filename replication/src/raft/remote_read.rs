@@ -5,11 +5,12 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::proposer::Proposer;
-use crate::acknowledged::{Query, Record};
-use crate::blob::stall_timeout;
-use crate::checkpoint::{Checkpoint, CheckpointId, MAX_PARAMETER_BYTES, NodeId};
+use crate::acknowledged::Query;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Checkpoint, CheckpointId, MAX_CHECKPOINT_BYTES, NodeId, Record};
 use crate::error::StoreError;
-use crate::event::StoreEvent;
+use crate::transfer::{Transfers, stall_timeout};
+
 use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
@@ -33,7 +34,7 @@ impl Proposer {
         &self,
         query: Query,
         newest: Option<CheckpointId>,
-    ) -> Result<Option<Checkpoint>, StoreError> {
+    ) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let connected = self.transport.connected().borrow().clone();
         let leader = self.aggregator.borrow().map(|epoch| epoch.node);
         let mut voters: Vec<NodeId> =
@@ -60,33 +61,30 @@ impl Proposer {
         }
     }
 
-    async fn ask_one(&self, voter: NodeId, query: Query) -> Option<Option<Checkpoint>> {
+    async fn ask_one(&self, voter: NodeId, query: Query) -> Option<Option<Checkpoint<PinnedBlob>>> {
         let request =
             self.transport.request(voter, Class::Blob, Frame::new(wire::READ, wire::encode(&query)));
         // The checkpoint's size is unknown, so the timeout allows for the largest one.
         let answer = self
             .timers
-            .transfer(Some(voter), stall_timeout(MAX_PARAMETER_BYTES), request)
+            .transfer(Some(voter), stall_timeout(MAX_CHECKPOINT_BYTES), request)
             .await
             .ok()?
             .ok()?;
         let record: Option<Record> = wire::decode(&answer.head).ok()?;
         let Some(record) = record else { return Some(None) };
-        match Checkpoint::verified(record.id, record.digest, answer.into_body(), record.metadata, voter) {
-            Ok(checkpoint) => Some(Some(checkpoint)),
-            Err(_) => {
-                self.observer.observe(StoreEvent::CorruptBlob { from: voter, digest: record.digest });
-                None
-            }
-        }
+        let blob = self.transfers.obtain(voter, &record, answer).await.ok()?;
+        Some(Some(Checkpoint::of_record(record, blob)))
     }
 
     /// Finds a checkpoint that is acknowledged on this node.
     pub(crate) fn find(&self, query: Query) -> Option<Record> {
-        self.machine.read(|acknowledged| match query {
-            Query::Newest(slot) => acknowledged.newest(slot).cloned(),
-            Query::Named(id) => acknowledged.find(id).cloned(),
-        })
+        self.machine.read(|acknowledged| acknowledged.select(query).cloned())
+    }
+
+    /// The checkpoints that are acknowledged on this node.
+    pub(crate) fn known(&self) -> Vec<Record> {
+        self.machine.read(|acknowledged| acknowledged.records().cloned().collect())
     }
 
     /// Answers a read of a node outside the group.
@@ -102,7 +100,7 @@ impl Proposer {
             None => Ok(answer),
             Some(record) => {
                 let bytes = self.bytes(&record).await.map_err(|error| Refusal(error.to_string()))?;
-                Ok(answer.with_segment(bytes))
+                Ok(Transfers::attach(answer, &bytes))
             }
         }
     }

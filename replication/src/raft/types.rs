@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::runtime::Supervised;
-use crate::acknowledged::{Admission, Record};
+use crate::acknowledged::Admission;
+use crate::checkpoint::{Blob, Record};
 
 /// The Tokio runtime with a seeded generator for openraft's random choices (the phase of its ticks). Tasks
 /// must be spawned in its scope.
@@ -37,13 +37,13 @@ pub(crate) struct Command {
     pub(crate) inline: bool,
     /// The bytes. They are sent and stored beside the encoded entry, without being copied into it.
     #[serde(skip)]
-    pub(crate) parameters: Option<Bytes>,
+    pub(crate) parameters: Option<Blob>,
 }
 
 impl Command {
     /// Bytes of the checkpoint in the entry.
     pub(crate) fn inline_bytes(&self) -> usize {
-        self.parameters.as_ref().map_or(0, Bytes::len)
+        self.parameters.as_ref().map_or(0, |blob| blob.bytes().len())
     }
 }
 

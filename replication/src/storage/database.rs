@@ -12,15 +12,20 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use redb::backends::FileBackend;
 use redb::{
     DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError,
 };
 
 use super::error::StorageError;
 use super::medium::Medium;
+use super::overlay::Overlay;
 
 /// Version of the table format.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+
+/// The format without a chunk file, in which every blob is one row. Its rows can still be read.
+const OLD_FORMAT: u32 = 1;
 
 /// Rows are read only once, when a node starts, so redb's default of 1 GiB is not needed.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
@@ -80,15 +85,36 @@ fn explain(file: &str, error: impl Into<redb::Error>) -> StorageError {
 impl Database {
     /// Opens the file, or creates it. Returns the medium too, so that the database can be reopened.
     pub(super) fn open(path: &Path) -> Result<(Self, Medium), StorageError> {
+        Self::make(path)?;
+        let opened = Self::open_with(path, |file| Ok(Medium::of_file(file)?))?;
+        opened.0.require_current_format().map(|()| opened)
+    }
+
+    /// Opens the file so that all changes stay in memory.
+    pub(super) fn inspect(path: &Path) -> Result<(Self, Medium), StorageError> {
+        Self::open_with(path, |file| Ok(Medium::of(Box::new(Overlay::new(FileBackend::new(file)?)?))))
+    }
+
+    fn open_with(
+        path: &Path,
+        medium: fn(fs::File) -> Result<Medium, redb::Error>,
+    ) -> Result<(Self, Medium), StorageError> {
         let file = path.display().to_string();
         let io = |error: std::io::Error| explain(&file, redb::Error::Io(error));
-        Self::make(path)?;
+        // redb's locks need a file that is open for writing.
         let opened = fs::OpenOptions::new().read(true).write(true).open(path).map_err(io)?;
         if opened.metadata().map_err(io)?.len() == 0 {
             return Err(StorageError::Damaged { file, reason: "it is empty".into() });
         }
-        let medium = Medium::of_file(opened).map_err(|error| explain(&file, error))?;
+        let medium = medium(opened).map_err(|error| explain(&file, error))?;
         Ok((Self::on(medium.clone(), file)?, medium))
+    }
+
+    pub(super) fn require_current_format(&self) -> Result<(), StorageError> {
+        match self.get(META, FORMAT_KEY)? {
+            Some(found) if found[..] == FORMAT.to_le_bytes() => Ok(()),
+            _ => Err(StorageError::OldFormat { file: self.file.clone() }),
+        }
     }
 
     /// Creates the file, unless it exists.
@@ -114,9 +140,7 @@ impl Database {
         let medium = Medium::of_file(made.map_err(io)?).map_err(|error| explain(&file, error))?;
         drop(Self::on(medium, file.clone())?);
         fs::rename(&unfinished, path).map_err(io)?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or_else(|| Path::new("."));
-        fs::File::open(folder).and_then(|folder| folder.sync_all()).map_err(io)
+        super::sync_parent(path).map_err(io)
     }
 
     /// Opens the database on `medium`; initializes an empty medium.
@@ -137,7 +161,9 @@ impl Database {
         let meta = self.load(META)?;
         let format = meta.iter().find(|(key, _)| key[..] == *FORMAT_KEY).map(|(_, value)| value.clone());
         match format {
-            Some(found) if found[..] == FORMAT.to_le_bytes() => Ok(()),
+            Some(found) if [FORMAT, OLD_FORMAT].iter().any(|known| found[..] == known.to_le_bytes()) => {
+                Ok(())
+            }
             Some(found) => Err(StorageError::OtherFormat {
                 file: self.file.clone(),
                 found: format!("{:?}", &found[..]),

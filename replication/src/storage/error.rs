@@ -18,6 +18,12 @@ pub enum StorageError {
          begin with an empty file"
     )]
     OtherFormat { file: String, found: String, expected: u32 },
+    /// The store is from before the chunk store. It was not changed, and can still be [inspected](super::Storage::inspect).
+    #[error(
+        "{file} was written by an earlier version: save its checkpoints with `harness export {file} FILE --raw`, then \
+         move it away"
+    )]
+    OldFormat { file: String },
     #[error(
         "{file} belongs to node {found} of {found_cluster}, not to node {node} of {cluster}: correct its options, or give this node its own file"
     )]

@@ -27,8 +27,8 @@ impl Medium {
         Ok(Self { backend: Arc::new(FileBackend::new(file)?), file: Some(space) })
     }
 
-    pub(super) fn of(backend: impl StorageBackend) -> Self {
-        Self { backend: Arc::new(backend), file: None }
+    pub(super) fn of(backend: Box<dyn StorageBackend>) -> Self {
+        Self { backend: backend.into(), file: None }
     }
 }
 

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!   Storage     write: queues changes in order.  flush: waits until everything written before is on disk
-//!   blobs       bytes by digest, with reference counts
+//!   chunks      the chunk file beside the database, for the bytes of large checkpoints
 //!   writer      group commit, on its own thread or inline for simulations
 //!   database    one redb file: integrity check on opening, translation of redb's errors
 //!   medium      the file itself, which allocates disk space when it grows
+//!   overlay     opens a file without changing it
 //!   simulated   an in-memory disk with power cuts
 //! ```
 //!
@@ -14,25 +15,27 @@
 //! is space. Only *priority* writes may overtake them: small rows that rely on no other row (votes, promises)
 //! and often still fit. This module knows neither Raft nor gossip, nor what a row means.
 
-mod blobs;
+mod chunks;
 mod database;
 mod error;
 mod medium;
+mod overlay;
 mod simulated;
 mod writer;
 
 use std::future::Future;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use redb::StorageBackend;
+use redb::backends::InMemoryBackend;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-pub(crate) use self::blobs::BlobTable;
+pub(crate) use self::chunks::ChunkFile;
 pub(crate) use self::database::Tables;
 use self::database::{Database, META};
 pub use self::error::StorageError;
@@ -55,6 +58,10 @@ impl Batch {
         self.0.push((table, key.into(), Some(value.into())));
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(crate) fn append(&mut self, later: Self) {
         self.0.extend(later.0);
     }
@@ -68,6 +75,24 @@ impl Batch {
     pub fn remove(&mut self, table: &'static str, key: impl Into<Bytes>) {
         self.0.push((table, key.into(), None));
     }
+}
+
+/// A disk that is not the file system, for simulations and tests.
+pub trait Device {
+    /// The database file and the chunk file.
+    fn files(self) -> [Box<dyn StorageBackend>; 2];
+}
+
+impl Device for InMemoryBackend {
+    fn files(self) -> [Box<dyn StorageBackend>; 2] {
+        [Box::new(self), Box::new(Self::new())]
+    }
+}
+
+/// Makes the directory entry of `path` durable.
+fn sync_parent(path: &Path) -> std::io::Result<()> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    std::fs::File::open(folder.unwrap_or_else(|| Path::new(".")))?.sync_all()
 }
 
 /// The persistent storage of one node. Clones share it. The file is released by [`close`](Self::close) or
@@ -118,22 +143,64 @@ impl Storage {
         Database::make(path.as_ref())
     }
 
-    /// Opens the file at `path`, or creates it. Blocks while it checks the integrity of the whole file.
+    /// The chunk file that belongs to the database at `path`.
+    #[must_use]
+    pub fn chunk_file(path: impl AsRef<Path>) -> PathBuf {
+        path.as_ref().with_extension("chunks")
+    }
+
+    /// Opens the database at `path` and its [chunk file](Self::chunk_file), or creates them. Blocks while it checks the
+    /// integrity of the database.
     ///
     /// # Errors
-    /// [`StorageError`]: the file is in use, damaged, not accessible, or of another format.
+    /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left untouched.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
-        let file = path.as_ref().display().to_string();
-        let (database, medium) = Database::open(path.as_ref())?;
-        Self::start(Writer::new(database, medium, file, Mode::Thread))
+        let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
+        // Every store of this format has a chunk file from its first start on.
+        if path.exists() && !chunks.exists() {
+            Database::inspect(path)?.0.require_current_format()?;
+        }
+        let (database, medium) = Database::open(path)?;
+        Self::start(Writer::new(
+            database,
+            medium,
+            ChunkFile::open(&chunks)?,
+            path.display().to_string(),
+            Mode::Thread,
+        ))
+    }
+
+    /// Opens an existing store without changing its files, to read it as a [`Survivor`](crate::Survivor). Unlike
+    /// [`open`](Self::open), it also accepts the previous format.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn inspect(path: impl AsRef<Path>) -> Result<Self, StorageError> {
+        let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
+        let (database, medium) = Database::inspect(path)?;
+        Self::start(Writer::new(
+            database,
+            medium,
+            ChunkFile::inspect(&chunks)?,
+            path.display().to_string(),
+            Mode::Thread,
+        ))
+    }
+
+    /// Checks that this program can continue the store, which matters for one that is [inspected](Self::inspect).
+    ///
+    /// # Errors
+    /// [`StorageError::OldFormat`].
+    pub fn require_current_format(&self) -> Result<(), StorageError> {
+        self.writer().database()?.require_current_format()
     }
 
     /// Like [`open`](Self::open), on another medium.
     ///
     /// # Errors
     /// See [`open`](Self::open).
-    pub fn on(backend: impl StorageBackend) -> Result<Self, StorageError> {
-        Self::on_medium(Medium::of(backend), Mode::Thread)
+    pub fn on(device: impl Device) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Thread)
     }
 
     /// Like [`on`](Self::on), without a thread: the caller of a flush commits. For simulations in virtual
@@ -141,8 +208,8 @@ impl Storage {
     ///
     /// # Errors
     /// See [`open`](Self::open).
-    pub fn inline_on(backend: impl StorageBackend) -> Result<Self, StorageError> {
-        Self::on_medium(Medium::of(backend), Mode::Inline)
+    pub fn inline_on(device: impl Device) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Inline)
     }
 
     /// Like [`inline_on`](Self::inline_on), with a commit for every write. For tests of power loss, which may
@@ -150,14 +217,16 @@ impl Storage {
     ///
     /// # Errors
     /// See [`open`](Self::open).
-    pub fn eager_on(backend: impl StorageBackend) -> Result<Self, StorageError> {
-        Self::on_medium(Medium::of(backend), Mode::Eager)
+    pub fn eager_on(device: impl Device) -> Result<Self, StorageError> {
+        Self::on_device(device, Mode::Eager)
     }
 
-    fn on_medium(medium: Medium, mode: Mode) -> Result<Self, StorageError> {
-        let file = String::from("storage");
+    fn on_device(device: impl Device, mode: Mode) -> Result<Self, StorageError> {
+        let (file, [database, chunks]) = (String::from("storage"), device.files());
+        let medium = Medium::of(database);
         let database = Database::on(medium.clone(), file.clone())?;
-        Self::start(Writer::new(database, medium, file, mode))
+        database.require_current_format()?;
+        Self::start(Writer::new(database, medium, ChunkFile::on(chunks)?, file, mode))
     }
 
     fn start(writer: Writer) -> Result<Self, StorageError> {
@@ -166,6 +235,15 @@ impl Storage {
 
     pub(crate) fn disk(&self) -> Disk {
         Disk(self.0.0.clone())
+    }
+
+    pub(crate) fn chunks(&self) -> &ChunkFile {
+        &self.writer().chunks
+    }
+
+    /// Makes the writes to the chunk file durable. Blocks. After an error nothing is written any more.
+    pub(crate) fn sync_chunks(&self) -> Result<(), StorageError> {
+        self.chunks().sync().inspect_err(|error| self.writer().fail(error.clone()))
     }
 
     fn writer(&self) -> &Writer {

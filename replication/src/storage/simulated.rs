@@ -8,7 +8,7 @@ use std::{fmt, io};
 
 use redb::StorageBackend;
 
-use super::{Storage, StorageError};
+use super::{Device, Storage, StorageError};
 
 /// An in-memory disk that outlives the node that uses it. Clones share the disk.
 #[derive(Debug, Clone, Default)]
@@ -21,7 +21,7 @@ impl SimulatedDisk {
     /// # Errors
     /// See [`Storage::open`].
     pub fn open(&self) -> Result<Storage, StorageError> {
-        Storage::inline_on(self.handle())
+        Storage::inline_on(self.clone())
     }
 
     /// Discards all unsynced writes. Storages opened before this call can no longer access the disk, so closing
@@ -39,7 +39,7 @@ impl SimulatedDisk {
     pub fn wipe(&self) {
         let mut state = self.state();
         state.cut_power();
-        state.content = Vec::new();
+        state.files = Default::default();
     }
 
     /// Returns an independent disk with a copy of the synced content.
@@ -50,23 +50,31 @@ impl SimulatedDisk {
         Self(Arc::new(Mutex::new(copy)))
     }
 
-    fn handle(&self) -> Handle {
-        Handle { disk: self.clone(), power_cuts: self.state().power_cuts }
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-#[derive(Clone, Default)]
+impl Device for SimulatedDisk {
+    fn files(self) -> [Box<dyn StorageBackend>; 2] {
+        let power_cuts = self.state().power_cuts;
+        [0, 1].map(|file| Box::new(Handle { disk: self.clone(), file, power_cuts }) as _)
+    }
+}
+
+#[derive(Debug, Clone, Default)]
 struct State {
+    files: [File; 2],
+    power_cuts: u64,
+    fail_next_sync: bool,
+}
+
+#[derive(Clone, Default)]
+struct File {
     /// What reads see, including unsynced writes.
     content: Vec<u8>,
     /// One entry for each change since the last sync, oldest first.
     undo: Vec<Undo>,
-    power_cuts: u64,
-    fail_next_sync: bool,
 }
 
 /// The length of the file before a change, and the bytes that the change overwrote or truncated.
@@ -77,7 +85,7 @@ struct Undo {
     bytes: Vec<u8>,
 }
 
-impl State {
+impl File {
     fn range(&self, offset: u64, len: usize) -> io::Result<Range<usize>> {
         let start = usize::try_from(offset).map_err(io::Error::other)?;
         let end = start.checked_add(len).filter(|end| *end <= self.content.len());
@@ -92,24 +100,25 @@ impl State {
         });
     }
 
-    fn cut_power(&mut self) {
+    fn roll_back(&mut self) {
         while let Some(Undo { len, offset, bytes }) = self.undo.pop() {
             self.content.resize(len, 0);
             self.content[offset..offset + bytes.len()].copy_from_slice(&bytes);
         }
+    }
+}
+
+impl State {
+    fn cut_power(&mut self) {
+        self.files.iter_mut().for_each(File::roll_back);
         self.power_cuts += 1;
         self.fail_next_sync = false;
     }
 }
 
-impl fmt::Debug for State {
+impl fmt::Debug for File {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("State")
-            .field("len", &self.content.len())
-            .field("unsynced", &self.undo.len())
-            .field("power_cuts", &self.power_cuts)
-            .field("fail_next_sync", &self.fail_next_sync)
-            .finish()
+        f.debug_struct("File").field("len", &self.content.len()).field("unsynced", &self.undo.len()).finish()
     }
 }
 
@@ -117,6 +126,7 @@ impl fmt::Debug for State {
 #[derive(Debug)]
 struct Handle {
     disk: SimulatedDisk,
+    file: usize,
     power_cuts: u64,
 }
 
@@ -133,20 +143,20 @@ fn no_power() -> io::Error {
 
 impl StorageBackend for Handle {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.state()?.content.len() as u64)
+        Ok(self.state()?.files[self.file].content.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let state = self.state()?;
-        out.copy_from_slice(&state.content[state.range(offset, out.len())?]);
+        let file = &self.state()?.files[self.file];
+        out.copy_from_slice(&file.content[file.range(offset, out.len())?]);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut state = self.state()?;
-        let (old, new) = (state.content.len(), usize::try_from(len).map_err(io::Error::other)?);
-        state.save(new.min(old)..old);
-        state.content.resize(new, 0);
+        let file = &mut self.state()?.files[self.file];
+        let (old, new) = (file.content.len(), usize::try_from(len).map_err(io::Error::other)?);
+        file.save(new.min(old)..old);
+        file.content.resize(new, 0);
         Ok(())
     }
 
@@ -156,15 +166,15 @@ impl StorageBackend for Handle {
             state.cut_power();
             return Err(no_power());
         }
-        state.undo.clear();
+        state.files[self.file].undo.clear();
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut state = self.state()?;
-        let range = state.range(offset, data.len())?;
-        state.save(range.clone());
-        state.content[range].copy_from_slice(data);
+        let file = &mut self.state()?.files[self.file];
+        let range = file.range(offset, data.len())?;
+        file.save(range.clone());
+        file.content[range].copy_from_slice(data);
         Ok(())
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Backlog;
+use super::chunks::ChunkFile;
 use super::database::{Changes, Database, META};
 use super::error::StorageError;
 use super::medium::Medium;
@@ -25,6 +26,9 @@ const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
 /// Queued bytes above which they are committed without a flush.
 const UNASKED_BYTES: usize = 4 * 1024 * 1024;
+
+/// About the most that one sync of the chunk file writes, in bytes.
+const SYNCED_CHUNK_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Overhead of a queued row.
 const ROW_BYTES: usize = 64;
@@ -144,6 +148,7 @@ pub(super) struct Writer {
     database: Mutex<Option<Arc<Database>>>,
     /// None after the file is released.
     medium: Mutex<Option<Medium>>,
+    pub(super) chunks: ChunkFile,
     file: String,
     mode: Mode,
     /// Transactions that are durable, since the file was created.
@@ -160,10 +165,17 @@ impl fmt::Debug for Writer {
 }
 
 impl Writer {
-    pub(super) fn new(database: Database, medium: Medium, file: String, mode: Mode) -> Self {
+    pub(super) fn new(
+        database: Database,
+        medium: Medium,
+        chunks: ChunkFile,
+        file: String,
+        mode: Mode,
+    ) -> Self {
         Self {
             database: Mutex::new(Some(Arc::new(database))),
             medium: Mutex::new(Some(medium)),
+            chunks,
             file,
             mode,
             commits: AtomicU64::new(0),
@@ -217,28 +229,24 @@ impl Writer {
         self.commits.load(Ordering::Acquire)
     }
 
-    /// Reads one row, which may be large, without blocking the runtime.
-    pub(super) async fn read(&self, table: &'static str, key: Bytes) -> Result<Option<Bytes>, StorageError> {
-        let database = self.database()?;
-        if self.mode != Mode::Thread {
-            return database.get(table, &key);
-        }
-        let read = tokio::task::spawn_blocking(move || database.get(table, &key)).await;
-        read.map_err(|_| StorageError::Closed { file: self.file.clone() })?
+    /// Stops all writes for good.
+    pub(super) fn fail(&self, error: StorageError) {
+        self.queue().failed.get_or_insert(error);
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.queue().full
+        self.queue().full || self.chunks.is_full()
     }
 
     /// The writes that wait for the disk; none after a permanent error or the release of the file.
     pub(super) fn backlog(&self) -> Option<Backlog> {
         let queue = self.queue();
         let (since, committing) = queue.committing;
+        let chunks_since = self.chunks.busy_since();
         let backlog = Backlog {
-            full: queue.full,
-            since: since.or_else(|| queue.oldest_waiter()),
-            bytes: (queue.bytes + committing) as u64,
+            full: queue.full || self.chunks.is_full(),
+            since: since.or_else(|| queue.oldest_waiter()).into_iter().chain(chunks_since).min(),
+            bytes: (queue.bytes + committing) as u64 + chunks_since.map_or(0, |_| SYNCED_CHUNK_BYTES),
         };
         queue.failed.is_none().then_some(backlog)
     }
@@ -414,6 +422,7 @@ impl Writer {
     }
 
     fn release(&self) {
+        self.chunks.close();
         // Running reads keep the file open until they finish.
         drop(self.open_database().take());
         drop(self.medium.lock().unwrap_or_else(PoisonError::into_inner).take());

@@ -26,7 +26,7 @@ use super::{Class, Frame, TransportError};
 pub const MAGIC: [u8; 2] = [0xC7, 0x1E];
 
 /// Version of this wire format, also part of the connections' ALPN.
-pub const VERSION: u8 = 3;
+pub const VERSION: u8 = 4;
 
 /// Bytes in front of head and body.
 pub const HEADER_BYTES: usize = 22;

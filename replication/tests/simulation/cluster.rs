@@ -418,6 +418,7 @@ impl Client {
         while self.running() && self.epoch() == Some(epoch) {
             let start = self.recorder.now();
             let outcome = self.store.put(checkpoint.clone()).await;
+
             let unknown = outcome.as_ref().is_err_and(|error| error.outcome() == Outcome::Unknown);
             let ended = match outcome {
                 Ok(_) => Ended::Acknowledged,

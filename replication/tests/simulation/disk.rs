@@ -1,21 +1,31 @@
-//! A file in memory that survives the crash of its node.
+//! A disk in memory that survives the crash of its node.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use redb::StorageBackend;
+use replication::storage::Device;
 
-/// The file. Clones share it.
+/// The disk. Clones share it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Disk(Arc<Mutex<Vec<u8>>>);
+pub(crate) struct Disk([File; 2]);
 
-impl Disk {
+impl Device for Disk {
+    fn files(self) -> [Box<dyn StorageBackend>; 2] {
+        self.0.map(|file| Box::new(file) as _)
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+struct File(Arc<Mutex<Vec<u8>>>);
+
+impl File {
     fn content(&self) -> MutexGuard<'_, Vec<u8>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl StorageBackend for Disk {
+impl StorageBackend for File {
     fn len(&self) -> io::Result<u64> {
         Ok(self.content().len() as u64)
     }

@@ -90,7 +90,7 @@ fn another_format_is_named() {
     storage.write(batch);
     drop(storage);
     let error = Storage::inline_on(disk).unwrap_err();
-    assert!(matches!(error, StorageError::OtherFormat { expected: 1, .. }), "{error}");
+    assert!(matches!(error, StorageError::OtherFormat { expected: 2, .. }), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! A simulated disk that can lose power or be full: a [`redb::StorageBackend`] in memory that tracks which
+//! A simulated disk that can lose power or be full: the database file and the chunk file in memory. It tracks which
 //! writes were flushed.
 
 use std::io;
@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use redb::StorageBackend;
+use replication::storage::Device;
 
 /// Size of a sector, which is written atomically.
 const SECTOR_BYTES: usize = 512;
@@ -33,21 +34,57 @@ impl Operation {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct File {
     /// The current content, as a running program reads it.
     content: Vec<u8>,
     /// Content after the last flush.
     flushed: Vec<u8>,
     /// Operations since the last flush.
     unflushed: Vec<Operation>,
+    /// Limit on its length.
+    capacity: Option<usize>,
+}
+
+impl File {
+    fn holding(content: Vec<u8>) -> Self {
+        Self { flushed: content.clone(), content, ..Self::default() }
+    }
+
+    fn after_power_loss(&self, seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut content = self.flushed.clone();
+        for operation in &self.unflushed {
+            let fate = if seed < 2 { seed * 2 } else { rng.random_range(0..3) };
+            match (fate, operation) {
+                (0, _) => {}
+                (1, Operation::Write(offset, data)) => {
+                    for (sector, piece) in data.chunks(SECTOR_BYTES).enumerate() {
+                        if rng.random() {
+                            Operation::Write(offset + sector * SECTOR_BYTES, piece.to_vec())
+                                .apply(&mut content);
+                        }
+                    }
+                }
+                _ => operation.apply(&mut content),
+            }
+        }
+        Self::holding(content)
+    }
+}
+
+const DATABASE: usize = 0;
+const CHUNKS: usize = 1;
+
+#[derive(Debug, Default)]
+struct State {
+    files: [File; 2],
     operations: u64,
     flushes: u64,
     /// The operation at which power fails.
     cut_at: Option<u64>,
     /// The operation from which on the disk is full: nothing is written, and no file grows.
     full_from: Option<u64>,
-    /// Limit on the length of the file.
-    capacity: Option<usize>,
+
     /// Flushes fail because the disk is full.
     flushes_fail: bool,
 }
@@ -61,10 +98,13 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// A disk with the flushed `content`.
+    /// A disk whose database file has the flushed `content`.
     pub(crate) fn holding(content: Vec<u8>) -> Self {
-        let state = State { flushed: content.clone(), content, ..State::default() };
-        Self { state: Arc::new(Mutex::new(state)), ..Self::default() }
+        Self::of([File::holding(content), File::default()])
+    }
+
+    fn of(files: [File; 2]) -> Self {
+        Self { state: Arc::new(Mutex::new(State { files, ..State::default() })), ..Self::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -90,10 +130,9 @@ impl Disk {
         self.state().full_from = Some(operation);
     }
 
-    /// The file cannot grow any more.
+    /// No file can grow any more.
     pub(crate) fn fill(&self) {
-        let mut state = self.state();
-        state.capacity = Some(state.content.len());
+        self.state().files.iter_mut().for_each(|file| file.capacity = Some(file.content.len()));
     }
 
     /// Writes succeed, but their flush fails because the disk is full.
@@ -103,7 +142,8 @@ impl Disk {
 
     pub(crate) fn make_room(&self) {
         let mut state = self.state();
-        (state.full_from, state.capacity, state.flushes_fail) = (None, None, false);
+        (state.full_from, state.flushes_fail) = (None, false);
+        state.files.iter_mut().for_each(|file| file.capacity = None);
     }
 
     /// Blocks all writes until the guard is dropped.
@@ -120,57 +160,51 @@ impl Disk {
         self.state().flushes
     }
 
-    /// The current content, as a running program reads it.
+    /// The database file, as a running program reads it.
     pub(crate) fn content(&self) -> Vec<u8> {
-        self.state().content.clone()
+        self.state().files[DATABASE].content.clone()
+    }
+
+    /// The chunk file, as a running program reads it.
+    pub(crate) fn chunks(&self) -> Vec<u8> {
+        self.state().files[CHUNKS].content.clone()
+    }
+
+    /// Flips one bit of the chunk file, as failing flash does.
+    pub(crate) fn flip_chunk_bit(&self, offset: usize) {
+        let file = &mut self.state().files[CHUNKS];
+        file.content[offset] ^= 1;
+        file.flushed[offset] ^= 1;
     }
 
     /// The content after a power loss: everything flushed and, depending on `seed`, none, all or some of the
     /// later operations, each of them whole or by sector.
     pub(crate) fn after_power_loss(&self, seed: u64) -> Self {
-        let state = self.state();
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let mut content = state.flushed.clone();
-        for operation in &state.unflushed {
-            let fate = if seed < 2 { seed * 2 } else { rng.random_range(0..3) };
-            match (fate, operation) {
-                (0, _) => {}
-                (1, Operation::Write(offset, data)) => {
-                    for (sector, piece) in data.chunks(SECTOR_BYTES).enumerate() {
-                        if rng.random() {
-                            Operation::Write(offset + sector * SECTOR_BYTES, piece.to_vec())
-                                .apply(&mut content);
-                        }
-                    }
-                }
-                _ => operation.apply(&mut content),
-            }
-        }
-        Self::holding(content)
+        Self::of(self.state().files.each_ref().map(|file| file.after_power_loss(seed)))
     }
 
     /// Counts an operation. One that fails because of a power loss may still have reached the medium.
-    fn operate(&self, operation: Option<Operation>) -> io::Result<()> {
+    fn operate(&self, file: usize, operation: Option<Operation>) -> io::Result<()> {
         drop(self.stall());
         let mut state = self.state();
         if state.cut_at.is_some_and(|at| state.operations > at) {
             return Err(io::Error::other("no power"));
         }
         let fails = state.cut_at == Some(state.operations);
-        let grows = matches!(operation, Some(Operation::SetLength(length)) if state.capacity.is_some_and(|most| length > most));
+        let grows = matches!(operation, Some(Operation::SetLength(length)) if state.files[file].capacity.is_some_and(|most| length > most));
         let full = operation.is_some() && state.full_from.is_some_and(|from| state.operations >= from);
         state.operations += 1;
         if grows || full || (operation.is_none() && state.flushes_fail) {
             return Err(io::ErrorKind::StorageFull.into());
         }
+        let file = &mut state.files[file];
         match operation {
             Some(operation) => {
-                operation.apply(&mut state.content);
-                state.unflushed.push(operation);
+                operation.apply(&mut file.content);
+                file.unflushed.push(operation);
             }
             None if !fails => {
-                state.flushed = state.content.clone();
-                state.unflushed.clear();
+                file.unflushed.drain(..).for_each(|operation| operation.apply(&mut file.flushed));
                 state.flushes += 1;
             }
             None => {}
@@ -179,28 +213,40 @@ impl Disk {
     }
 }
 
-impl StorageBackend for Disk {
+impl Device for Disk {
+    fn files(self) -> [Box<dyn StorageBackend>; 2] {
+        [DATABASE, CHUNKS].map(|file| Box::new(Handle { disk: self.clone(), file }) as _)
+    }
+}
+
+#[derive(Debug)]
+struct Handle {
+    disk: Disk,
+    file: usize,
+}
+
+impl StorageBackend for Handle {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.state().content.len() as u64)
+        Ok(self.disk.state().files[self.file].content.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let state = self.state();
+        let state = self.disk.state();
         let begin = offset as usize;
-        let bytes = state.content.get(begin..begin.saturating_add(out.len()));
+        let bytes = state.files[self.file].content.get(begin..begin.saturating_add(out.len()));
         out.copy_from_slice(bytes.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.operate(Some(Operation::SetLength(len as usize)))
+        self.disk.operate(self.file, Some(Operation::SetLength(len as usize)))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.operate(None)
+        self.disk.operate(self.file, None)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.operate(Some(Operation::Write(offset as usize, data.to_vec())))
+        self.disk.operate(self.file, Some(Operation::Write(offset as usize, data.to_vec())))
     }
 }

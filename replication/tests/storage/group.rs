@@ -95,9 +95,10 @@ async fn a_file_has_one_owner_at_a_time_and_keeps_its_rows() {
     let again = Storage::open(&path).unwrap();
     assert_eq!(again.load(ROWS).unwrap().len(), 1);
     again.close().await;
-    let names: Vec<_> =
+    let mut names: Vec<_> =
         std::fs::read_dir(folder.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert_eq!(names, ["node-1.redb"]);
+    names.sort();
+    assert_eq!(names, ["node-1.chunks", "node-1.redb"]);
     let nowhere = Storage::open(folder.path().join("no").join("folder")).unwrap_err();
     assert!(matches!(nowhere, StorageError::Io { .. }), "{nowhere}");
 }

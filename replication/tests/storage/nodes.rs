@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use replication::backup::Backup;
 use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
@@ -97,6 +98,8 @@ pub(crate) struct Group {
     network: ChannelNetwork,
     pub(crate) members: BTreeMap<NodeId, AnyStore>,
     pub(crate) disks: BTreeMap<NodeId, Disk>,
+    /// The checkpoint of each round.
+    pub(crate) value: fn(u64) -> Bytes,
 }
 
 impl Group {
@@ -111,7 +114,7 @@ impl Group {
                 members.insert(*node, store);
             }
         }
-        Self { network, members, disks }
+        Self { network, members, disks, value: bytes }
     }
 
     /// The newest epoch whose node is alive and knows that it leads; none after the timeout.
@@ -136,7 +139,7 @@ impl Group {
         let store = &self.members[&epoch.node];
         let latest = tokio::time::timeout(TIMEOUT, store.latest()).await.ok()?.ok()?;
         let round = latest.map_or(0, |latest| latest.id().round) + 1;
-        let checkpoint = Checkpoint::new(id(epoch, round), bytes(round), Metadata::new());
+        let checkpoint = Checkpoint::new(id(epoch, round), (self.value)(round), Metadata::new());
         tokio::time::timeout(TIMEOUT, store.put(checkpoint)).await.ok()
     }
 
@@ -172,7 +175,7 @@ pub(crate) async fn goes_on(group: &Group, acknowledged: u64, case: &str) {
     assert!(round >= acknowledged, "{case}: {round} is the newest, {acknowledged} was acknowledged");
     if let Some(latest) = latest {
         assert!(latest.id().epoch < epoch, "{case}: a new life begins a new epoch");
-        assert_eq!(*latest.parameters(), bytes(round), "{case}");
+        assert!(*latest.parameters() == (group.value)(round), "{case}: round {round} has other bytes");
     }
     let written = group.write_next().await;
     assert!(matches!(written, Some(Ok(_))), "{case}: {written:?}");

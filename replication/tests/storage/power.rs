@@ -162,11 +162,14 @@ async fn a_node_keeps_what_it_acknowledged_wherever_power_fails() {
     }
 }
 
-const ROUNDS: u64 = 3;
-
 /// Cuts the power of `victim` at every operation of its disk while rounds are written, lets the others
 /// continue, cuts the power of all nodes, and restarts them. Returns the number of operations.
-async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
+pub(crate) async fn cut_everywhere_with(
+    backend: StoreConfig,
+    victim: NodeId,
+    rounds: u64,
+    value: fn(u64) -> Bytes,
+) -> u64 {
     for cut in 0.. {
         let seed = cut % SEEDS;
         let case = format!("power of node {victim} cut at {cut}, seed {seed}");
@@ -174,10 +177,11 @@ async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
         let victims = disks[&victim].clone();
         victims.cut_power_at(cut);
         let mut group = Group::start(&backend, cut, disks).await;
+        group.value = value;
         let made = group.members.contains_key(&victim);
         let mut acknowledged = 0;
-        for _ in 0..2 * ROUNDS {
-            if acknowledged == ROUNDS || group.members.is_empty() {
+        for _ in 0..2 * rounds {
+            if acknowledged == rounds || group.members.is_empty() {
                 break;
             }
             match group.write_next().await {
@@ -187,7 +191,7 @@ async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
             }
         }
         if !victims.has_lost_power() {
-            assert_eq!(acknowledged, ROUNDS, "{case}");
+            assert_eq!(acknowledged, rounds, "{case}");
             return cut;
         }
         let mut disks = group.power_off(seed).await;
@@ -196,12 +200,17 @@ async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
             disks.insert(victim, Disk::default());
         }
         let nodes = disks.len();
-        let group = Group::start(&backend, cut + 1, disks).await;
+        let mut group = Group::start(&backend, cut + 1, disks).await;
+        group.value = value;
         assert_eq!(group.members.len(), nodes, "{case}: not everybody starts again");
         goes_on(&group, acknowledged, &case).await;
         group.power_off(seed).await;
     }
     unreachable!("the operations end")
+}
+
+async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {
+    cut_everywhere_with(backend, victim, 3, super::restart::bytes).await
 }
 
 #[tokio::test(start_paused = true)]

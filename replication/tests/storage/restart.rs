@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::conformance::parameters;
-use replication::raft::{RaftStore, Survivor};
+use replication::raft::RaftStore;
+use replication::recover::Survivor;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
@@ -221,14 +222,18 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
             for round in 1..=ROUNDS {
                 put(&member, epoch, life * ROUNDS + round).await.unwrap();
             }
+            // Inline entries keep their bytes in the chunk store, and the log is compacted only above 8 MiB of them.
+            let logged = if payload == Payload::Inline { 9 * 1024 * 1024 } else { 0 };
             let held = member.store.held_bytes();
-            assert!(held <= 2 * (RETAINED * CHECKPOINT_BYTES) as u64, "{payload}: {held} bytes in memory");
+            assert!(
+                held <= (logged + 2 * RETAINED * CHECKPOINT_BYTES) as u64,
+                "{payload}: {held} bytes in memory"
+            );
             member.store.close().await;
             largest = largest.max(disk.content().len());
             let rows = Storage::inline_on(Disk::holding(disk.content())).unwrap().load("blobs").unwrap();
             let kept: usize = rows.iter().map(|(_, bytes)| bytes.len()).sum();
-            // The log is compacted only above 8 MiB of inline bytes.
-            let logged = if payload == Payload::Inline { 9 * 1024 * 1024 } else { 0 };
+
             assert!(kept <= logged + (RETAINED + 1) * CHECKPOINT_BYTES, "{payload}: {kept} bytes of blobs");
             disk = disk.after_power_loss(0);
         }
@@ -256,7 +261,7 @@ async fn a_disk_of_another_node_or_cluster_is_refused() {
 
 /// Message tags on the wire.
 const VOTE: u8 = 2;
-const BLOB_PUSH: u8 = 16;
+const BLOB_OFFER: u8 = 16;
 
 /// Requests the vote of `node` for `from` in term 5; returns whether it was granted.
 async fn asks_for_a_vote(from: &Arc<dyn Transport>, node: NodeId) -> bool {
@@ -293,8 +298,8 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
             Member::start(&network, voter, config(&nodes, Payload::Digest), disk.clone()).await.unwrap();
         assert!(!asks_for_a_vote(&candidates[1], voter).await, "it voted already");
 
-        let head = postcard::to_stdvec(&Digest::of(&bytes(1))).unwrap();
-        let push = Frame::new(BLOB_PUSH, head).with_segment(bytes(1));
+        let head = postcard::to_stdvec(&(Digest::of(&bytes(1)), None::<()>, None::<()>)).unwrap();
+        let push = Frame::new(BLOB_OFFER, head).with_segment(bytes(1));
         candidates[1].request(voter, Class::Blob, push).await.unwrap();
         disk.cut_power();
         member.store.close().await;
@@ -320,7 +325,8 @@ async fn a_new_group_goes_on_from_one_survivor_when_the_majority_is_gone() {
         let storage = Storage::inline_on(survivor).unwrap();
         let survivor = Survivor::read(&storage).await.unwrap().unwrap();
         assert_eq!(survivor.newest().unwrap().id, id(epoch, 12));
-        assert_eq!((survivor.term(), survivor.voters().len()), (epoch.counter, 3));
+        let Survivor::Raft(raft) = &survivor else { panic!("{survivor:?}") };
+        assert_eq!((raft.term(), raft.voters().len()), (epoch.counter, 3));
         assert!(survivor.lacking().is_empty());
 
         let mut fresh = disks(3);

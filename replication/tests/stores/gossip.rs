@@ -292,7 +292,7 @@ async fn isolated_nodes_agree_again_without_deposing_each_other_in_turns() {
 /// Tags of the wire format. A misbehaving peer does not depend on the constants of the library.
 const RUMOUR: u8 = 33;
 const HAVE: u8 = 34;
-const PULL: u8 = 35;
+const PULL: u8 = 17;
 
 /// A peer that claims to hold every announced checkpoint.
 struct FalseHolder {
@@ -317,13 +317,10 @@ impl Handler for FalseHolder {
                 transport.request(id.epoch.node, Class::Digest, have).await.unwrap();
                 Ok(Frame::new(0, postcard::to_stdvec(&None::<Epoch>).unwrap()))
             }
-            PULL if self.serves => {
-                let (_, offset, _): (Digest, u64, bool) = postcard::from_bytes(&request.head).unwrap();
-                let length = (S - offset).min(64 * 1024) as usize;
-                Ok(Frame::new(0, vec![0]).with_segment(vec![7; length].into()))
-            }
-            PULL => Ok(Frame::new(0, vec![2])),
-            _ => Err(Refusal("an false_holder".into())),
+            // The responses "root" and "not here".
+            PULL if self.serves => Ok(Frame::new(0, vec![0]).with_segment(vec![7; CHECKPOINT_BYTES].into())),
+            PULL => Ok(Frame::new(0, vec![3])),
+            _ => Err(Refusal("a false holder".into())),
         }
     }
 }
@@ -390,7 +387,7 @@ async fn a_fetch_ends_when_the_bytes_come_by_other_means() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(slow.store.held(), None);
     let before = slow.received(Class::Blob);
-    slow.store.provide(first.blob());
+    slow.store.provide(first.blob().clone());
     tokio::time::sleep(Duration::from_secs(2)).await;
     let after = slow.received(Class::Blob) - before;
     assert!(after < 100_000, "{after} bytes were fetched that were here: more than the chunk on its way");
@@ -406,16 +403,17 @@ async fn a_fetch_continues_with_another_holder() {
     let epoch = cluster.epoch().await;
     let away = *cluster.members.keys().rev().find(|node| **node != epoch.node).unwrap();
     cluster.network.isolate(away);
-    let written = checkpoint(epoch, 1);
+    let size = 8_000_000;
+    let written = Checkpoint::new(checkpoint(epoch, 1).id(), parameters(1, size as usize), Metadata::new());
     cluster.members[&epoch.node].store.put(written.clone()).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
     let before: BTreeMap<NodeId, u64> =
         cluster.members.iter().map(|(node, member)| (*node, member.sent(Class::Blob))).collect();
     cluster.network.repair();
-    // The second chunk is in flight.
+    // Of what it has sent, at most 4 MiB are still in flight.
     let source = loop {
         let serving =
-            cluster.members.iter().find(|(node, member)| member.sent(Class::Blob) > before[node] + 100_000);
+            cluster.members.iter().find(|(node, member)| member.sent(Class::Blob) > before[node] + 6_000_000);
         if let Some((node, _)) = serving {
             break *node;
         }
@@ -427,7 +425,7 @@ async fn a_fetch_continues_with_another_holder() {
     cluster.all_hold(written.digest()).await;
     let again: u64 =
         cluster.members.iter().map(|(node, member)| member.sent(Class::Blob) - before[node]).sum();
-    assert!(again < S, "{again} bytes were sent by others, after some had arrived");
+    assert!(again < size - 1_000_000, "{again} bytes were sent by others, after some had arrived");
     let living: BTreeSet<NodeId> = cluster.members.keys().copied().collect();
     assert!(living.contains(&away));
 }

@@ -209,7 +209,7 @@ async fn a_healthy_leader_is_never_suspected() {
 /// Message tags on the wire. A malicious peer would not use our constants either.
 const VOTE: u8 = 2;
 const FORWARD_PUT: u8 = 6;
-const BLOB_PUSH: u8 = 16;
+const BLOB_OFFER: u8 = 16;
 
 #[tokio::test(start_paused = true)]
 async fn bytes_that_do_not_match_their_digest_are_refused_and_told_of() {
@@ -217,28 +217,26 @@ async fn bytes_that_do_not_match_their_digest_are_refused_and_told_of() {
     let epoch = cluster.epoch().await;
     let liar = cluster.members.values().find(|member| member.transport.local() != epoch.node).unwrap();
     let promised = Digest::of(b"promised");
-    let head = postcard::to_stdvec(&promised).unwrap();
-    let push = Frame::new(BLOB_PUSH, head).with_segment(Bytes::from_static(b"served"));
+    let head = postcard::to_stdvec(&(promised, None::<()>, None::<()>)).unwrap();
+    let push = Frame::new(BLOB_OFFER, head).with_segment(Bytes::from_static(b"served"));
     let refusal = liar.transport.request(epoch.node, Class::Blob, push).await;
     assert!(matches!(refusal, Err(TransportError::Refused { .. })), "{refusal:?}");
 
-    // A forwarded write: id, digest, size, metadata, and whether the body carries the bytes; then bytes with
-    // another digest.
+    // A forwarded write: id, digest, size and metadata; then bytes with another digest.
     let slot = Slot::Worker { node: liar.transport.local(), part: 0 };
     let named = CheckpointId { slot, ..id(epoch, 1) };
-    let head =
-        |carried: bool| postcard::to_stdvec(&(named, promised, 6_u64, Metadata::new(), carried)).unwrap();
-    let put = Frame::new(FORWARD_PUT, head(true)).with_segment(Bytes::from_static(b"served"));
-    let answer = liar.transport.request(epoch.node, Class::Blob, put).await.unwrap();
-    type Answer = Option<Result<replication::Receipt, replication::StoreError>>;
-    let outcome: Answer = postcard::from_bytes(&answer.head).unwrap();
+    let head = postcard::to_stdvec(&(named, promised, 6_u64, Metadata::new())).unwrap();
+    let forward = async |put: Frame| {
+        let answer = liar.transport.request(epoch.node, Class::Blob, put).await.unwrap();
+        postcard::from_bytes::<Result<replication::Receipt, replication::StoreError>>(&answer.head).unwrap()
+    };
+    let put = Frame::new(FORWARD_PUT, head);
+    let outcome = forward(put.clone().with_segment(Bytes::from_static(b"served"))).await;
     assert!(
-        matches!(outcome, Some(Err(replication::StoreError::Corrupt { expected, .. })) if expected == promised)
+        matches!(outcome, Err(replication::StoreError::Corrupt { expected, .. }) if expected == promised)
     );
-    // A write without its bytes is answered with a request for them.
-    let put = Frame::new(FORWARD_PUT, head(false));
-    let answer = liar.transport.request(epoch.node, Class::Digest, put).await.unwrap();
-    assert_eq!(postcard::from_bytes::<Answer>(&answer.head).unwrap(), None);
+    // The bytes of a write without them are pulled from the sender, which has none.
+    assert!(matches!(forward(put).await, Err(replication::StoreError::Unavailable { .. })));
 
     let leader = cluster.leader(epoch);
     let from = liar.transport.local();

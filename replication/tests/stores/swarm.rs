@@ -11,7 +11,7 @@ use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, FrameCount, Transport};
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Exchange,
+    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Exchange,
     Metadata, NodeId, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, Window, open,
 };
 use tokio::time::Instant;
@@ -99,7 +99,7 @@ fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
         let begun = Instant::now();
         cluster.put(1, bytes.clone()).await;
         let put = begun.elapsed();
-        cluster.all_hold(Digest::of(&bytes), &[]).await;
+        cluster.all_hold(Blob::new(bytes).digest(), &[]).await;
         let copy = SIZE as f64 / BYTES_PER_S as f64;
         (put.as_secs_f64() / copy, begun.elapsed().as_secs_f64() / copy)
     })
@@ -134,7 +134,7 @@ fn who_crashes_or_is_cut_off_halfway_keeps_nobody_from_the_bytes() {
                 had
             };
             let ((), had) = tokio::join!(cluster.put(1, bytes.clone()), breaking);
-            cluster.all_hold(Digest::of(&bytes), &others[..1]).await;
+            cluster.all_hold(Blob::new(bytes).digest(), &others[..1]).await;
             // One for all, and at most one more for the node that was cut off.
             let sent = cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes);
             println!("{name}: all but the crashed node have it; the writer sent {sent:.2} copies");

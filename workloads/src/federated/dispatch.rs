@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
 use replication::swarm::{Swarm, Transfer};
 use replication::transport::{Class, Frame, TransportError};
-use replication::{Blob, Digest, NodeId, Timers};
+use replication::{Blob, NodeId, Timers};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -234,7 +234,7 @@ impl Leadership<'_> {
         let may_lack =
             |worker: &&NodeId| **worker != self.epoch.node && has.get(worker) != Some(&self.global.digest());
         let lacking: Vec<NodeId> = workers.iter().filter(may_lack).copied().collect();
-        Some(self.swarm_for(lacking.len())?.send(self.global.clone(), lacking))
+        Some(self.swarm_for(lacking.len())?.send(&self.global, lacking))
     }
 
     /// Waits until the global parameters are with `worker`, or cannot reach it.
@@ -270,7 +270,7 @@ impl Leadership<'_> {
             let fetched = slices::fetch(&self.aggregator.learning, update, &all).await;
             fetched.map_err(|(why, reason)| Failure::from(Missing { worker, why, reason }))?
         };
-        if Digest::of(&update) != result.update {
+        if Blob::verified(result.update, update.clone()).is_none() {
             return Err(Failure::Refused(format!("the update does not match digest {}", result.update)));
         }
         Ok((result, Some(update)))

@@ -61,10 +61,8 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
     let Participant { config, store, learning, exchange, events, .. } = participant;
     let initial = Initial::new(&config, initial);
     let classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
-    let given_at_once = exchange.given_at_once();
-    // Without one of its own a node takes part in that of an aggregator.
-    let swarm = Swarm::new(learning.clone(), classes, given_at_once.unwrap_or(usize::MAX));
-    swarm.keep_with(FromSwarm(Arc::downgrade(&worker)));
+    // A node that would not start a swarm still takes part in that of an aggregator.
+    let swarm = Arc::new(Swarm::new(learning.clone(), classes, exchange, FromSwarm(Arc::downgrade(&worker))));
     let node = learning.local();
     let registrations = watch::Sender::new(Registrations::default());
     let predecessors = Arc::new(Mutex::new(Predecessors::default()));
@@ -78,7 +76,7 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         config,
         store: store.clone(),
         learning: learning.clone(),
-        swarm: given_at_once.map(|_| swarm),
+        swarm: (exchange != Exchange::Star).then_some(swarm),
         worker: worker.clone(),
         registrations,
         initial,

@@ -10,38 +10,39 @@
 //! it cannot write any more. Every node can read.
 //!
 //! ```text
-//!   directory  which slot of the store each job has (pure)      rest  the HTTP interface, described by openapi.json
+//!   record   how a job's checkpoints map to records of the store (pure)
+//!   rest     the HTTP interface, described by openapi.json        archive   folders as tar streams
 //! ```
 //!
 //! This module knows no backend, socket or process, and not what is in a checkpoint.
 
-mod directory;
+mod archive;
+mod record;
 pub mod rest;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use replication::transport::{Class, Frame, Refusal, Transport};
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, Digest, Epoch, Guarantee, Metadata, NodeId, Phase, Receipt,
-    StoreError,
+    AnyStore, Carrier, Checkpoint, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, Held, NodeId,
+    PinnedBlob, Query, Receipt, StorageError, StoreError, UploadError,
 };
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use directory::Place;
-pub use directory::{DIRECTORY, Directory, JobName, MAX_JOBS, MAX_NAME_BYTES};
+pub use record::{JobName, MAX_NAME_BYTES, Stored};
 
 /// The tag of the request to hand leadership over to the sender, on the learning plane.
 pub const LET_ME_LEAD: u8 = 0x71;
 /// How long a node tries to become the leader.
 pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The key of a job's name in the metadata of its checkpoints.
-const JOB: &str = "job";
+/// Most tombstones that are written to push the checkpoints of a deleted job out of the retained ones.
+const MAX_TOMBSTONES: usize = 64;
 /// Pause after a leader did not hand over: it may have had nobody to hand over to.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -59,8 +60,12 @@ pub enum JobError {
         /// Round of the newest checkpoint.
         newest: u64,
     },
-    #[error("there are {MAX_JOBS} jobs already; forget one of them first")]
-    TooManyJobs,
+    /// The checkpoint is a folder that cannot be stored. Nothing was written.
+    #[error("{reason}")]
+    Invalid {
+        /// What is wrong with it.
+        reason: String,
+    },
     /// The checkpoint is larger than a store takes. Nothing was written.
     #[error("a checkpoint has at most {limit} bytes")]
     TooLarge {
@@ -81,16 +86,37 @@ pub enum JobError {
     },
 }
 
-/// A job's newest checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Stored {
-    /// The round, as the job counts.
-    pub round: u64,
-    pub epoch: Epoch,
-    pub digest: Digest,
-    pub bytes: u64,
-    /// Nodes that are known to hold them; none where the checkpoint was only read.
-    pub holders: Vec<NodeId>,
+impl From<UploadError> for JobError {
+    fn from(error: UploadError) -> Self {
+        let reason = error.to_string();
+        match error {
+            UploadError::TooLarge { limit } => Self::TooLarge { limit },
+            UploadError::TooManyParts | UploadError::InvalidPath(_) => Self::Invalid { reason },
+            UploadError::Storage(StorageError::Full { .. }) => Self::DiskFull { reason },
+            UploadError::Storage(_) => Self::Unavailable { reason },
+        }
+    }
+}
+
+impl From<StoreError> for JobError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::NotAggregator { current } | StoreError::Fenced { current, .. } => {
+                Self::NotLeader { current }
+            }
+            StoreError::TooLarge { limit, .. } => Self::TooLarge { limit },
+            StoreError::DiskFull { .. } => Self::DiskFull { reason: error.to_string() },
+            _ => Self::Unavailable { reason: error.to_string() },
+        }
+    }
+}
+
+/// The newest checkpoint of any job whose bytes are on the node of `store`, for tools that follow a single job.
+#[must_use]
+pub fn held(store: &dyn CheckpointStore) -> Option<Held> {
+    let all = Stored::all(&store.known()).into_iter();
+    let held = all.filter(|stored| !stored.job.is_auxiliary() && store.holds(stored.digest));
+    held.map(|stored| Held { id: stored.id(), digest: stored.digest }).max_by_key(|held| held.id)
 }
 
 /// What a job did with the store.
@@ -123,8 +149,10 @@ pub struct Jobs {
     /// The nodes that the store of this one reaches.
     connected: watch::Receiver<Vec<NodeId>>,
     observer: Observer,
-    /// One write at a time: each has to know what was written before.
-    leading: Mutex<Option<Leading>>,
+    /// Each job writes one checkpoint at a time, because it has to know the one before. Jobs do not wait for each other.
+    writers: std::sync::Mutex<BTreeMap<JobName, Arc<Mutex<Writer>>>>,
+    /// The write of each job that is not acknowledged yet. Some stores let the writer read it, and a failover may undo it.
+    pending: std::sync::Mutex<BTreeMap<JobName, CheckpointId>>,
 }
 
 impl std::fmt::Debug for Jobs {
@@ -133,18 +161,14 @@ impl std::fmt::Debug for Jobs {
     }
 }
 
-/// What the leader of an epoch knows, since only it writes.
-struct Leading {
+/// What this node has written for one job as the leader of `epoch`.
+#[derive(Debug, Default)]
+struct Writer {
     epoch: Epoch,
-    directory: Directory,
-    /// Round of the directory's checkpoint.
-    version: u64,
-    /// Whether the directory is acknowledged as it is. If not, it has to be written just so before it changes.
-    written: bool,
-    /// The last write of each job that was acknowledged in this epoch.
-    newest: BTreeMap<JobName, Stored>,
-    /// The last write of each job whose outcome is unknown, with the job's round.
-    unsettled: BTreeMap<JobName, (u64, Checkpoint)>,
+    /// The last write that was acknowledged.
+    acknowledged: Option<Stored>,
+    /// The last write, if its outcome is unknown.
+    unsettled: Option<Stored>,
 }
 
 impl Jobs {
@@ -157,7 +181,15 @@ impl Jobs {
         connected: watch::Receiver<Vec<NodeId>>,
         observer: Observer,
     ) -> Self {
-        Self { node, store, transport, connected, observer, leading: Mutex::default() }
+        Self {
+            node,
+            store,
+            transport,
+            connected,
+            observer,
+            writers: std::sync::Mutex::default(),
+            pending: std::sync::Mutex::default(),
+        }
     }
 
     #[must_use]
@@ -208,7 +240,16 @@ impl Jobs {
         }
     }
 
-    /// Stores a checkpoint; returns when the store's guarantee holds. A write that is repeated changes nothing.
+    /// Checks that this node leads in `epoch`, as far as its store knows.
+    ///
+    /// # Errors
+    /// As [`own_epoch`](Self::own_epoch).
+    pub fn check_epoch(&self, epoch: Epoch) -> Result<(), JobError> {
+        let current = self.own_epoch()?;
+        if current == epoch { Ok(()) } else { Err(JobError::NotLeader { current: Some(current) }) }
+    }
+
+    /// Like [`commit`](Self::commit), for a file in memory.
     ///
     /// # Errors
     /// See [`JobError`].
@@ -219,130 +260,236 @@ impl Jobs {
         epoch: Epoch,
         bytes: Bytes,
     ) -> Result<Stored, JobError> {
-        let mut leading = self.leading.lock().await;
-        let leading = self.lead_in(&mut leading, epoch).await?;
-        let place = self.place_of(leading, job).await?;
-        let blob = Blob::new(bytes);
-        let acknowledged = leading.newest.get(job);
-        let newest = match (leading.unsettled.get(job), acknowledged) {
-            (_, Some(stored)) if (stored.round, stored.digest) == (round, blob.digest()) => {
-                return Ok(stored.clone());
-            }
-            (Some((round, checkpoint)), _) => Some((*round, checkpoint.digest())),
-            (None, Some(stored)) => Some((stored.round, stored.digest)),
-            (None, None) => {
-                self.newest_in(job, place).await?.map(|(stored, _)| (stored.round, stored.digest))
-            }
-        };
-        // A checkpoint that can be read may be on this node only. Without a receipt it is written again.
-        if let Some((newest, _)) =
-            newest.filter(|newest| newest.0 >= round && *newest != (round, blob.digest()))
+        self.check_epoch(epoch)?;
+        let mut upload = self.store.blobs().upload_file();
+        upload.write(&bytes).await?;
+        self.commit(job, round, epoch, upload.finish().await?).await
+    }
+
+    /// Stores a file or folder from the store's [chunk store](CheckpointStore::blobs) as the checkpoint of `round`, which
+    /// counts from 1. Returns when the store's guarantee holds. A write that is repeated changes nothing.
+    ///
+    /// # Errors
+    /// See [`JobError`].
+    pub async fn commit(
+        &self,
+        job: &JobName,
+        round: u64,
+        epoch: Epoch,
+        blob: PinnedBlob,
+    ) -> Result<Stored, JobError> {
+        let writer = self.writer(job);
+        let writer = &mut *writer.lock().await;
+        self.begin(writer, epoch)?;
+        let is_same = |stored: &Stored| (stored.round, stored.digest) == (round, blob.digest());
+        if let Some(stored) =
+            writer.acknowledged.as_ref().filter(|stored| is_same(stored) && writer.unsettled.is_none())
         {
-            self.settle(leading, job).await?;
-            return Err(JobError::OldRound { newest });
+            return Ok(stored.clone());
         }
-        let metadata = Metadata::from([(JOB.to_owned(), job.to_string())]);
-        self.write(leading, job, round, Checkpoint::of_blob(place.id(epoch, round), blob, metadata)).await
+        let last = self.last_write(writer, job).await?;
+        // A checkpoint that can be read may be on this node only. Without a receipt it is written again.
+        if let Some(last) = last.as_ref().filter(|last| last.round >= round && !is_same(last)) {
+            self.settle(writer).await?;
+            return Err(JobError::OldRound { newest: last.round });
+        }
+        let stored = Self::describe(job, (last.map_or(0, |last| last.offset), round), epoch, &blob);
+        self.write(writer, stored, blob).await
+    }
+
+    fn describe(job: &JobName, (offset, round): (u64, u64), epoch: Epoch, blob: &PinnedBlob) -> Stored {
+        let (digest, bytes, is_folder) = (blob.digest(), blob.size(), blob.files().is_some());
+        Stored { job: job.clone(), round, epoch, digest, bytes, is_folder, holders: Vec::new(), offset }
+    }
+
+    fn writer(&self, job: &JobName) -> Arc<Mutex<Writer>> {
+        self.writers.lock().unwrap_or_else(PoisonError::into_inner).entry(job.clone()).or_default().clone()
+    }
+
+    fn pending(&self) -> std::sync::MutexGuard<'_, BTreeMap<JobName, CheckpointId>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn is_pending(&self, id: CheckpointId) -> bool {
+        self.own_epoch() == Ok(id.epoch) && self.pending().values().any(|pending| *pending == id)
+    }
+
+    /// Checks that this node leads in `epoch`, and forgets what it knew in an earlier one.
+    fn begin(&self, writer: &mut Writer, epoch: Epoch) -> Result<(), JobError> {
+        self.check_epoch(epoch)?;
+        if writer.epoch != epoch {
+            *writer = Writer { epoch, ..Writer::default() };
+        }
+        Ok(())
+    }
+
+    /// The checkpoint or tombstone that the next write of `job` has to follow.
+    async fn last_write(&self, writer: &Writer, job: &JobName) -> Result<Option<Stored>, JobError> {
+        match writer.unsettled.as_ref().or(writer.acknowledged.as_ref()) {
+            Some(last) => Ok(Some(last.clone())),
+            None => Ok(self.read(Query::Newest(job.slot())).await?.map(|(stored, _)| stored)),
+        }
+    }
+
+    async fn read(&self, query: Query) -> Result<Option<(Stored, PinnedBlob)>, JobError> {
+        let found = self.store.open(query).await?.map(Checkpoint::into_parts);
+        Ok(found.and_then(|(record, blob)| Some((Stored::of(&record)?, blob))))
     }
 
     async fn write(
         &self,
-        leading: &mut Leading,
-        job: &JobName,
-        round: u64,
-        checkpoint: Checkpoint,
+        writer: &mut Writer,
+        mut stored: Stored,
+        blob: PinnedBlob,
     ) -> Result<Stored, JobError> {
-        let (begun, bytes) = (Instant::now(), checkpoint.parameters().len() as u64);
+        let begun = Instant::now();
         // Recorded first, because the caller may stop waiting.
-        leading.unsettled.insert(job.clone(), (round, checkpoint.clone()));
-        let outcome = self.store.put(checkpoint).await;
+        writer.unsettled = Some(stored.clone());
+        self.pending().insert(stored.job.clone(), stored.id());
+        let outcome =
+            self.store.commit(Checkpoint::pinned(stored.id(), blob, stored.metadata()), Carrier::Store).await;
         if !matches!(outcome, Err(StoreError::Unavailable { .. })) {
-            leading.unsettled.remove(job);
+            writer.unsettled = None;
         }
-        let place = leading.directory.place_of(job).unwrap_or_default();
-        if let Err(error @ StoreError::Superseded { latest, .. }) = &outcome
-            && self.newest_in(job, place).await?.is_none()
-        {
-            // A rival leader had given the slot to another job. The next attempt counts on from that job's rounds.
-            leading.directory.insert(job.clone(), place.after(latest.round));
-            leading.change();
-            return Err(JobError::Unavailable { reason: error.to_string() });
+        // A store may have the write in memory although its disk is full.
+        if !matches!(outcome, Err(StoreError::Unavailable { .. } | StoreError::DiskFull { .. })) {
+            self.pending().remove(&stored.job);
         }
-        let receipt = outcome.map_err(|error| refusal(error, place))?;
-        let (digest, holders) = (receipt.digest, receipt.holders.clone());
-        let put_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes = holders.len(), "stored");
-        (self.observer)(Use::Put { job: job.clone(), receipt, bytes, put_ns });
-        let stored = Stored { round, epoch: leading.epoch, digest, bytes, holders };
-        leading.newest.insert(job.clone(), stored.clone());
-        Ok(stored)
+        if let Err(StoreError::Superseded { .. }) = outcome {
+            // A write of an earlier leader has become known since. If it is a tombstone, the next attempt follows it.
+            writer.acknowledged = None;
+            let newest = self.last_write(writer, &stored.job).await?.map_or(0, |newest| newest.round);
+            if newest >= stored.round.max(1) {
+                return Err(JobError::OldRound { newest });
+            }
+        }
+        let receipt = outcome?;
+        stored.holders.clone_from(&receipt.holders);
+        let Stored { job, round, bytes, .. } = stored.clone();
+        if round > 0 {
+            let put_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes = stored.holders.len(), "stored");
+            (self.observer)(Use::Put { job, receipt, bytes, put_ns });
+        }
+        Ok(writer.acknowledged.insert(stored).clone())
     }
 
-    /// Completes the write of `job` whose outcome is unknown, if there is one. Until then a job can neither resume from
-    /// that round nor write it differently.
-    async fn settle(&self, leading: &mut Leading, job: &JobName) -> Result<(), JobError> {
-        let Some((round, checkpoint)) = leading.unsettled.get(job).cloned() else { return Ok(()) };
-        self.write(leading, job, round, checkpoint).await.map(drop)
+    /// Completes the write whose outcome is unknown, if there is one. Until then a job can neither resume from that round
+    /// nor write it differently.
+    async fn settle(&self, writer: &mut Writer) -> Result<(), JobError> {
+        let Some(stored) = writer.unsettled.take() else { return Ok(()) };
+        match self.store.blobs().get(stored.digest) {
+            Some(blob) => self.write(writer, stored, blob).await.map(drop),
+            // The store gave the write up long ago, so only the store knows the newest one.
+            None => {
+                writer.acknowledged = None;
+                self.pending().remove(&stored.job);
+                Ok(())
+            }
+        }
     }
 
-    /// The newest checkpoint of `job`, as far as this node knows; on the leader there is no newer one.
+    /// Like [`open`](Self::open) for the newest checkpoint, and reads its bytes into memory.
     ///
     /// # Errors
-    /// [`JobError::Unavailable`] if no reachable node serves it.
+    /// As [`open`](Self::open).
     pub async fn latest(&self, job: &JobName) -> Result<Option<(Stored, Bytes)>, JobError> {
-        // A read does not wait for a write that is still running.
-        if let Ok(mut leading) = self.leading.try_lock()
-            && let Some(leading) = leading.as_mut().filter(|leading| self.own_epoch() == Ok(leading.epoch))
-        {
-            let settled = self.settle(leading, job).await;
-            settled.map_err(|error| JobError::Unavailable { reason: error.to_string() })?;
+        let Some((stored, blob)) = self.open(job, None).await? else { return Ok(None) };
+        Ok(Some((stored, blob.load().await?.bytes().clone())))
+    }
+
+    /// The retained checkpoint of `round`, or the newest one that this node knows; on the leader there is no newer one.
+    ///
+    /// # Errors
+    /// [`JobError::Unavailable`] if no reachable node serves it, or if this node cannot tell that there is none.
+    pub async fn open(
+        &self,
+        job: &JobName,
+        round: Option<u64>,
+    ) -> Result<Option<(Stored, PinnedBlob)>, JobError> {
+        if let Some(round) = round {
+            let found = self.history(job).await?.into_iter().find(|stored| stored.round == round);
+            let Some(found) = found else { return Ok(None) };
+            return self.read(Query::Named(found.id())).await;
         }
-        let (_, directory) = self.directory().await?;
-        let found = match directory.place_of(job) {
-            None => None,
-            Some(place) => self.newest_in(job, place).await?.map(|found| (found, place)),
-        };
-        // "No checkpoint" makes a job start again, so a node that may be out of date does not say it.
-        if found.is_none() && !self.reaches_leader() {
+        self.settle_for_read(job).await?;
+        let mut found = self.read(Query::Newest(job.slot())).await?;
+        if found.as_ref().is_some_and(|(stored, _)| self.is_pending(stored.id())) {
+            found = match self.history(job).await?.first() {
+                Some(previous) => self.read(Query::Named(previous.id())).await?,
+                None => None,
+            };
+        }
+        let found = found.filter(|(stored, _)| stored.round > 0);
+        self.require_leader_if(found.is_none())?;
+        if self.own_epoch().is_ok() {
+            let from = found.as_ref().map(|(stored, _)| (stored.id(), stored.digest));
+            (self.observer)(Use::Resumed { job: job.clone(), from });
+        }
+        Ok(found)
+    }
+
+    async fn settle_for_read(&self, job: &JobName) -> Result<(), JobError> {
+        let writer = self.writers.lock().unwrap_or_else(PoisonError::into_inner).get(job).cloned();
+        // A read does not wait for a write that is still running.
+        match writer.as_ref().and_then(|writer| writer.try_lock().ok()) {
+            Some(mut writer) if self.own_epoch() == Ok(writer.epoch) => self
+                .settle(&mut writer)
+                .await
+                .map_err(|error| JobError::Unavailable { reason: error.to_string() }),
+            _ => Ok(()),
+        }
+    }
+
+    /// "No checkpoint" makes a job start again, so a node that may be out of date does not say it.
+    fn require_leader_if(&self, found_nothing: bool) -> Result<(), JobError> {
+        if found_nothing && !self.reaches_leader() {
             return Err(JobError::Unavailable {
                 reason: "this node has no checkpoint of the job, and reaches no leader".into(),
             });
         }
-        if self.own_epoch().is_ok() {
-            let from = found
-                .as_ref()
-                .map(|((stored, _), place)| (place.id(stored.epoch, stored.round), stored.digest));
-            (self.observer)(Use::Resumed { job: job.clone(), from });
-        }
-        Ok(found.map(|(found, _)| found))
+        Ok(())
     }
 
-    /// Every job with its newest checkpoint.
+    /// The retained checkpoints of `job`, newest first. A round that a later leader wrote again is listed once.
     ///
     /// # Errors
-    /// As [`latest`](Self::latest).
-    pub async fn list(&self) -> Result<Vec<(JobName, Stored)>, JobError> {
-        let mut all = Vec::new();
-        for (job, place) in self.directory().await?.1.jobs() {
-            all.extend(self.newest_in(job, place).await?.map(|(stored, _)| (job.clone(), stored)));
-        }
+    /// As [`open`](Self::open).
+    pub async fn history(&self, job: &JobName) -> Result<Vec<Stored>, JobError> {
+        self.settle_for_read(job).await?;
+        let records = self.store.history(job.slot()).await?;
+        let mut history = Stored::all(records.iter().rev().filter(|record| !self.is_pending(record.id)));
+        history.dedup_by(|older, newer| older.round >= newer.round);
+        self.require_leader_if(history.is_empty()).map(|()| history)
+    }
+
+    /// The newest checkpoint of every job, in the order of their names.
+    ///
+    /// # Errors
+    /// [`JobError::Unavailable`] if this node has to ask the leader, and that does not answer.
+    pub async fn list(&self) -> Result<Vec<Stored>, JobError> {
+        let mut all =
+            Stored::all(self.store.list().await?.iter().filter(|record| !self.is_pending(record.id)));
+        all.dedup_by(|older, newer| older.job == newer.job);
         Ok(all)
     }
 
-    /// Forgets a job. Its checkpoints are discarded when another job takes its place.
+    /// Deletes a job and frees its checkpoints. Its name may be used again, from round 1.
     ///
     /// # Errors
-    /// As [`put`](Self::put).
+    /// As [`commit`](Self::commit).
     pub async fn forget(&self, job: &JobName) -> Result<(), JobError> {
-        let epoch = self.own_epoch()?;
-        let mut leading = self.leading.lock().await;
-        let leading = self.lead_in(&mut leading, epoch).await?;
-        self.write_directory(leading).await?;
-        self.settle(leading, job).await?;
-        if leading.directory.remove(job) {
-            leading.newest.remove(job);
-            leading.change();
-            self.write_directory(leading).await?;
+        let (epoch, writer) = (self.own_epoch()?, self.writer(job));
+        let writer = &mut *writer.lock().await;
+        self.begin(writer, epoch)?;
+        let empty = self.store.blobs().upload_file().finish().await?;
+        for _ in 0..MAX_TOMBSTONES {
+            let Some(last) = self.last_write(writer, job).await? else { break };
+            let tombstone = Self::describe(job, (last.id().round.saturating_add(1), 0), epoch, &empty);
+            self.write(writer, tombstone, empty.clone()).await?;
+            if self.store.history(job.slot()).await?.iter().all(|record| record.bytes == 0) {
+                break;
+            }
         }
         Ok(())
     }
@@ -386,7 +533,7 @@ impl Jobs {
     /// # Errors
     /// [`JobError::NotLeader`] or [`JobError::Unavailable`].
     pub async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, JobError> {
-        self.store.step_down(to).await.map_err(|error| refusal(error, Place::default()))
+        Ok(self.store.step_down(to).await?)
     }
 
     /// Answers [`LET_ME_LEAD`] of node `from`.
@@ -396,118 +543,5 @@ impl Jobs {
     pub async fn let_lead(&self, from: NodeId) -> Result<Frame, Refusal> {
         self.step_down(Some(from)).await.map_err(|error| Refusal(error.to_string()))?;
         Ok(Frame::new(LET_ME_LEAD, Bytes::new()))
-    }
-
-    /// What the leader of `epoch`, this node, knows.
-    async fn lead_in<'a>(
-        &self,
-        leading: &'a mut Option<Leading>,
-        epoch: Epoch,
-    ) -> Result<&'a mut Leading, JobError> {
-        let current = self.own_epoch()?;
-        if current != epoch {
-            return Err(JobError::NotLeader { current: Some(current) });
-        }
-        if leading.as_ref().is_none_or(|known| known.epoch != epoch) {
-            let (version, directory) = self.directory().await?;
-            let (newest, unsettled) = (BTreeMap::new(), BTreeMap::new());
-            let leading =
-                leading.insert(Leading { epoch, directory, version, written: true, newest, unsettled });
-            // An inherited directory may never have been acknowledged, and no checkpoint can be found without it.
-            if version > 0 {
-                leading.change();
-            }
-        }
-        leading.as_mut().ok_or(JobError::NotLeader { current: None })
-    }
-
-    /// Where `job` is; it is given a place if it has none.
-    async fn place_of(&self, leading: &mut Leading, job: &JobName) -> Result<Place, JobError> {
-        self.write_directory(leading).await?;
-        if let Some(place) = leading.directory.place_of(job) {
-            return Ok(place);
-        }
-        let free = leading.directory.free_place().ok_or(JobError::TooManyJobs)?;
-        let before = self.store.newest(free.slot()).await.map_err(|error| refusal(error, free))?;
-        let place = free.after(before.map_or(0, |checkpoint| checkpoint.id().round));
-        leading.directory.insert(job.clone(), place);
-        leading.change();
-        self.write_directory(leading).await?;
-        Ok(place)
-    }
-
-    /// Writes the directory, unless it is acknowledged as it is.
-    async fn write_directory(&self, leading: &mut Leading) -> Result<(), JobError> {
-        if leading.written {
-            return Ok(());
-        }
-        let id = CheckpointId {
-            epoch: leading.epoch,
-            round: leading.version,
-            phase: Phase::AggregateFit,
-            slot: DIRECTORY,
-        };
-        let checkpoint = Checkpoint::new(id, leading.directory.encode(), Metadata::new());
-        let outcome = self.store.put(checkpoint).await;
-        if let Err(error @ StoreError::Superseded { latest, .. }) = &outcome {
-            // An earlier leader's unacknowledged version has become known since. The next attempt replaces it.
-            leading.version = latest.round + 1;
-            return Err(JobError::Unavailable { reason: error.to_string() });
-        }
-        outcome.map_err(|error| refusal(error, Place::default()))?;
-        leading.written = true;
-        Ok(())
-    }
-
-    /// The directory and its version.
-    async fn directory(&self) -> Result<(u64, Directory), JobError> {
-        let stored = self.store.newest(DIRECTORY).await.map_err(|error| refusal(error, Place::default()))?;
-        let Some(stored) = stored else { return Ok((0, Directory::default())) };
-        let directory = Directory::decode(stored.parameters()).map_err(|error| {
-            let reason =
-                format!("the list of jobs cannot be read: {error}; does another program use the store?");
-            JobError::Unavailable { reason }
-        })?;
-        Ok((stored.id().round, directory))
-    }
-
-    async fn newest_in(&self, job: &JobName, place: Place) -> Result<Option<(Stored, Bytes)>, JobError> {
-        let newest = self.store.newest(place.slot()).await.map_err(|error| refusal(error, place))?;
-        // The place may have gone to another job since the directory was read.
-        let newest = newest.filter(|checkpoint| checkpoint.metadata().get(JOB) == Some(&job.to_string()));
-        Ok(newest.and_then(|checkpoint| {
-            let id = checkpoint.id();
-            let stored = Stored {
-                round: place.round_of(id)?,
-                epoch: id.epoch,
-                digest: checkpoint.digest(),
-                bytes: checkpoint.parameters().len() as u64,
-                holders: Vec::new(),
-            };
-            Some((stored, checkpoint.parameters().clone()))
-        }))
-    }
-}
-
-impl Leading {
-    /// The directory is another one now.
-    fn change(&mut self) {
-        self.version += 1;
-        self.written = false;
-    }
-}
-
-/// What a store's error means to the job in `place`.
-fn refusal(error: StoreError, place: Place) -> JobError {
-    match error {
-        StoreError::NotAggregator { current } | StoreError::Fenced { current, .. } => {
-            JobError::NotLeader { current }
-        }
-        StoreError::Superseded { latest, .. } => {
-            JobError::OldRound { newest: place.round_of(latest).unwrap_or(0) }
-        }
-        StoreError::TooLarge { limit, .. } => JobError::TooLarge { limit },
-        StoreError::DiskFull { .. } => JobError::DiskFull { reason: error.to_string() },
-        _ => JobError::Unavailable { reason: error.to_string() },
     }
 }

@@ -7,25 +7,25 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, BodyDataStream, Bytes};
-use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
-use axum::extract::{DefaultBodyLimit, Path, Query, Request, State};
+use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::{Path, Query, Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{Next, from_fn, map_request};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post, put};
+use axum::routing::{get, post};
 use futures_util::{StreamExt, stream};
-use replication::MAX_PARAMETER_BYTES;
-use replication::{Epoch, NodeId};
+use replication::{Epoch, NodeId, PinnedBlob};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{JobError, JobName, Jobs, Stored};
+use super::{JobError, JobName, Jobs, Stored, archive};
 
 /// Rounds are numbers that every JSON reader keeps.
 const MAX_ROUND: u64 = 1 << 53;
@@ -35,6 +35,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(5);
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const OPENAPI: &str = include_str!("openapi.json");
 const JSON: &str = "application/json";
+const TAR: &str = "application/x-tar";
 
 pub fn router(jobs: Arc<Jobs>) -> Router {
     Router::new()
@@ -44,8 +45,10 @@ pub fn router(jobs: Arc<Jobs>) -> Router {
         .route("/v1/progress", get(progress))
         .route("/v1/jobs", get(list))
         .route("/v1/jobs/{job}", axum::routing::delete(forget))
-        .route("/v1/jobs/{job}/checkpoints/latest", get(latest))
-        .route("/v1/jobs/{job}/checkpoints/{round}", put(store))
+        .route("/v1/jobs/{job}/checkpoints", get(history))
+        .route("/v1/jobs/{job}/checkpoints/{round}", get(download).put(store))
+        .route("/v1/jobs/{job}/checkpoints/{round}/files", get(files))
+        .route("/v1/jobs/{job}/checkpoints/{round}/files/{*path}", get(download))
         .route("/v1/openapi.json", get(|| async { ([(header::CONTENT_TYPE, JSON)], OPENAPI) }))
         .fallback(|| async {
             refuse(StatusCode::NOT_FOUND, "not_found", "there is nothing here; see /v1/openapi.json")
@@ -55,7 +58,6 @@ pub fn router(jobs: Arc<Jobs>) -> Router {
             refuse(StatusCode::METHOD_NOT_ALLOWED, "not_found", reason)
         })
         .layer(map_request(limit_body_silence))
-        .layer(DefaultBodyLimit::max(MAX_PARAMETER_BYTES as usize))
         .layer(from_fn(from_this_host))
         .with_state(jobs)
 }
@@ -124,7 +126,7 @@ fn refused(jobs: &Jobs, error: &JobError) -> Response {
     let (status, code) = match error {
         JobError::NotLeader { .. } => (StatusCode::CONFLICT, "not_leader"),
         JobError::OldRound { .. } => (StatusCode::CONFLICT, "old_round"),
-        JobError::TooManyJobs => (StatusCode::CONFLICT, "too_many_jobs"),
+        JobError::Invalid { .. } => (StatusCode::BAD_REQUEST, "bad_request"),
         JobError::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too_large"),
         JobError::DiskFull { .. } => (StatusCode::INSUFFICIENT_STORAGE, "disk_full"),
         JobError::Unavailable { .. } => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
@@ -138,10 +140,29 @@ fn refused(jobs: &Jobs, error: &JobError) -> Response {
     answer(status, &body)
 }
 
-fn checkpoint_in_words(job: &JobName, stored: &Stored) -> Value {
-    let Stored { round, epoch, digest, bytes, holders } = stored;
-    let (epoch, digest) = (epoch.to_string(), digest.to_hex());
-    json!({ "job": job, "round": round, "epoch": epoch, "digest": digest, "bytes": bytes, "holders": holders })
+fn checkpoint_in_words(stored: &Stored) -> Value {
+    let Stored { job, round, epoch, digest, bytes, is_folder, holders, .. } = stored;
+    json!({
+        "job": job,
+        "round": round,
+        "epoch": epoch.to_string(),
+        "digest": digest.to_hex(),
+        "bytes": bytes,
+        "folder": is_folder,
+        "holders": holders,
+    })
+}
+
+fn listing(jobs: &Jobs, listed: Result<Vec<Stored>, JobError>) -> Response {
+    match listed {
+        Ok(all) => answer(StatusCode::OK, &all.iter().map(checkpoint_in_words).collect()),
+        Err(error) => refused(jobs, &error),
+    }
+}
+
+fn has_content_type(headers: &HeaderMap, wanted: &str) -> bool {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
+    kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(wanted))
 }
 
 /// An epoch as it is written: `2@3`.
@@ -188,8 +209,7 @@ async fn leader(State(jobs): State<Arc<Jobs>>, query: Result<Query<Follow>, Quer
 
 /// Reads a body that a page in a browser cannot send without asking.
 fn instruction<T: for<'de> Deserialize<'de>>(headers: &HeaderMap, body: &[u8]) -> Result<T, String> {
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    if kind.split(';').next() != Some(JSON) {
+    if !has_content_type(headers, JSON) {
         return Err("the body has to be JSON: send content-type: application/json, and for example {}".into());
     }
     serde_json::from_slice(body).map_err(|error| format!("the body is not understood: {error}"))
@@ -232,12 +252,13 @@ async fn progress(State(jobs): State<Arc<Jobs>>) -> Response {
 }
 
 async fn list(State(jobs): State<Arc<Jobs>>) -> Response {
-    match jobs.list().await {
-        Ok(all) => {
-            let all: Vec<Value> = all.iter().map(|(job, stored)| checkpoint_in_words(job, stored)).collect();
-            answer(StatusCode::OK, &all.into())
-        }
-        Err(error) => refused(&jobs, &error),
+    listing(&jobs, jobs.list().await)
+}
+
+async fn history(State(jobs): State<Arc<Jobs>>, job: Result<Path<JobName>, PathRejection>) -> Response {
+    match job {
+        Ok(Path(job)) => listing(&jobs, jobs.history(&job).await),
+        Err(rejection) => bad(rejection.body_text()),
     }
 }
 
@@ -252,27 +273,122 @@ async fn forget(State(jobs): State<Arc<Jobs>>, job: Result<Path<JobName>, PathRe
     }
 }
 
-async fn latest(State(jobs): State<Arc<Jobs>>, job: Result<Path<JobName>, PathRejection>) -> Response {
-    let job = match job {
-        Ok(Path(job)) => job,
-        Err(rejection) => return bad(rejection.body_text()),
+/// A checkpoint, or one file of it.
+#[derive(Deserialize)]
+struct Selection {
+    job: JobName,
+    /// A number, or `latest`.
+    round: String,
+    path: Option<String>,
+}
+
+/// The selected checkpoint, or the response that refuses the request.
+async fn open(
+    jobs: &Jobs,
+    selection: &Result<Path<Selection>, PathRejection>,
+) -> Result<(Stored, PinnedBlob), Box<Response>> {
+    let Path(Selection { job, round, .. }) =
+        selection.as_ref().map_err(|rejection| bad(rejection.body_text()))?;
+    let number = (round != "latest").then(|| round.parse()).transpose();
+    let number = number.map_err(|_| bad(format_args!("round {round}: use a number, or latest")))?;
+    let found = jobs.open(job, number).await.map_err(|error| refused(jobs, &error))?;
+    let missing = || match number {
+        Some(round) => format!("job {job} has no retained checkpoint of round {round}"),
+        None => format!("job {job} has no checkpoint yet"),
     };
-    match jobs.latest(&job).await {
-        Ok(Some((Stored { round, epoch, digest, .. }, bytes))) => {
-            let headers = [
-                ("content-type", "application/octet-stream".to_owned()),
-                ("cache-control", "no-store".to_owned()),
-                ("checkpoint-round", round.to_string()),
-                ("checkpoint-epoch", epoch.to_string()),
-                ("checkpoint-digest", digest.to_hex()),
-            ];
-            (headers, bytes).into_response()
+    found.ok_or_else(|| refuse(StatusCode::NOT_FOUND, "no_checkpoint", missing()).into())
+}
+
+async fn files(State(jobs): State<Arc<Jobs>>, selection: Result<Path<Selection>, PathRejection>) -> Response {
+    match open(&jobs, &selection).await {
+        Ok((_, blob)) => match blob.files() {
+            Some(files) => answer(StatusCode::OK, &json!(files)),
+            None => refuse(StatusCode::NOT_FOUND, "not_found", "the checkpoint is a file, not a folder"),
+        },
+        Err(refusal) => *refusal,
+    }
+}
+
+async fn download(
+    State(jobs): State<Arc<Jobs>>,
+    selection: Result<Path<Selection>, PathRejection>,
+    request: HeaderMap,
+) -> Response {
+    let (Stored { round, epoch, digest, .. }, blob) = match open(&jobs, &selection).await {
+        Ok(found) => found,
+        Err(refusal) => return *refusal,
+    };
+    let content = match selection.ok().and_then(|selection| selection.0.path) {
+        Some(path) => match blob.range_of(&path) {
+            Some(file) => file_content(&blob, file, &request),
+            None => {
+                return refuse(
+                    StatusCode::NOT_FOUND,
+                    "not_found",
+                    format_args!("the checkpoint has no file {path:?}"),
+                );
+            }
+        },
+        None if blob.files().is_some() => {
+            let (length, tar) = archive::write(&blob);
+            (
+                [("content-type", TAR.to_owned()), ("content-length", length.to_string())],
+                Body::from_stream(tar),
+            )
+                .into_response()
         }
-        Ok(None) => {
-            let reason = format!("job {job} has no checkpoint yet");
-            refuse(StatusCode::NOT_FOUND, "no_checkpoint", reason)
+        None => file_content(&blob, 0..blob.size(), &request),
+    };
+    let headers = [
+        ("cache-control", "no-store".to_owned()),
+        ("checkpoint-round", round.to_string()),
+        ("checkpoint-epoch", epoch.to_string()),
+        ("checkpoint-digest", digest.to_hex()),
+    ];
+    (headers, content).into_response()
+}
+
+/// Streams the bytes `file` of `blob`, or the part of them that `request` asks for.
+fn file_content(blob: &PinnedBlob, file: Range<u64>, request: &HeaderMap) -> Response {
+    let size = file.end - file.start;
+    // No validator is ever sent, so none can match.
+    let asked = request.get(header::RANGE).filter(|_| !request.contains_key(header::IF_RANGE));
+    let asked = asked.and_then(|range| parse_range(range.to_str().ok()?, size));
+    let part = asked.clone().unwrap_or(0..size);
+    let headers = [
+        ("content-type", "application/octet-stream".to_owned()),
+        ("content-length", part.end.saturating_sub(part.start).to_string()),
+        ("accept-ranges", "bytes".to_owned()),
+    ];
+    let content = |part: &Range<u64>| {
+        (headers, Body::from_stream(blob.read(file.start + part.start..file.start + part.end)))
+    };
+    match asked {
+        None => content(&part).into_response(),
+        Some(part) if part.is_empty() => {
+            let refusal = refuse(
+                StatusCode::RANGE_NOT_SATISFIABLE,
+                "bad_request",
+                format_args!("the file has {size} bytes"),
+            );
+            ([(header::CONTENT_RANGE, format!("bytes */{size}"))], refusal).into_response()
         }
-        Err(error) => refused(&jobs, &error),
+        Some(part) => {
+            let range = [(header::CONTENT_RANGE, format!("bytes {}-{}/{size}", part.start, part.end - 1))];
+            (StatusCode::PARTIAL_CONTENT, range, content(&part)).into_response()
+        }
+    }
+}
+
+/// The part of `size` bytes that a `Range` header asks for. Anything but one valid range is ignored (RFC 9110, 14.2).
+fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
+    match header.strip_prefix("bytes=")?.split_once('-')? {
+        ("", last) => Some(size.saturating_sub(last.parse().ok()?)..size),
+        (first, "") => Some(first.parse().ok()?..size),
+        (first, last) => {
+            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            (first <= last).then(|| first..last.saturating_add(1).min(size))
+        }
     }
 }
 
@@ -286,7 +402,8 @@ async fn store(
     State(jobs): State<Arc<Jobs>>,
     path: Result<Path<(JobName, u64)>, PathRejection>,
     query: Result<Query<InEpoch>, QueryRejection>,
-    body: Result<Bytes, BytesRejection>,
+    headers: HeaderMap,
+    body: Body,
 ) -> Response {
     let (job, round) = match path {
         Ok(Path((job, round))) if (1..=MAX_ROUND).contains(&round) => (job, round),
@@ -298,16 +415,27 @@ async fn store(
     let Some(epoch) = query.as_ref().ok().and_then(|query| parse_epoch(&query.epoch)) else {
         return bad("the epoch is missing, in which the job leads: add ?epoch= with what /v1/leader says");
     };
-    let bytes = match body {
-        Ok(bytes) => bytes,
-        Err(rejection) if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE => {
-            return refused(&jobs, &JobError::TooLarge { limit: MAX_PARAMETER_BYTES });
-        }
-        Err(rejection) => return bad(rejection.body_text()),
+    let mut body = body.into_data_stream();
+    let stored = async {
+        jobs.check_epoch(epoch)?;
+        let blob = if has_content_type(&headers, TAR) {
+            archive::read(&mut body, jobs.store().blobs().upload_folder()).await?
+        } else {
+            let mut upload = jobs.store().blobs().upload_file();
+            while let Some(bytes) = body.next().await {
+                upload.write(&bytes.map_err(archive::incomplete)?).await?;
+            }
+            upload.finish().await?
+        };
+        jobs.commit(&job, round, epoch, blob).await
     };
-    match jobs.put(&job, round, epoch, bytes).await {
-        Ok(stored) => answer(StatusCode::OK, &checkpoint_in_words(&job, &stored)),
-        Err(error) => refused(&jobs, &error),
+    match stored.await {
+        Ok(stored) => answer(StatusCode::OK, &checkpoint_in_words(&stored)),
+        Err(error) => {
+            // Many clients read the response only after they have sent everything.
+            while !matches!(error, JobError::TooLarge { .. }) && matches!(body.next().await, Some(Ok(_))) {}
+            refused(&jobs, &error)
+        }
     }
 }
 

@@ -1,5 +1,6 @@
 use axum::http::Request;
 use http_body_util::BodyExt as _;
+use replication::conformance::parameters;
 use tower::ServiceExt as _;
 
 use super::super::tests::nodes;
@@ -13,7 +14,11 @@ async fn send(jobs: &Arc<Jobs>, request: Request<Body>) -> (StatusCode, HeaderMa
     let words: Vec<&str> = path.split('/').collect();
     let described = match words[..] {
         ["", "v1", "jobs", _] => "/v1/jobs/{job}",
-        ["", "v1", "jobs", _, "checkpoints", "latest"] => "/v1/jobs/{job}/checkpoints/latest",
+        ["", "v1", "jobs", _, "checkpoints"] => "/v1/jobs/{job}/checkpoints",
+        ["", "v1", "jobs", _, "checkpoints", _, "files"] => "/v1/jobs/{job}/checkpoints/{round}/files",
+        ["", "v1", "jobs", _, "checkpoints", _, "files", ..] => {
+            "/v1/jobs/{job}/checkpoints/{round}/files/{path}"
+        }
         ["", "v1", "jobs", _, "checkpoints", _] => "/v1/jobs/{job}/checkpoints/{round}",
         _ => &path,
     };
@@ -123,4 +128,102 @@ async fn a_page_in_a_browser_can_do_nothing() {
     ] {
         assert_eq!(is_this_host(host), here, "{host}");
     }
+}
+
+const LATEST: &str = "/v1/jobs/a/checkpoints/latest";
+
+fn upload(jobs: &Jobs, round: u64, content_type: &str, body: Body) -> Request<Body> {
+    let path = format!("/v1/jobs/a/checkpoints/{round}?epoch={}", jobs.own_epoch().unwrap());
+    let mut request = request("PUT", &path, "");
+    request.headers_mut().insert(header::CONTENT_TYPE, content_type.parse().unwrap());
+    request.map(|_| body)
+}
+
+/// An archive with these entries. Their names are not checked.
+fn tar(entries: &[(&str, tar::EntryType, &[u8])]) -> Vec<u8> {
+    let mut builder = tar::Builder::new(Vec::new());
+    for (name, kind, content) in entries {
+        let mut header = tar::Header::new_gnu();
+        header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
+        header.set_entry_type(*kind);
+        header.set_size(content.len() as u64);
+        header.set_cksum();
+        builder.append(&header, *content).unwrap();
+    }
+    builder.into_inner().unwrap()
+}
+
+#[tokio::test]
+async fn ranges_and_earlier_rounds_of_a_large_file_are_served() {
+    let (_cluster, [one, two, _], _) = nodes();
+    let content = parameters(1, 1_000_000);
+    for (round, content) in [(1, content.clone()), (2, Bytes::new())] {
+        assert_eq!(send(&one, upload(&one, round, "text/plain", content.into())).await.0, StatusCode::OK);
+    }
+    let (_, history) = told(&two, "GET", "/v1/jobs/a/checkpoints", "").await;
+    assert_eq!((&history[0]["bytes"], &history[1]["bytes"]), (&0.into(), &1_000_000.into()), "{history}");
+    for (range, status, part) in [
+        ("bytes=100000-700000", 206, 100_000..700_001),
+        ("bytes=-5", 206, 999_995..1_000_000),
+        ("bytes=999999-2000000", 206, 999_999..1_000_000),
+        ("bytes=1-2,4-5", 200, 0..1_000_000),
+        ("bytes=1000000-", 416, 0..0),
+    ] {
+        let mut request = request("GET", "/v1/jobs/a/checkpoints/1", "");
+        request.headers_mut().insert(header::RANGE, range.parse().unwrap());
+        let (code, _, bytes) = send(&two, request).await;
+        assert_eq!(code.as_u16(), status, "{range}");
+        assert!(status == 416 || bytes == content[part], "{range}");
+    }
+    assert_eq!(told(&two, "GET", "/v1/jobs/a/checkpoints/3", "").await.0, 404);
+}
+
+#[tokio::test]
+async fn a_folder_is_read_whole_or_by_file() {
+    use tar::EntryType::{Directory, Regular};
+    let (_cluster, [one, two, _], _) = nodes();
+    let weights = parameters(1, 700_000);
+    let archive =
+        tar(&[("./", Directory, b""), ("./empty", Regular, b""), ("shards/1 of 2.bin", Regular, &weights)]);
+    let (status, _, first) = send(&one, upload(&one, 1, TAR, archive.into())).await;
+    assert_eq!(status, StatusCode::OK, "{first:?}");
+    let (_, files) = told(&two, "GET", &format!("{LATEST}/files"), "").await;
+    assert_eq!(
+        files,
+        json!([{"path": "empty", "bytes": 0}, {"path": "shards/1 of 2.bin", "bytes": 700_000}])
+    );
+    assert!(
+        send(&two, request("GET", &format!("{LATEST}/files/shards/1%20of%202.bin"), "")).await.2 == weights
+    );
+    assert_eq!(told(&two, "GET", &format!("{LATEST}/files/shards"), "").await.0, 404);
+    let (_, headers, archive) = send(&two, request("GET", LATEST, "")).await;
+    assert_eq!(headers["content-length"], archive.len().to_string());
+    assert_eq!(send(&one, upload(&one, 1, TAR, archive.into())).await.2, first, "it is the same checkpoint");
+}
+
+#[tokio::test]
+async fn a_bad_or_incomplete_upload_stores_nothing() {
+    use tar::EntryType::{Regular, Symlink};
+    let (_cluster, [one, ..], _) = nodes();
+    let content = parameters(1, 700_000);
+    let whole = tar(&[("a", Regular, &content)]);
+    let mut archives: Vec<Vec<u8>> =
+        ["../a", "/a", "a/../../b"].iter().map(|name| tar(&[(name, Regular, b"x")])).collect();
+    archives.extend([
+        tar(&[("a", Symlink, b"")]),
+        tar(&[("a", Regular, b"x"), ("a", Regular, b"y")]),
+        tar(&[("a", Regular, b"x"), ("a/b", Regular, b"y")]),
+        whole[..400_000].to_vec(),
+        whole[..whole.len() - 1024].to_vec(),
+    ]);
+    let mut uploads: Vec<_> =
+        archives.into_iter().map(|archive| upload(&one, 1, TAR, archive.into())).collect();
+    let broken = stream::iter([Ok(content), Err(std::io::Error::other("connection reset"))]);
+    uploads.push(upload(&one, 1, "text/plain", Body::from_stream(broken)));
+    for (case, upload) in uploads.into_iter().enumerate() {
+        let (status, _, reason) = send(&one, upload).await;
+        assert_eq!(status, StatusCode::BAD_REQUEST, "case {case}: {reason:?}");
+    }
+    assert_eq!(told(&one, "GET", LATEST, "").await.0, 404);
+    assert_eq!(one.store().blobs().total_bytes(), 0);
 }

@@ -60,10 +60,10 @@ async fn every_job_has_rounds_of_its_own() {
     assert_eq!(newest(&two, "plates").await, Some((7, bytes("b"))), "every node reads");
     assert_eq!(newest(&two, "cups").await, Some((2, bytes("c"))));
     let all: Vec<_> =
-        one.list().await.unwrap().into_iter().map(|(job, stored)| (job, stored.round)).collect();
+        one.list().await.unwrap().into_iter().map(|stored| (stored.job, stored.round)).collect();
     assert_eq!(all, [(name("cups"), 2), (name("plates"), 7)]);
     let puts = seen.lock().unwrap().iter().filter(|used| matches!(used, Use::Put { .. })).count();
-    assert_eq!(puts, 3, "the list of jobs is none");
+    assert_eq!(puts, 3);
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,13 +129,12 @@ fn a_leader_that_is_cut_off_says_that_it_does_not_lead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_job_makes_room_and_begins_anew() {
+async fn a_forgotten_job_begins_anew() {
     let (_cluster, [one, ..], _) = nodes();
     let epoch = one.own_epoch().unwrap();
-    for number in 0..MAX_JOBS {
+    for number in 0..4 {
         one.put(&name(&format!("job-{number}")), 5, epoch, bytes("a")).await.unwrap();
     }
-    assert_eq!(one.put(&name("more"), 1, epoch, bytes("b")).await, Err(JobError::TooManyJobs));
     for job in ["job-0", "job-3", "never"] {
         one.forget(&name(job)).await.unwrap();
     }

@@ -12,8 +12,8 @@ use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Frame, Handler, Lane, Refusal, Transport};
 use replication::{
-    AdmissionState, BACKENDS, Bootstrap, Epoch, Exchange, MAX_PARAMETER_BYTES, Node, NodeConfig, NodeError,
-    NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
+    AdmissionState, BACKENDS, Bootstrap, Compression, Epoch, Exchange, MAX_PARAMETER_BYTES, Node, NodeConfig,
+    NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
 };
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -102,8 +102,12 @@ impl Cluster {
             losses: 1,
             answer_ns: 0,
         };
-        let shared =
-            Shared { payload, exchange: Exchange::Swarm, ..Shared::of(choice.description, &conditions) };
+        let shared = Shared {
+            payload,
+            exchange: Exchange::Swarm,
+            compression: Compression::Auto,
+            ..Shared::of(choice.description, &conditions)
+        };
         let settings = Settings { scheme: (choice.with)(&Given::default(), &shared, &conditions), shared };
         let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();
         let replication = ChannelNetwork::with_limits(

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod chunks;
 mod cluster;
 mod disks;
 mod links;

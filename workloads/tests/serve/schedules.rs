@@ -16,7 +16,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replication::NodeId;
-use replication::conformance::simulate;
+use replication::conformance::{parameters, simulate};
 use replication::swarm::LEAST_BYTES;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -93,7 +93,10 @@ impl Trainer {
             sleep(Duration::from_millis(*[100, 1500, 4000, 8000].choose(&mut self.rng).unwrap())).await;
             let (index, round) = self.lineage.lock().unwrap().add(parent);
             let mut bytes = [&index.to_le_bytes(), self.job.to_string().as_bytes()].concat();
-            bytes.resize(if self.rng.random_ratio(1, 10) { LEAST_BYTES + 1000 } else { 100 }, 0);
+            // Large versions have their last chunks in common.
+            let is_large = self.rng.random_ratio(1, 10);
+            bytes.extend_from_slice(&parameters(index as u64, if is_large { LEAST_BYTES / 2 } else { 100 }));
+            bytes.extend_from_slice(&parameters(0, if is_large { LEAST_BYTES } else { 0 }));
             let bytes = Bytes::from(bytes);
             let stored = loop {
                 let outcome = jobs.put(&self.job, round, epoch, bytes.clone()).await;

@@ -313,10 +313,15 @@ impl Node {
         outbox.event(NodeEvent::Node(Lifecycle::JobBegun { counted }));
     }
 
+    /// The newest checkpoint on this node: of a built-in workload, or else of a job that runs beside the node.
+    pub(crate) fn held(&self) -> Option<replication::Held> {
+        self.store.held().or_else(|| workloads::jobs::held(&*self.store))
+    }
+
     pub(crate) fn status(&self, request_id: u64) -> Status {
         Status {
             request_id,
-            latest: self.store.held(),
+            latest: self.held(),
             epoch: *self.store.aggregator().borrow(),
             usage: meter::usage(self.work_before),
             learning: self.planes.learning.traffic(),
@@ -338,7 +343,7 @@ impl Node {
             return Ok(());
         }
         // By name: that needs no majority, which may have ended by now.
-        let Some(held) = self.store.held() else { return Ok(()) };
+        let Some(held) = self.held() else { return Ok(()) };
         let newest = self.store.get(held.id).await?.context("the newest checkpoint is gone")?;
         tensors::write(file, &tensors::of_checkpoint(newest.parameters()))?;
         Ok(())

@@ -75,12 +75,13 @@ pub trait Placement: fmt::Debug {
     /// # Errors
     /// If the store exists and cannot be deleted.
     fn wipe(&mut self, node: NodeId, disk: &DiskStore) -> anyhow::Result<()> {
-        let file = disk.file(node);
-        match fs::remove_file(&file) {
+        let database = disk.file(node);
+        let chunks = replication::Storage::chunk_file(&database);
+        [database, chunks].iter().try_for_each(|file| match fs::remove_file(file) {
             // The node was killed before it created its store.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.with_context(|| format!("cannot delete {}", file.display())),
-        }
+        })
     }
 
     /// Stops `node` without its noticing, until [`resume`](Placement::resume). A node that is gone is no error.

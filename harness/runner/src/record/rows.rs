@@ -56,7 +56,7 @@ pub(super) fn checkpoint_of(node: NodeId, at_ns: u64, event: &Event) -> Option<C
         _ => return None,
     };
     let (slot, slot_node, slot_part) = match id.slot {
-        Slot::Global => ("global", None, None),
+        Slot::Global | Slot::Named(_) => ("global", None, None),
         Slot::Part(part) => ("part", None, Some(part)),
         Slot::Worker { node, part } => ("worker", Some(node.0), Some(part)),
     };

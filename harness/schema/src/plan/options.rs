@@ -111,6 +111,7 @@ impl Options {
         if backend.elects {
             self.add("payload", settings.shared.payload);
             self.add("exchange", word(settings.shared.exchange));
+            self.add("compression", settings.shared.compression);
         }
         self.add("heartbeat", exact_ms(settings.shared.heartbeat_ns));
         for (name, value) in settings.rules().options() {

@@ -51,7 +51,7 @@ impl Course {
 
     /// The round after the one that is stored.
     fn next_round(&self) -> u64 {
-        self.node.store.held().map_or(1, |held| held.id.round + 1)
+        self.node.held().map_or(1, |held| held.id.round + 1)
     }
 
     /// The SuperLink of this node, which leads in `epoch`, has answered a SuperNode of `worker`; `trains` if that was sent a

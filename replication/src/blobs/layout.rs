@@ -1,0 +1,173 @@
+//! Finds the tensors of a file while it streams by: safetensors, and the zip archives of NumPy and PyTorch. Pure.
+//!
+//! Only headers are read; nothing is unpickled or decompressed. The result decides where chunks are cut and nothing
+//! else, so the scan simply ends at anything unexpected.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use memchr::memmem;
+use serde::Deserialize;
+
+/// Smaller tensors share a chunk with their neighbours, because a chunk takes at least a page on disk.
+pub(super) const MIN_TENSOR_BYTES: u64 = 4096;
+
+/// Limit on the JSON header of a safetensors file, which is buffered, in bytes.
+const MAX_HEADER_BYTES: u64 = 8 * 1024 * 1024;
+
+// Zip records; see PKWARE's APPNOTE.TXT 6.3, section 4.3.
+const LOCAL_HEADER: &[u8] = b"PK\x03\x04";
+const LOCAL_HEADER_BYTES: usize = 30;
+const DESCRIPTOR: &[u8] = b"PK\x07\x08";
+const DESCRIPTOR_BYTES: usize = 16;
+const ZIP64_DESCRIPTOR_BYTES: usize = 24;
+/// Flag of an entry whose size follows its data, as `torch.save` writes them.
+const HAS_DESCRIPTOR: u64 = 1 << 3;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Tensor {
+    pub(super) name: Vec<u8>,
+    pub(super) start: u64,
+    /// `u64::MAX` until the end is found.
+    pub(super) end: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+enum Next {
+    #[default]
+    Magic,
+    /// A zip entry begins at the scan position.
+    Entry,
+    /// The scan position is inside the zip entry that begins at `start`.
+    Descriptor {
+        start: u64,
+    },
+    Nothing,
+}
+
+/// The scan of one file.
+#[derive(Debug, Default)]
+pub(super) struct Layout {
+    next: Next,
+    /// All tensors before this offset are known.
+    scanned: u64,
+    tensors: VecDeque<Tensor>,
+    /// The folder in which `torch.save` puts all entries. It is named after the file.
+    prefix: Option<Vec<u8>>,
+}
+
+/// The little-endian number of `bytes` bytes at `at`.
+fn number(data: &[u8], at: usize, bytes: usize) -> Option<u64> {
+    Some(data.get(at..at + bytes)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+impl Layout {
+    /// Continues the scan in `data`, the bytes of the file from `offset` on. `offset` must not be beyond the last
+    /// result. Returns the offset up to which all tensors are known.
+    pub(super) fn scan(&mut self, data: &[u8], offset: u64) -> u64 {
+        loop {
+            let skipped = usize::try_from(self.scanned.saturating_sub(offset)).unwrap_or(usize::MAX);
+            let rest = data.get(skipped..).unwrap_or_default();
+            let next = match self.next {
+                Next::Magic => self.magic(rest),
+                Next::Entry => self.entry(rest),
+                Next::Descriptor { start } => self.descriptor(rest, start),
+                Next::Nothing => return u64::MAX,
+            };
+            // `None` asks for more data.
+            let Some(next) = next else { return self.scanned };
+            self.next = next;
+        }
+    }
+
+    /// The first tensor that ends after `offset`.
+    pub(super) fn tensor_after(&mut self, offset: u64) -> Option<&Tensor> {
+        while self.tensors.pop_front_if(|tensor| tensor.end <= offset).is_some() {}
+        self.tensors.front()
+    }
+
+    fn add(&mut self, tensor: Tensor) {
+        let follows = self.tensors.back().is_none_or(|last| last.end <= tensor.start);
+        if follows && tensor.end.saturating_sub(tensor.start) >= MIN_TENSOR_BYTES {
+            self.tensors.push_back(tensor);
+        }
+    }
+
+    fn magic(&mut self, data: &[u8]) -> Option<Next> {
+        #[derive(Deserialize)]
+        struct Info {
+            data_offsets: Option<(u64, u64)>,
+        }
+
+        let (header_bytes, first) = (number(data, 0, 8)?, *data.get(8)?);
+        if data.starts_with(LOCAL_HEADER) {
+            return Some(Next::Entry);
+        }
+        if first == b'{' && header_bytes <= MAX_HEADER_BYTES {
+            let header = data.get(8..8 + header_bytes as usize)?;
+            let header: BTreeMap<String, Info> = serde_json::from_slice(header).unwrap_or_default();
+            let at = |offset: u64| offset.saturating_add(8 + header_bytes);
+            let tensor = |(name, info): (String, Info)| {
+                info.data_offsets.map(|(start, end)| Tensor {
+                    name: name.into(),
+                    start: at(start),
+                    end: at(end),
+                })
+            };
+            let mut tensors: Vec<Tensor> = header.into_iter().filter_map(tensor).collect();
+            tensors.sort_by_key(|tensor| tensor.start);
+            tensors.into_iter().for_each(|tensor| self.add(tensor));
+        }
+        Some(Next::Nothing)
+    }
+
+    fn entry(&mut self, data: &[u8]) -> Option<Next> {
+        if data.get(..LOCAL_HEADER.len())? != LOCAL_HEADER {
+            return Some(Next::Nothing);
+        }
+        let (name_bytes, extra_bytes) = (number(data, 26, 2)? as usize, number(data, 28, 2)? as usize);
+        let header = data.get(..LOCAL_HEADER_BYTES + name_bytes + extra_bytes)?;
+        let (name, extra) = header[LOCAL_HEADER_BYTES..].split_at(name_bytes);
+        let prefix =
+            self.prefix.get_or_insert_with(|| name.strip_suffix(b"data.pkl").unwrap_or_default().into());
+        let name = name.strip_prefix(&prefix[..]).unwrap_or(name).to_vec();
+        let start = self.scanned + header.len() as u64;
+        if number(header, 6, 2)? & HAS_DESCRIPTOR != 0 {
+            self.add(Tensor { name, start, end: u64::MAX });
+            self.scanned = start;
+            return Some(Next::Descriptor { start });
+        }
+        let size =
+            number(header, 18, 4).filter(|size| *size != u64::from(u32::MAX)).or_else(|| zip64_size(extra));
+        let Some(end) = size.and_then(|size| start.checked_add(size)) else { return Some(Next::Nothing) };
+        self.add(Tensor { name, start, end });
+        self.scanned = end;
+        Some(Next::Entry)
+    }
+
+    /// Searches for the descriptor that states the number of bytes before it.
+    fn descriptor(&mut self, data: &[u8], start: u64) -> Option<Next> {
+        let searched = data.len().checked_sub(ZIP64_DESCRIPTOR_BYTES)?;
+        let size_at = |at: usize| self.scanned + at as u64 - start;
+        let mut candidates = memmem::find_iter(data, DESCRIPTOR).take_while(|at| *at < searched);
+        let Some(at) = candidates.find(|at| number(data, at + 8, 4) == Some(size_at(*at) & 0xffff_ffff))
+        else {
+            self.scanned += searched as u64;
+            return None;
+        };
+        let end = self.scanned + at as u64;
+        if let Some(open) = self.tensors.pop_back() {
+            self.add(Tensor { end, ..open });
+        }
+        let is_short = data[at + DESCRIPTOR_BYTES..].starts_with(LOCAL_HEADER);
+        self.scanned = end + if is_short { DESCRIPTOR_BYTES } else { ZIP64_DESCRIPTOR_BYTES } as u64;
+        Some(Next::Entry)
+    }
+}
+
+/// The stored size in the Zip64 field of a local header.
+fn zip64_size(mut extra: &[u8]) -> Option<u64> {
+    while number(extra, 0, 2)? != 1 {
+        extra = extra.get(4 + number(extra, 2, 2)? as usize..)?;
+    }
+    number(extra, 12, 8)
+}

@@ -1,0 +1,425 @@
+//! The content-addressed chunk store of one node, below all backends.
+//!
+//! ```text
+//!   Blobs      holds blobs by digest; backends mark those that their checkpoints refer to
+//!   pinned     reads a blob and keeps it from being collected      upload   streams a file or a folder in
+//!   index      what is kept, and why (pure)                        space    free ranges of the chunk file (pure)
+//!   chunker    where files are cut (pure)                          layout   where their tensors are (pure)
+//!   upkeep     garbage collection and the scrub
+//! ```
+//!
+//! A blob that fits into one chunk is a row of the database, so it shares its fsync with the backend's rows, and it
+//! stays in memory. A larger one is a manifest in the database and chunks in the chunk file. Without storage,
+//! every blob is one buffer in memory.
+//!
+//! Three orders make this safe in a power cut. A chunk is synced before its row is written. A manifest's row follows
+//! the rows of its chunks, and precedes any row of a backend that relies on it. A range of the chunk file is reused
+//! only after the removal of its row is durable.
+
+mod chunker;
+mod index;
+mod layout;
+mod pinned;
+mod space;
+mod upkeep;
+mod upload;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+
+use bytes::{Bytes, BytesMut};
+use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+pub(crate) use self::index::GRACE;
+use self::index::{CHUNKS, Content, Index, MANIFESTS, PLAIN};
+pub(crate) use self::pinned::Incoming;
+pub use self::pinned::PinnedBlob;
+pub(crate) use self::upkeep::Repairs;
+pub use self::upload::{Upload, UploadError};
+use crate::changes::Changes;
+use crate::checkpoint::{
+    Blob, CheckpointId, Chunk, Digest, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Manifest, Slot,
+};
+use crate::error::StoreError;
+use crate::storage::{Storage, StorageError};
+
+/// Written chunks above which a sync starts in the background. It bounds what a restart makes a peer send again.
+const SYNC_AFTER_CHUNKS: usize = 64;
+
+/// Written chunks above which a writer waits for the disk. It bounds the pause at the end of a transfer.
+const MAX_UNSYNCED_CHUNKS: usize = 256;
+
+/// Threads that hash, compress, read and write chunks. The allocator keeps freed buffers for each thread, so in tokio's
+/// own pool, which grows with the requests in flight, a node's memory doubles.
+const CHUNK_THREADS: usize = 4;
+
+/// How many bytes of the chunks that a new checkpoint shares with earlier ones a replica verifies before it counts them as
+/// received. A slow SD card reads them in three seconds; the next checkpoint verifies others.
+const MAX_RECHECKED_BYTES: u64 = 64 * 1024 * 1024;
+
+/// What the digest of a blob is the hash of.
+#[derive(Debug, Clone)]
+pub(crate) enum Root {
+    /// A file that fits into one chunk.
+    Plain(Blob),
+    Manifest(Arc<Manifest>),
+}
+
+impl Root {
+    /// `None` if `bytes` are not the root of `digest`.
+    pub(crate) fn verified(digest: Digest, bytes: Bytes) -> Option<Self> {
+        let plain = (bytes.len() <= MAX_CHUNK_BYTES).then(|| Blob::verified(digest, bytes.clone())).flatten();
+        plain.map(Self::Plain).or_else(|| Some(Self::Manifest(Arc::new(Manifest::verified(digest, bytes)?))))
+    }
+}
+
+/// The chunk store of one node. Clones share it. The default one has no disk.
+#[derive(Clone, Default)]
+pub struct Blobs(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    index: Mutex<Index>,
+    storage: Option<Storage>,
+    /// Held during a sync of the chunk file, until the rows of the synced chunks are queued.
+    syncing: Mutex<()>,
+    /// Notified when chunks arrive, and when a blob is complete or released.
+    changes: Changes,
+    /// Wakes the task that syncs and collects garbage.
+    upkeep: Notify,
+    repairs: watch::Sender<Repairs>,
+}
+
+impl fmt::Debug for Blobs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Blobs").field("storage", &self.0.storage).finish_non_exhaustive()
+    }
+}
+
+/// Runs `work` on a thread that may block, if it `blocks`. A runtime with a single thread runs it in place, so that
+/// simulations stay deterministic.
+pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if !blocks || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+        return work();
+    }
+    static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+        Builder::new_current_thread().max_blocking_threads(CHUNK_THREADS).thread_name("chunks").build()
+    });
+    let pool = POOL.as_ref().map_or_else(|_| Handle::current(), |pool| pool.handle().clone());
+    match pool.spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+        Ok(output) => output,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+impl Blobs {
+    /// Loads the index of `storage`, without reading the chunk file. Blobs that no checkpoint comes to refer to are
+    /// collected later.
+    pub(crate) fn open(storage: Storage) -> Result<Self, StorageError> {
+        let mut blobs = Vec::new();
+        for table in [PLAIN, MANIFESTS] {
+            for (key, bytes) in storage.load(table)? {
+                let digest: Digest = storage.decode(&key)?;
+                let blob = match table {
+                    PLAIN => (Digest::of(&bytes) == digest).then_some((digest, None, Content::Bytes(bytes))),
+                    _ => Manifest::verified(digest, bytes)
+                        .map(|manifest| (digest, Some(Arc::new(manifest)), Content::Chunks { present: 0 })),
+                };
+                blobs.push(
+                    blob.ok_or_else(|| storage.damaged(format!("bytes do not match digest {digest}")))?,
+                );
+            }
+        }
+        let mut chunks = Vec::new();
+        for (key, row) in storage.load(CHUNKS)? {
+            let (digest, bytes) = storage.decode(&row)?;
+            let offset = key[..].try_into().map_err(|_| storage.damaged("a chunk has no offset".into()))?;
+            chunks.push((Chunk { digest, bytes, anchor: [0; 4] }, u64::from_be_bytes(offset)));
+        }
+        let index = Mutex::new(Index::recovered(storage.chunks().len(), chunks, blobs, Instant::now()));
+        Ok(Self(Arc::new(Shared { index, storage: Some(storage), ..Shared::default() })))
+    }
+
+    fn index(&self) -> MutexGuard<'_, Index> {
+        self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the index and queues the resulting rows, under one lock so that they keep their order.
+    fn update<T>(&self, change: impl FnOnce(&mut Index, Instant) -> T) -> T {
+        let mut index = self.index();
+        let output = change(&mut index, Instant::now());
+        if let Some(storage) = &self.0.storage {
+            if !index.rows.is_empty() {
+                storage.write(std::mem::take(&mut index.rows));
+            }
+            if !index.garbage.is_empty() || index.unsynced.len() >= SYNC_AFTER_CHUNKS {
+                self.0.upkeep.notify_one();
+            }
+        }
+        output
+    }
+
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.0.storage.is_some()
+    }
+
+    /// Whether this node has all bytes of `digest`.
+    #[must_use]
+    pub fn holds(&self, digest: Digest) -> bool {
+        self.index().holds(digest)
+    }
+
+    /// Pins the blob `digest`, if this node has all its bytes.
+    #[must_use]
+    pub fn get(&self, digest: Digest) -> Option<PinnedBlob> {
+        let mut index = self.index();
+        index.holds(digest).then(|| index.pin(digest).map(|entry| PinnedBlob::new(self, digest, entry)))?
+    }
+
+    /// Bytes of all blobs. Chunks that blobs on disk have in common count once.
+    #[must_use]
+    pub fn total_bytes(&self) -> u64 {
+        self.index().total_bytes()
+    }
+
+    /// Begins to stream a file in.
+    #[must_use]
+    pub fn upload_file(&self) -> Upload {
+        Upload::new(self.clone(), false)
+    }
+
+    /// Begins to stream a folder in; see [`Upload::next_file`].
+    #[must_use]
+    pub fn upload_folder(&self) -> Upload {
+        Upload::new(self.clone(), true)
+    }
+
+    /// Adds a blob that is in memory. It is kept while it is pinned or part of a checkpoint.
+    ///
+    /// # Errors
+    /// [`StoreError::DiskFull`], or [`StoreError::Closed`] if the disk has failed.
+    pub async fn import(&self, blob: &Blob) -> Result<PinnedBlob, StoreError> {
+        if let Some(pinned) = self.insert(blob) {
+            return Ok(pinned);
+        }
+        let (blobs, blob) = (self.clone(), blob.clone());
+        Ok(offload(true, move || blobs.write_blob(&blob)).await?)
+    }
+
+    /// Like [`import`](Self::import); `None` if that would have to write chunks.
+    pub(crate) fn insert(&self, blob: &Blob) -> Option<PinnedBlob> {
+        let digest = blob.digest();
+        if blob.manifest().is_some() && self.is_on_disk() {
+            return self.get(digest);
+        }
+        let pinned = self.update(|index, now| {
+            let entry = index.add(digest, blob.manifest().cloned(), Content::Bytes(blob.bytes().clone()));
+            let pinned = PinnedBlob::new(self, digest, entry);
+            index.completed(digest, now);
+            pinned
+        });
+        self.0.changes.notify();
+        Some(pinned)
+    }
+
+    fn write_blob(&self, blob: &Blob) -> Result<PinnedBlob, StorageError> {
+        let Some(manifest) = blob.manifest() else { unreachable!("plain blobs are inserted") };
+        let incoming = self.begin(manifest.clone());
+        for (chunk, index) in manifest.chunks().iter().zip(0..) {
+            self.write_chunk(*chunk, &blob.bytes()[manifest.slice(index)])?;
+        }
+        incoming.finish()
+    }
+
+    /// Stages a blob that this node received by other means, for a write that is expected.
+    pub(crate) fn provide(&self, blob: Blob) {
+        if self.holds(blob.digest()) {
+            return;
+        }
+        match self.insert(&blob) {
+            Some(pinned) => pinned.stage(None),
+            None => {
+                let blobs = self.clone();
+                // If it fails, the write sends the bytes itself and reports the error.
+                tokio::spawn(async move { blobs.import(&blob).await.map(|pinned| pinned.stage(None)) });
+            }
+        }
+    }
+
+    /// Begins or resumes to receive the blob with this `root`. Chunks that other blobs have are there at once.
+    pub(crate) async fn receive(&self, root: Root) -> Option<Incoming> {
+        match root {
+            Root::Plain(blob) => self.insert(&blob).map(Incoming),
+            Root::Manifest(manifest) if !self.is_on_disk() && manifest.size() > MAX_PARAMETER_BYTES => None,
+            Root::Manifest(manifest) => {
+                let blobs = self.clone();
+                let begin = move || {
+                    let incoming = blobs.begin(manifest.clone());
+                    let due = blobs.index().due_for_check(&manifest, MAX_RECHECKED_BYTES);
+                    due.iter().for_each(|chunk| drop(blobs.read_chunk(chunk)));
+                    incoming
+                };
+                Some(offload(true, begin).await)
+            }
+        }
+    }
+
+    /// Pins the blob `digest` if its root is here, whether or not its chunks are.
+    pub(crate) fn incoming(&self, digest: Digest) -> Option<Incoming> {
+        self.index().pin(digest).map(|entry| Incoming(PinnedBlob::new(self, digest, entry)))
+    }
+
+    fn begin(&self, manifest: Arc<Manifest>) -> Incoming {
+        let digest = manifest.digest();
+        self.incoming(digest).unwrap_or_else(|| {
+            let content =
+                if self.is_on_disk() { Content::Chunks { present: 0 } } else { self.assembly(&manifest) };
+            Incoming(
+                self.update(|index, _| {
+                    PinnedBlob::new(self, digest, index.add(digest, Some(manifest), content))
+                }),
+            )
+        })
+    }
+
+    /// A buffer for `manifest`, with the chunks that other blobs in memory have.
+    fn assembly(&self, manifest: &Manifest) -> Content {
+        let mut known = BTreeMap::new();
+        for (_, entry) in self.index().complete() {
+            if let (Some(other), Content::Bytes(bytes)) = (&entry.manifest, &entry.content) {
+                let chunks = other.chunks().iter().zip(0..);
+                known.extend(
+                    chunks.map(|(chunk, at)| ((chunk.digest, chunk.bytes), bytes.slice(other.slice(at)))),
+                );
+            }
+        }
+        let (mut buffer, mut missing) = (BytesMut::zeroed(manifest.size() as usize), BTreeSet::new());
+        for (chunk, index) in manifest.chunks().iter().zip(0..) {
+            match known.get(&(chunk.digest, chunk.bytes)) {
+                Some(bytes) => buffer[manifest.slice(index)].copy_from_slice(bytes),
+                None => missing.extend([index]),
+            }
+        }
+        Content::Assembling { buffer, missing }
+    }
+
+    /// Writes a verified chunk to the chunk file, unless an intact copy is there. The caller holds a reference to it. Blocks.
+    fn write_chunk(&self, chunk: Chunk, bytes: &[u8]) -> Result<(), StorageError> {
+        let Some(storage) = &self.0.storage else { return Ok(()) };
+        if self.read_chunk_if(&chunk, |stored| stored == bytes).is_some() {
+            return Ok(());
+        }
+        let allocate = |index: &mut Index, _| {
+            index.offset_of(&chunk).is_none().then(|| index.space.allocate(bytes.len() as u64))
+        };
+        let Some(offset) = self.update(allocate) else { return Ok(()) };
+        let written = storage.chunks().write(offset, bytes);
+        let unsynced = self.update(|index, _| {
+            match written {
+                Ok(()) => index.written(chunk, offset),
+                Err(_) => index.garbage.push(space::extent(offset, bytes.len() as u64)),
+            }
+            index.unsynced.len()
+        });
+        if written.is_err() {
+            self.0.changes.notify();
+        }
+        written.and_then(|()| if unsynced >= MAX_UNSYNCED_CHUNKS { self.sync() } else { Ok(()) })
+    }
+
+    /// Reads and verifies a chunk of the chunk file. `None` if it is missing or damaged. Blocks.
+    fn read_chunk(&self, chunk: &Chunk) -> Option<Bytes> {
+        self.read_chunk_if(chunk, |stored| chunk.matches(stored))
+    }
+
+    fn read_chunk_if(&self, chunk: &Chunk, is_intact: impl Fn(&[u8]) -> bool) -> Option<Bytes> {
+        let file = self.0.storage.as_ref()?.chunks();
+        let offset = self.index().offset_of(chunk)?;
+        let problem = match file.read(offset, chunk.bytes as usize) {
+            Ok(bytes) if is_intact(&bytes) => return Some(bytes.into()),
+            Ok(_) => "it does not match its digest".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        if self.update(|index, _| index.damaged(chunk, offset)) {
+            tracing::warn!(
+                file = file.name(),
+                offset,
+                "a chunk is damaged ({problem}); fetching it from a peer"
+            );
+            self.request_repair();
+        }
+        None
+    }
+
+    /// Makes all written chunks durable, and queues their rows. Blocks.
+    fn sync(&self) -> Result<(), StorageError> {
+        let Some(storage) = &self.0.storage else { return Ok(()) };
+        let _syncing = self.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+        let chunks = std::mem::take(&mut self.index().unsynced);
+        if !chunks.is_empty() {
+            storage.sync_chunks()?;
+            self.update(|index, _| index.synced(chunks));
+        }
+        Ok(())
+    }
+
+    /// Keeps the blob `digest` of checkpoint `id` until it is [released](Self::release), also if it arrives later.
+    pub(crate) fn refer(&self, id: CheckpointId, digest: Digest) {
+        self.update(|index, now| index.refer(id, digest, now));
+    }
+
+    /// Says that no retained checkpoint refers to `digest` any more. The rows that did must be queued for removal.
+    pub(crate) fn release(&self, digest: Digest) {
+        self.update(|index, now| index.release(digest, now));
+        self.0.changes.notify();
+    }
+
+    /// The newest other blob of `slot`, against which the chunks of `digest` can be encoded.
+    pub(crate) fn base(&self, slot: Slot, digest: Digest) -> Option<PinnedBlob> {
+        let base = self.index().base(slot, digest)?;
+        self.get(base)
+    }
+
+    /// Whether the bytes of `write` are of no use any more, because later checkpoints have replaced it.
+    pub(crate) fn is_obsolete(&self, write: CheckpointId, digest: Digest) -> bool {
+        self.index().is_obsolete(write, digest)
+    }
+
+    /// Waits until `check` returns a value. Checks now, and whenever chunks arrive or a blob is released.
+    pub(crate) async fn until<T>(&self, check: impl FnMut() -> Option<T>) -> T {
+        self.0.changes.until(check).await
+    }
+
+    /// Waits until all bytes of `digest` are here, whoever sends them.
+    pub(crate) async fn arrival(&self, digest: Digest) -> PinnedBlob {
+        self.until(|| self.get(digest)).await
+    }
+
+    /// Waits until all staged and referred blobs are durable. The flush begins with the call.
+    pub(crate) fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
+        let flushed = self.0.storage.as_ref().map(Storage::flush);
+        async move {
+            match flushed {
+                Some(flushed) => flushed.await,
+                None => Ok(()),
+            }
+        }
+    }
+
+    /// Backpressure: waits while too many rows are queued for the disk.
+    pub(crate) async fn room(&self) {
+        if let Some(storage) = &self.0.storage {
+            storage.room().await;
+        }
+    }
+
+    /// Whether writes wait for space on a full disk.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.storage.as_ref().is_some_and(Storage::is_full)
+    }
+}

@@ -1,0 +1,313 @@
+//! Handles of blobs in a chunk store: complete ones to read, and incomplete ones to fill.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+
+use super::index::{Content, Entry, Purpose};
+use super::{Blobs, offload};
+use crate::checkpoint::{
+    Blob, Checkpoint, CheckpointId, Digest, FileEntry, MAX_PARAMETER_BYTES, Manifest, Metadata, Record,
+};
+use crate::error::StoreError;
+use crate::storage::StorageError;
+
+/// Chunks that a stream reads at once.
+const READ_AHEAD_CHUNKS: u32 = 8;
+
+/// A file or folder in a node's chunk store. It is not collected while this handle or a clone exists.
+#[derive(Clone)]
+pub struct PinnedBlob(Arc<Pin>);
+
+struct Pin {
+    blobs: Blobs,
+    digest: Digest,
+    size: u64,
+    manifest: Option<Arc<Manifest>>,
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        self.blobs.update(|index, now| index.unpin(self.digest, now));
+    }
+}
+
+impl fmt::Debug for PinnedBlob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "PinnedBlob({}, {} bytes)", self.digest(), self.size())
+    }
+}
+
+impl PartialEq for PinnedBlob {
+    fn eq(&self, other: &Self) -> bool {
+        self.digest() == other.digest()
+    }
+}
+
+impl Eq for PinnedBlob {}
+
+impl PinnedBlob {
+    /// Takes over a pin that `entry` has counted.
+    pub(super) fn new(blobs: &Blobs, digest: Digest, entry: &Entry) -> Self {
+        Self(Arc::new(Pin {
+            blobs: blobs.clone(),
+            digest,
+            size: entry.size(),
+            manifest: entry.manifest.clone(),
+        }))
+    }
+
+    #[must_use]
+    pub fn digest(&self) -> Digest {
+        self.0.digest
+    }
+
+    /// Size in bytes; of a folder, that of all its files.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.0.size
+    }
+
+    /// The files of a folder, in the order of their bytes. `None` for a single file.
+    #[must_use]
+    pub fn files(&self) -> Option<&[FileEntry]> {
+        self.manifest()?.files()
+    }
+
+    /// The bytes of this folder that belong to the file `path`.
+    #[must_use]
+    pub fn range_of(&self, path: &str) -> Option<Range<u64>> {
+        let files = self.files()?;
+        let at = files.iter().position(|file| file.path == path)?;
+        let start = files[..at].iter().map(|file| file.bytes).sum();
+        Some(start..start + files[at].bytes)
+    }
+
+    /// Streams the bytes in `range`, as far as they exist, and holds at most 2 MiB of them in memory.
+    ///
+    /// Every chunk is verified. A damaged one is fetched from a peer; if none has it, the stream ends with
+    /// [`StoreError::Missing`].
+    pub fn read(&self, range: Range<u64>) -> impl Stream<Item = Result<Bytes, StoreError>> + Send + use<> {
+        let rest = range.start..range.end.min(self.size());
+        let batches = stream::try_unfold((self.clone(), rest), async |(blob, rest)| {
+            if rest.is_empty() {
+                return Ok(None);
+            }
+            let batch = blob.read_some(rest.clone()).await?;
+            let start = rest.start + batch.iter().map(|bytes| bytes.len() as u64).sum::<u64>();
+            Ok::<_, StoreError>(Some((stream::iter(batch).map(Ok), (blob, start..rest.end))))
+        });
+        batches.try_flatten()
+    }
+
+    /// Reads the beginning of `range`.
+    async fn read_some(&self, range: Range<u64>) -> Result<Vec<Bytes>, StoreError> {
+        let (None, Some(manifest)) = (self.bytes_in_memory(), self.manifest()) else {
+            let bytes = self.bytes_in_memory().unwrap_or_default();
+            return Ok(vec![bytes.slice(range.start as usize..range.end as usize)]);
+        };
+        let first = manifest.index_at(range.start);
+        let indices = first..(manifest.index_at(range.end - 1) + 1).min(first + READ_AHEAD_CHUNKS);
+        let chunks = self.chunks(indices.clone().collect()).await?;
+        let trim = |(chunk, index): (Bytes, u32)| {
+            let Range { start, end } = manifest.range(index);
+            chunk.slice((range.start.max(start) - start) as usize..(range.end.min(end) - start) as usize)
+        };
+        Ok(chunks.into_iter().zip(indices).map(trim).collect())
+    }
+
+    /// Reads all bytes into memory.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] as in [`read`](Self::read).
+    pub async fn load(&self) -> Result<Blob, StoreError> {
+        if let Some(blob) = self.in_memory() {
+            return Ok(blob);
+        }
+        let append = async |mut all: BytesMut, chunk: Bytes| {
+            all.extend_from_slice(&chunk);
+            Ok(all)
+        };
+        let bytes =
+            self.read(0..u64::MAX).try_fold(BytesMut::with_capacity(self.size() as usize), append).await?;
+        Ok(Blob::already_verified(self.digest(), self.0.manifest.clone(), bytes.freeze()))
+    }
+
+    /// The blob, if that takes no IO.
+    pub(crate) fn in_memory(&self) -> Option<Blob> {
+        Some(Blob::already_verified(self.digest(), self.0.manifest.clone(), self.bytes_in_memory()?))
+    }
+
+    fn bytes_in_memory(&self) -> Option<Bytes> {
+        match &self.0.blobs.index().entry(self.digest())?.content {
+            Content::Bytes(bytes) => Some(bytes.clone()),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn manifest(&self) -> Option<&Arc<Manifest>> {
+        self.0.manifest.as_ref()
+    }
+
+    /// The bytes from which a peer can make a [`Root`](super::Root).
+    pub(crate) fn root(&self) -> Bytes {
+        self.manifest()
+            .map_or_else(|| self.bytes_in_memory().unwrap_or_default(), |manifest| manifest.encoded().clone())
+    }
+
+    /// Reads and verifies chunk `index`. `None` if it does not exist or is damaged. Blocks.
+    pub(crate) fn chunk(&self, index: u32) -> Option<Bytes> {
+        let manifest = self.manifest()?;
+        let chunk = manifest.chunks().get(index as usize)?;
+        let in_memory = self.bytes_in_memory().map(|bytes| bytes.slice(manifest.slice(index)));
+        in_memory.or_else(|| self.0.blobs.read_chunk(chunk))
+    }
+
+    /// Reads the chunks `indices`, and waits for the repair of damaged ones.
+    pub(crate) async fn chunks(&self, indices: Vec<u32>) -> Result<Vec<Bytes>, StoreError> {
+        let blobs = &self.0.blobs;
+        loop {
+            let (blob, indices) = (self.clone(), indices.clone());
+            let read = move || indices.into_iter().map(|index| blob.chunk(index).ok_or(index)).collect();
+            let damaged: u32 = match offload(blobs.is_on_disk(), read).await {
+                Ok(chunks) => return Ok(chunks),
+                Err(damaged) => damaged,
+            };
+            match self.manifest().and_then(|manifest| manifest.chunks().get(damaged as usize)) {
+                Some(chunk) if blobs.repaired(chunk).await => {}
+                _ => return Err(StoreError::Missing { digest: self.digest() }),
+            }
+        }
+    }
+
+    /// Keeps the blob beyond this handle, for `write` or for one that is expected. It is durable after the next flush.
+    pub(crate) fn stage(&self, write: Option<CheckpointId>) {
+        let purpose = write.map_or(Purpose::Provided, Purpose::Write);
+        self.0.blobs.update(|index, now| index.stage(self.digest(), purpose, now));
+    }
+
+    /// Keeps the blob beyond this handle as if it had been on disk at the start.
+    pub(crate) fn stage_as_recovered(&self) {
+        self.0.blobs.update(|index, now| index.stage(self.digest(), Purpose::Recovered, now));
+    }
+
+    /// Ends all staging of the blob.
+    pub(crate) fn unstage(&self) {
+        self.0.blobs.update(|index, now| index.unstage(self.digest(), now));
+    }
+
+    /// Makes the blob durable with the next flush, for as long as it is pinned.
+    pub(crate) fn save(&self) {
+        self.0.blobs.update(|index, _| index.save(self.digest()));
+    }
+
+    /// Copies the blob to another chunk store.
+    pub(crate) async fn copy_to(&self, other: &Blobs) -> Result<Self, StoreError> {
+        let Some(manifest) = self.manifest() else { return other.import(&self.load().await?).await };
+        let incoming = other.begin(manifest.clone());
+        for indices in incoming.missing().chunks(READ_AHEAD_CHUNKS as usize) {
+            let chunks = self.chunks(indices.to_vec()).await?;
+            incoming.store(indices.iter().copied().zip(chunks).collect()).await?;
+        }
+        incoming.complete().await?.ok_or(StoreError::Missing { digest: self.digest() })
+    }
+}
+
+/// A pinned blob of which chunks may be missing: it is being received, or it is damaged.
+#[derive(Debug, Clone)]
+pub(crate) struct Incoming(pub(super) PinnedBlob);
+
+impl Incoming {
+    fn blobs(&self) -> &Blobs {
+        &self.0.0.blobs
+    }
+
+    pub(crate) fn manifest(&self) -> Option<&Arc<Manifest>> {
+        self.0.manifest()
+    }
+
+    /// See [`PinnedBlob::stage`]. What has arrived stays for the next attempt.
+    pub(crate) fn stage(&self, write: Option<CheckpointId>) {
+        self.0.stage(write);
+    }
+
+    /// The chunks that are not here, in ascending order.
+    pub(crate) fn missing(&self) -> Vec<u32> {
+        self.blobs().index().missing(self.0.digest())
+    }
+
+    /// Reads every chunk that is here, so that damaged ones count as missing.
+    pub(crate) async fn verify(&self) {
+        let (blob, count) = (self.0.clone(), self.manifest().map_or(0, |manifest| manifest.chunks().len()));
+        offload(count > 0, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
+    }
+
+    /// Stores verified `chunks`, each with its index.
+    pub(crate) async fn store(&self, chunks: Vec<(u32, Bytes)>) -> Result<(), StorageError> {
+        let (blobs, digest) = (self.blobs().clone(), self.0.digest());
+        let Some(manifest) = self.manifest().cloned() else { return Ok(()) };
+        let write = move || {
+            for (at, bytes) in chunks {
+                blobs.write_chunk(manifest.chunks()[at as usize], &bytes)?;
+                if let Some(Entry { content: Content::Assembling { buffer, missing }, .. }) =
+                    blobs.index().entry(digest)
+                    && missing.remove(&at)
+                {
+                    buffer[manifest.slice(at)].copy_from_slice(&bytes);
+                }
+            }
+            blobs.update(|index, now| index.touch(digest, now));
+            blobs.0.changes.notify();
+            Ok(())
+        };
+        offload(self.blobs().is_on_disk(), write).await
+    }
+
+    /// Completes the blob if no chunk is missing. It is durable after the next flush.
+    pub(crate) async fn complete(&self) -> Result<Option<PinnedBlob>, StorageError> {
+        if self.manifest().is_none() {
+            return Ok(Some(self.0.clone()));
+        }
+        if !self.blobs().index().has_all_chunks(self.0.digest()) {
+            return Ok(None);
+        }
+        let incoming = self.clone();
+        offload(self.blobs().is_on_disk(), move || incoming.finish()).await.map(Some)
+    }
+
+    /// Completes a blob whose chunks were all written. Blocks.
+    pub(super) fn finish(self) -> Result<PinnedBlob, StorageError> {
+        self.blobs().sync()?;
+        self.blobs().update(|index, now| index.seal(self.0.digest(), now));
+        self.blobs().0.changes.notify();
+        Ok(self.0)
+    }
+}
+
+impl Checkpoint<PinnedBlob> {
+    /// Creates a checkpoint from a blob in the chunk store of the store that is to commit it.
+    #[must_use]
+    pub fn pinned(id: CheckpointId, blob: PinnedBlob, metadata: Metadata) -> Self {
+        Self::with_body(Record { id, digest: blob.digest(), bytes: blob.size(), metadata }, blob)
+    }
+
+    /// Joins a record with its bytes.
+    pub(crate) fn of_record(record: Record, blob: PinnedBlob) -> Self {
+        Self::pinned(record.id, blob, record.metadata)
+    }
+
+    /// Reads the whole checkpoint into memory.
+    ///
+    /// # Errors
+    /// [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`]; [`StoreError::Missing`] if it is damaged beyond repair.
+    pub async fn load(self) -> Result<Checkpoint, StoreError> {
+        let (Record { id, bytes, metadata, .. }, blob) = self.into_parts();
+        if bytes > MAX_PARAMETER_BYTES {
+            return Err(StoreError::TooLarge { id, bytes, limit: MAX_PARAMETER_BYTES });
+        }
+        Ok(Checkpoint::of_blob(id, blob.load().await?, metadata))
+    }
+}

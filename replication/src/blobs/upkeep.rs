@@ -1,0 +1,153 @@
+//! Background work of a chunk store on disk: syncs, garbage collection, the scrub, and requests for repairs.
+
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::{Blobs, Incoming, offload};
+use crate::checkpoint::Chunk;
+
+/// How often expired blobs are looked for, and a collection that found the disk full is retried.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The first scrub begins this long after the start, when catching up is usually over.
+const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
+
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// A fifth of what a slow SD card reads.
+const SCRUB_BYTES_PER_S: u64 = 4_000_000;
+
+/// Counts requests for a repair of all damaged chunks.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Repairs {
+    requested: u64,
+    /// The requests that a finished attempt has covered; `None` while no task repairs.
+    attempted: Option<u64>,
+}
+
+impl Blobs {
+    /// Syncs chunks, collects garbage and scrubs, until it is dropped.
+    pub(crate) async fn maintain(&self) {
+        tokio::join!(self.collect_garbage(), self.scrub());
+    }
+
+    /// Syncs chunks and collects garbage, until it is dropped.
+    pub(crate) async fn collect_garbage(&self) {
+        loop {
+            self.update(|index, now| index.evict(now));
+            let blobs = self.clone();
+            // The flush keeps the chunks of an unfinished transfer across a restart.
+            let synced = self.index().unsynced.is_empty()
+                || (offload(true, move || blobs.sync()).await.is_ok() && self.flush().await.is_ok());
+            if synced && self.free_garbage().await {
+                let _ = timeout(UPKEEP_INTERVAL, self.0.upkeep.notified()).await;
+            } else {
+                sleep(UPKEEP_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Frees the ranges of removed chunks. Returns false if their removal cannot be made durable now.
+    async fn free_garbage(&self) -> bool {
+        let mut garbage = std::mem::take(&mut self.index().garbage);
+        if garbage.is_empty() {
+            return true;
+        }
+        // Queues the rows of a recovered index, if nothing has yet.
+        self.update(|_, _| ());
+        if self.flush().await.is_err() {
+            self.index().garbage.append(&mut garbage);
+            return false;
+        }
+        garbage.sort_by_key(|range| range.start);
+        garbage.dedup_by(|next, merged| {
+            let is_adjacent = merged.end == next.start;
+            if is_adjacent {
+                merged.end = next.end;
+            }
+            is_adjacent
+        });
+        let blobs = self.clone();
+        let free = move || {
+            let Some(file) = blobs.0.storage.as_ref().map(|storage| storage.chunks()) else { return };
+            garbage.iter().for_each(|range| file.discard(range));
+            // A running sync must not take a new chunk in one of these ranges for the one that it has synced.
+            let _syncing = blobs.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut index = blobs.index();
+            garbage.into_iter().for_each(|range| index.space.free(range));
+            file.truncate(index.space.end());
+        };
+        offload(true, free).await;
+        true
+    }
+
+    /// Reads every chunk once a day, so that damage is repaired while other copies are intact.
+    async fn scrub(&self) {
+        sleep(FIRST_SCRUB_AFTER).await;
+        loop {
+            let mut after = None;
+            while let Some(chunk) = self.update(|index, _| index.chunk_after(after)) {
+                let blobs = self.clone();
+                offload(true, move || drop(blobs.read_chunk(&chunk))).await;
+                sleep(Duration::from_micros(u64::from(chunk.bytes) * 1_000_000 / SCRUB_BYTES_PER_S)).await;
+                after = Some(chunk.digest);
+            }
+            sleep(SCRUB_INTERVAL).await;
+        }
+    }
+
+    /// Returns the number of the request.
+    pub(super) fn request_repair(&self) -> u64 {
+        self.0.repairs.send_modify(|repairs| repairs.requested += 1);
+        self.0.repairs.borrow().requested
+    }
+
+    /// Has the missing `chunk` fetched from a peer. Returns false if that fails.
+    pub(super) async fn repaired(&self, chunk: &Chunk) -> bool {
+        let (request, mut repairs) = (self.request_repair(), self.0.repairs.subscribe());
+        let is_here = || self.index().offset_of(chunk).is_some();
+        let attempted = async {
+            let _ = repairs
+                .wait_for(|repairs| repairs.attempted.is_none_or(|attempted| attempted >= request))
+                .await;
+        };
+        tokio::select! {
+            biased;
+            () = self.until(|| is_here().then_some(())) => true,
+            () = attempted => is_here(),
+        }
+    }
+
+    /// Calls `repair` for each damaged blob: at the start, when damage is found, and every `interval` while some is
+    /// left. Runs until it is dropped.
+    pub(crate) async fn repair_with<F: Future>(&self, interval: Duration, repair: impl Fn(Incoming) -> F) {
+        struct Running<'a>(&'a Blobs);
+
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.0.repairs.send_modify(|repairs| repairs.attempted = None);
+            }
+        }
+
+        let (_running, mut repairs) = (Running(self), self.0.repairs.subscribe());
+        self.0.repairs.send_modify(|repairs| repairs.attempted = Some(0));
+        loop {
+            let request = repairs.borrow().requested;
+            let chunked =
+                |(digest, entry): (_, &super::index::Entry)| entry.manifest.as_ref().map(|_| digest);
+            let digests: Vec<_> = self.index().complete().filter_map(chunked).collect();
+            let mut is_intact = true;
+            for blob in digests.into_iter().filter_map(|digest| self.incoming(digest)) {
+                if !blob.missing().is_empty() {
+                    repair(blob.clone()).await;
+                    is_intact &= blob.missing().is_empty();
+                }
+            }
+            self.0.repairs.send_modify(|repairs| repairs.attempted = Some(request));
+            let requested = repairs.wait_for(|repairs| repairs.requested > request);
+            let _ = timeout(if is_intact { SCRUB_INTERVAL } else { interval }, requested).await;
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Streams a file or a folder into a chunk store.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::chunker::Chunker;
+use super::{Blobs, PinnedBlob, offload};
+use crate::checkpoint::{
+    Blob, Chunk, FileEntry, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_MANIFEST_BYTES,
+    MAX_PARAMETER_BYTES, Manifest, Paths,
+};
+use crate::storage::StorageError;
+
+/// Bytes that are collected before they are cut, hashed and written.
+const BATCH_BYTES: usize = 2 * 1024 * 1024;
+
+/// Upper bound for what a chunk, or a file beside its path, adds to a manifest, in bytes.
+const ENTRY_BYTES: usize = 40;
+
+/// Why an [`Upload`] failed. Nothing of it is kept.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UploadError {
+    /// It exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`] in a store without a disk.
+    #[error("a checkpoint has at most {limit} bytes")]
+    TooLarge {
+        /// The limit in bytes.
+        limit: u64,
+    },
+    /// Its manifest would exceed 64 MiB, which takes some hundred thousand files.
+    #[error("the checkpoint has too many files or tensors; pack them into fewer")]
+    TooManyParts,
+    /// A file of a folder has a path that is not allowed.
+    #[error(transparent)]
+    InvalidPath(#[from] InvalidPath),
+    /// The disk is full or has failed.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// A file or folder on its way into a chunk store. It buffers a few MiB. Dropping it frees what it has written.
+///
+/// After an error or a cancelled call it must be dropped.
+pub struct Upload(Arc<Mutex<State>>);
+
+impl fmt::Debug for Upload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Upload").finish_non_exhaustive()
+    }
+}
+
+struct State {
+    blobs: Blobs,
+    chunker: Chunker,
+    /// The bytes from `cut` on are not part of a chunk yet. Earlier ones stay only if there is no disk.
+    buffer: Vec<u8>,
+    cut: usize,
+    size: u64,
+    /// On disk, the upload holds a reference to each of them.
+    chunks: Vec<Chunk>,
+    files: Option<Vec<FileEntry>>,
+    paths: Paths,
+    manifest_bytes: usize,
+}
+
+impl Drop for State {
+    fn drop(&mut self) {
+        self.blobs.update(|index, _| index.release_chunks(&self.chunks));
+    }
+}
+
+fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
+    state.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Upload {
+    pub(super) fn new(blobs: Blobs, is_folder: bool) -> Self {
+        Self(Arc::new(Mutex::new(State {
+            blobs,
+            chunker: Chunker::default(),
+            buffer: Vec::new(),
+            cut: 0,
+            size: 0,
+            chunks: Vec::new(),
+            files: is_folder.then(Vec::new),
+            paths: Paths::default(),
+            manifest_bytes: ENTRY_BYTES,
+        })))
+    }
+
+    /// Ends the current file of a folder and begins the one at `path`, which is relative and uses `/`.
+    ///
+    /// # Errors
+    /// See [`UploadError`].
+    ///
+    /// # Panics
+    /// If this is the upload of a single file.
+    pub async fn next_file(&mut self, path: &str) -> Result<(), UploadError> {
+        locked(&self.0).paths.insert(path)?;
+        self.blocking(|state| state.cut(true)).await?;
+        let mut state = locked(&self.0);
+        let Some(files) = &mut state.files else { panic!("only a folder has several files") };
+        files.push(FileEntry { path: path.into(), bytes: 0 });
+        state.chunker = Chunker::new(path);
+        state.count_in_manifest(path.len())
+    }
+
+    /// Appends `bytes` to the current file.
+    ///
+    /// # Errors
+    /// See [`UploadError`].
+    ///
+    /// # Panics
+    /// If this is a folder in which no file has begun.
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
+        for bytes in bytes.chunks(BATCH_BYTES) {
+            if locked(&self.0).append(bytes)? >= BATCH_BYTES {
+                self.blocking(|state| state.cut(false)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the blob. It is kept while it is pinned or part of a checkpoint.
+    ///
+    /// # Errors
+    /// See [`UploadError`].
+    pub async fn finish(self) -> Result<PinnedBlob, UploadError> {
+        self.blocking(State::finish).await
+    }
+
+    async fn blocking<T: Send + 'static>(&self, work: fn(&mut State) -> T) -> T {
+        let state = self.0.clone();
+        offload(true, move || work(&mut locked(&state))).await
+    }
+}
+
+impl State {
+    /// Returns the number of bytes that wait to be cut.
+    fn append(&mut self, bytes: &[u8]) -> Result<usize, UploadError> {
+        let limit = if self.blobs.is_on_disk() { MAX_CHECKPOINT_BYTES } else { MAX_PARAMETER_BYTES };
+        self.size += bytes.len() as u64;
+        if self.size > limit {
+            return Err(UploadError::TooLarge { limit });
+        }
+        if let Some(files) = &mut self.files {
+            let Some(file) = files.last_mut() else { panic!("a folder's bytes belong to a file") };
+            file.bytes += bytes.len() as u64;
+        }
+        self.buffer.extend_from_slice(bytes);
+        Ok(self.buffer.len() - self.cut)
+    }
+
+    fn count_in_manifest(&mut self, bytes: usize) -> Result<(), UploadError> {
+        self.manifest_bytes += ENTRY_BYTES + bytes;
+        if self.manifest_bytes > MAX_MANIFEST_BYTES { Err(UploadError::TooManyParts) } else { Ok(()) }
+    }
+
+    fn cut(&mut self, at_end: bool) -> Result<(), UploadError> {
+        let on_disk = self.blobs.is_on_disk();
+        while let Some((length, anchor)) = self.chunker.cut(&self.buffer[self.cut..], at_end) {
+            self.count_in_manifest(0)?;
+            let bytes = &self.buffer[self.cut..self.cut + length];
+            let chunk = Chunk::of(bytes, anchor);
+            self.chunks.push(chunk);
+            self.cut += length;
+            if on_disk {
+                self.blobs.index().retain_chunks(&[chunk]);
+                self.blobs.write_chunk(chunk, bytes)?;
+            }
+        }
+        if on_disk {
+            self.buffer.drain(..std::mem::take(&mut self.cut));
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self) -> Result<PinnedBlob, UploadError> {
+        let blob = if self.files.is_none() && self.size <= MAX_CHUNK_BYTES as u64 {
+            Blob::new(self.take_buffer())
+        } else {
+            self.cut(true)?;
+            let manifest = Arc::new(Manifest::new(self.files.take(), self.chunks.clone()));
+            if self.blobs.is_on_disk() {
+                return Ok(self.blobs.begin(manifest).finish()?);
+            }
+            Blob::already_verified(manifest.digest(), Some(manifest), self.take_buffer())
+        };
+        let Some(pinned) = self.blobs.insert(&blob) else { unreachable!("it needs no chunk file") };
+        Ok(pinned)
+    }
+
+    fn take_buffer(&mut self) -> bytes::Bytes {
+        std::mem::take(&mut self.buffer).into_boxed_slice().into()
+    }
+}

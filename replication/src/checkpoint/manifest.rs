@@ -1,0 +1,268 @@
+//! The list of chunks of a blob. Pure.
+//!
+//! A file that fits into one chunk has no manifest, and its digest is the BLAKE3 hash of its bytes. The digest of
+//! any other blob is the hash of its encoded manifest, so each chunk can be verified by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::ops::Range;
+use std::sync::OnceLock;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{Digest, MAX_CHECKPOINT_BYTES};
+
+/// Limit on one chunk, in bytes.
+pub const MAX_CHUNK_BYTES: usize = 256 * 1024;
+
+/// Limit on an encoded manifest, in bytes.
+pub(crate) const MAX_MANIFEST_BYTES: usize = 64 * 1024 * 1024;
+
+/// Limit on the path of a file in a folder, in bytes.
+const MAX_PATH_BYTES: usize = 1024;
+
+/// Chunk size of blobs that are built in memory. They are parameter vectors, in which nothing shifts.
+const FIXED_CHUNK_BYTES: usize = 64 * 1024;
+
+/// Keeps a manifest's digest apart from that of a file with the same bytes.
+const HASH_CONTEXT: &str = "checkpoint store 2026-12-25 manifest";
+
+/// Identifies a position in a model, such as the third chunk of one tensor, across versions of a checkpoint. It
+/// only selects the base of a delta, so a collision costs compression but not correctness.
+pub(crate) type Anchor = [u8; 4];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    pub(crate) digest: Digest,
+    pub(crate) bytes: u32,
+    pub(crate) anchor: Anchor,
+}
+
+impl Chunk {
+    pub(crate) fn of(bytes: &[u8], anchor: Anchor) -> Self {
+        Self { digest: Digest::of(bytes), bytes: bytes.len() as u32, anchor }
+    }
+
+    pub(crate) fn matches(&self, bytes: &[u8]) -> bool {
+        bytes.len() == self.bytes as usize && Digest::of(bytes) == self.digest
+    }
+}
+
+/// One file of a folder. The bytes of a folder are those of its files, in order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileEntry {
+    /// Relative path with `/` as separator. It has no empty, `.` or `..` component.
+    pub path: String,
+    /// Size of the file.
+    pub bytes: u64,
+}
+
+/// A path that cannot be part of a folder.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the path {path:?} {problem}")]
+pub struct InvalidPath {
+    /// The path, cut to 200 characters.
+    pub path: String,
+    /// What is wrong with it.
+    pub problem: &'static str,
+}
+
+/// The paths of a folder so far.
+#[derive(Debug, Default)]
+pub(crate) struct Paths(BTreeSet<String>);
+
+impl Paths {
+    /// Adds `path` if it stays inside the folder and can exist beside the others.
+    pub(crate) fn insert(&mut self, path: &str) -> Result<(), InvalidPath> {
+        let as_folder = format!("{path}/");
+        let problem = if path.len() > MAX_PATH_BYTES {
+            "is longer than 1024 bytes"
+        } else if path.split('/').any(|component| matches!(component, "" | "." | "..")) {
+            "must be relative, without empty, \".\" or \"..\" components"
+        } else if path.contains(|character: char| character == '\\' || character.is_control()) {
+            "contains a backslash or a control character"
+        } else if self.0.contains(path) {
+            "occurs twice"
+        } else if path.match_indices('/').any(|(at, _)| self.0.contains(&path[..at]))
+            || self.0.range(as_folder.clone()..).next().is_some_and(|next| next.starts_with(&as_folder))
+        {
+            "uses one name for a file and for a folder"
+        } else {
+            self.0.insert(path.to_owned());
+            return Ok(());
+        };
+        Err(InvalidPath { path: path.chars().take(200).collect(), problem })
+    }
+}
+
+/// The chunks of a blob in order, and its files if it is a folder.
+pub(crate) struct Manifest {
+    digest: Digest,
+    encoded: Bytes,
+    files: Option<Vec<FileEntry>>,
+    chunks: Vec<Chunk>,
+    /// The offset at which each chunk ends.
+    ends: Vec<u64>,
+    anchors: OnceLock<BTreeMap<Anchor, u32>>,
+}
+
+impl fmt::Debug for Manifest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Manifest({}, {} chunks)", self.digest, self.chunks.len())
+    }
+}
+
+impl PartialEq for Manifest {
+    fn eq(&self, other: &Self) -> bool {
+        self.digest == other.digest
+    }
+}
+
+impl Eq for Manifest {}
+
+fn digest_of(encoded: &[u8]) -> Digest {
+    Digest(blake3::derive_key(HASH_CONTEXT, encoded))
+}
+
+impl Manifest {
+    pub(crate) fn new(files: Option<Vec<FileEntry>>, chunks: Vec<Chunk>) -> Self {
+        let Ok(encoded) = postcard::to_stdvec(&(&files, &chunks)) else { unreachable!("plain data encodes") };
+        Self::assemble(digest_of(&encoded), encoded.into(), files, chunks)
+    }
+
+    /// Cuts `bytes` into chunks of equal size.
+    pub(super) fn of_fixed_chunks(bytes: &[u8]) -> Self {
+        let chunks = bytes.chunks(FIXED_CHUNK_BYTES).zip(0_u32..);
+        Self::new(None, chunks.map(|(chunk, index)| Chunk::of(chunk, index.to_le_bytes())).collect())
+    }
+
+    fn assemble(digest: Digest, encoded: Bytes, files: Option<Vec<FileEntry>>, chunks: Vec<Chunk>) -> Self {
+        let end = |offset: &mut u64, chunk: &Chunk| {
+            *offset += u64::from(chunk.bytes);
+            Some(*offset)
+        };
+        let ends = chunks.iter().scan(0, end).collect();
+        Self { digest, encoded, files, chunks, ends, anchors: OnceLock::new() }
+    }
+
+    /// Decodes a manifest from a peer or a disk. `None` if it does not match `digest` or is invalid.
+    pub(crate) fn verified(digest: Digest, encoded: Bytes) -> Option<Self> {
+        (digest_of(&encoded) == digest).then(|| Self::decode(encoded))?
+    }
+
+    /// Decodes a manifest; `None` if it is invalid.
+    pub(crate) fn decode(encoded: Bytes) -> Option<Self> {
+        if encoded.len() > MAX_MANIFEST_BYTES {
+            return None;
+        }
+        let (files, chunks) = postcard::from_bytes(&encoded).ok()?;
+        let manifest = Self::assemble(digest_of(&encoded), encoded, files, chunks);
+        let files_are_valid = manifest.files().is_none_or(|files| {
+            let mut paths = Paths::default();
+            let total = files.iter().try_fold(0_u64, |total, file| total.checked_add(file.bytes));
+            total == Some(manifest.size()) && files.iter().all(|file| paths.insert(&file.path).is_ok())
+        });
+        let fits = |chunk: &Chunk| (1..=MAX_CHUNK_BYTES).contains(&(chunk.bytes as usize));
+        (files_are_valid && manifest.chunks.iter().all(fits) && manifest.size() <= MAX_CHECKPOINT_BYTES)
+            .then_some(manifest)
+    }
+
+    pub(crate) fn digest(&self) -> Digest {
+        self.digest
+    }
+
+    pub(crate) fn encoded(&self) -> &Bytes {
+        &self.encoded
+    }
+
+    pub(crate) fn files(&self) -> Option<&[FileEntry]> {
+        self.files.as_deref()
+    }
+
+    pub(crate) fn chunks(&self) -> &[Chunk] {
+        &self.chunks
+    }
+
+    /// Size of the blob in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        self.ends.last().copied().unwrap_or(0)
+    }
+
+    /// The bytes of the blob that chunk `index` holds.
+    pub(crate) fn range(&self, index: u32) -> Range<u64> {
+        let end = self.ends[index as usize];
+        end - u64::from(self.chunks[index as usize].bytes)..end
+    }
+
+    /// Like [`range`](Self::range), for a blob in memory.
+    pub(crate) fn slice(&self, index: u32) -> Range<usize> {
+        let Range { start, end } = self.range(index);
+        start as usize..end as usize
+    }
+
+    /// The chunk that holds the byte at `offset`.
+    pub(crate) fn index_at(&self, offset: u64) -> u32 {
+        self.ends.partition_point(|end| *end <= offset) as u32
+    }
+
+    /// Total size of the chunks `indices`, in bytes; `None` if one of them does not exist.
+    pub(crate) fn size_of(&self, indices: &[u32]) -> Option<u64> {
+        indices.iter().map(|index| Some(u64::from(self.chunks.get(*index as usize)?.bytes))).sum()
+    }
+
+    /// The chunk of this manifest of which `chunk` is a later version.
+    pub(crate) fn earlier_version(&self, chunk: &Chunk) -> Option<u32> {
+        let anchors =
+            self.anchors.get_or_init(|| self.chunks.iter().map(|chunk| chunk.anchor).zip(0..).collect());
+        anchors.get(&chunk.anchor).copied().filter(|index| self.chunks[*index as usize].bytes == chunk.bytes)
+    }
+
+    /// Whether `bytes` are the content of the blob.
+    pub(super) fn matches(&self, bytes: &[u8]) -> bool {
+        let mut chunks = self.chunks.iter().zip(0..);
+        bytes.len() as u64 == self.size()
+            && chunks.all(|(chunk, index)| chunk.matches(&bytes[self.slice(index)]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn folder(paths: &[&str]) -> Manifest {
+        let files = paths.iter().map(|path| FileEntry { path: (*path).into(), bytes: 1 }).collect();
+        Manifest::new(Some(files), paths.iter().map(|_| Chunk::of(b"x", [0; 4])).collect())
+    }
+
+    fn is_accepted(manifest: &Manifest) -> bool {
+        Manifest::verified(manifest.digest(), manifest.encoded().clone()).is_some()
+    }
+
+    #[test]
+    fn paths_cannot_leave_the_folder_or_collide() {
+        assert!(is_accepted(&folder(&["a", "a.b", "b/c", "b/d/..e"])));
+        let long = "x".repeat(MAX_PATH_BYTES + 1);
+        for path in ["", "/a", "a/", "a//b", "..", "a/../b", "./a", "a\\b", "a\nb", &long] {
+            assert!(!is_accepted(&folder(&[path])), "{path:?}");
+        }
+        for paths in [["a", "a"], ["a", "a/b"], ["a/b", "a"]] {
+            assert!(!is_accepted(&folder(&paths)), "{paths:?}");
+        }
+    }
+
+    #[test]
+    fn sizes_must_be_consistent_and_bounded() {
+        let chunk = |bytes| Chunk { bytes, ..Chunk::of(b"", [0; 4]) };
+        assert!(is_accepted(&Manifest::new(None, vec![chunk(MAX_CHUNK_BYTES as u32)])));
+        assert!(!is_accepted(&Manifest::new(None, vec![chunk(MAX_CHUNK_BYTES as u32 + 1)])));
+        assert!(!is_accepted(&Manifest::new(None, vec![chunk(0)])));
+        assert!(!is_accepted(&Manifest::new(folder(&["a"]).files, vec![chunk(2)])));
+    }
+
+    #[test]
+    fn a_file_with_the_bytes_of_a_manifest_has_another_digest() {
+        let manifest = folder(&["a"]);
+        assert_eq!(Manifest::verified(Digest::of(manifest.encoded()), manifest.encoded().clone()), None);
+    }
+}

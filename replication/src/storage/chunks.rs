@@ -1,0 +1,217 @@
+//! The chunk file: one sparse file beside the database, with the bytes of all large checkpoints.
+//!
+//! This module only does the IO. The rows that say what is where belong to [`crate::blobs`].
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+
+use redb::StorageBackend;
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
+use tokio::time::Instant;
+
+use super::error::StorageError;
+
+/// Disk space that chunks leave to the database, in bytes. Deleting a checkpoint takes a commit too.
+const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
+
+#[derive(Debug)]
+enum Backing {
+    File(File),
+    Simulated(Box<dyn StorageBackend>),
+    /// A store that is only inspected may have no chunk file.
+    Absent,
+}
+
+/// Every method blocks.
+#[derive(Debug)]
+pub(crate) struct ChunkFile {
+    name: String,
+    backing: Backing,
+    /// Length of the file in bytes. Locked while it changes.
+    length: Mutex<u64>,
+    /// Why the file may not be changed any more. Changes hold the read lock.
+    unwritable: RwLock<Option<StorageError>>,
+    full: AtomicBool,
+    /// When each running change began.
+    running: Mutex<Vec<Instant>>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn explain(file: &str, error: &io::Error) -> StorageError {
+    match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::Full { file: file.into() },
+        _ => StorageError::Io { file: file.into(), reason: error.to_string() },
+    }
+}
+
+impl ChunkFile {
+    /// Opens the file, or creates it.
+    pub(super) fn open(path: &Path) -> Result<Self, StorageError> {
+        let name = path.display().to_string();
+        let open = || {
+            let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+            super::sync_parent(path)?;
+            Ok(Backing::File(file))
+        };
+        let backing = open().map_err(|error| explain(&name, &error))?;
+        Self::new(name, backing)
+    }
+
+    /// Opens the file for reading, if it exists.
+    pub(super) fn inspect(path: &Path) -> Result<Self, StorageError> {
+        let name = path.display().to_string();
+        let backing = match File::open(path) {
+            Ok(file) => Backing::File(file),
+            Err(error) if error.kind() == ErrorKind::NotFound => Backing::Absent,
+            Err(error) => return Err(explain(&name, &error)),
+        };
+        Self::new(name, backing).inspect(Self::close)
+    }
+
+    pub(super) fn on(backend: Box<dyn StorageBackend>) -> Result<Self, StorageError> {
+        Self::new("storage".into(), Backing::Simulated(backend))
+    }
+
+    fn new(name: String, backing: Backing) -> Result<Self, StorageError> {
+        let length = match &backing {
+            Backing::File(file) => file.metadata().map(|metadata| metadata.len()),
+            Backing::Simulated(backend) => backend.len(),
+            Backing::Absent => Ok(0),
+        };
+        let length = Mutex::new(length.map_err(|error| explain(&name, &error))?);
+        let (unwritable, full, running) = Default::default();
+        Ok(Self { name, backing, length, unwritable, full, running })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Length of the file in bytes, holes included.
+    pub(crate) fn len(&self) -> u64 {
+        *locked(&self.length)
+    }
+
+    /// Whether the last write found no space.
+    pub(super) fn is_full(&self) -> bool {
+        self.full.load(Ordering::Relaxed)
+    }
+
+    /// When the oldest running change began.
+    pub(super) fn busy_since(&self) -> Option<Instant> {
+        locked(&self.running).iter().min().copied()
+    }
+
+    pub(crate) fn read(&self, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+        // With few sizes, the allocator can reuse the buffers.
+        let mut buffer = Vec::with_capacity(bytes.next_power_of_two());
+        buffer.resize(bytes, 0);
+        match &self.backing {
+            Backing::File(file) => file.read_exact_at(&mut buffer, offset)?,
+            Backing::Simulated(backend) => backend.read(offset, &mut buffer)?,
+            Backing::Absent => return Err(ErrorKind::NotFound.into()),
+        }
+        Ok(buffer)
+    }
+
+    /// Writes `bytes`, and extends the file if necessary. They are durable after the next [`sync`](Self::sync).
+    pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
+        let end = offset + bytes.len() as u64;
+        let written = self.change(|| match &self.backing {
+            Backing::File(file) => {
+                let space = fstatvfs(file)?;
+                // Some file systems report no sizes at all.
+                if space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES {
+                    return Err(ErrorKind::StorageFull.into());
+                }
+                file.write_all_at(bytes, offset)?;
+                let mut length = locked(&self.length);
+                *length = end.max(*length);
+                Ok(())
+            }
+            Backing::Simulated(backend) => {
+                let mut length = locked(&self.length);
+                if end > *length {
+                    backend.set_len(end)?;
+                    *length = end;
+                }
+                backend.write(offset, bytes)
+            }
+            Backing::Absent => Err(ErrorKind::NotFound.into()),
+        });
+        let is_full = matches!(written, Err(StorageError::Full { .. }));
+        if !self.full.swap(is_full, Ordering::Relaxed) && is_full {
+            tracing::warn!(
+                file = self.name,
+                "the disk is full; this node stores no chunks until there is room"
+            );
+        }
+        written
+    }
+
+    /// Makes all writes durable. An error is permanent: the kernel may have dropped them.
+    pub(super) fn sync(&self) -> Result<(), StorageError> {
+        let synced = self.change(|| {
+            let synced = match &self.backing {
+                Backing::File(file) => file.sync_data(),
+                Backing::Simulated(backend) => backend.sync_data(),
+                Backing::Absent => Ok(()),
+            };
+            synced.map_err(io::Error::other)
+        });
+        synced.inspect_err(|error| self.refuse_changes(error.clone()))
+    }
+
+    /// Returns the space of `range` to the file system. Where that is not supported, later chunks reuse it.
+    pub(crate) fn discard(&self, range: &Range<u64>) {
+        if let Backing::File(file) = &self.backing {
+            let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+            let _ = self.change(|| Ok(fallocate(file, flags, range.start, range.end - range.start)?));
+        }
+    }
+
+    /// Shortens the file to at most `bytes`. Nothing beyond that may be in use.
+    pub(crate) fn truncate(&self, bytes: u64) {
+        // A file that stays longer only looks larger.
+        let _ = self.change(|| {
+            let mut length = locked(&self.length);
+            match &self.backing {
+                Backing::File(file) if bytes < *length => file.set_len(bytes)?,
+                Backing::Simulated(backend) if bytes < *length => backend.set_len(bytes)?,
+                _ => return Ok(()),
+            }
+            *length = bytes;
+            Ok(())
+        });
+    }
+
+    /// Waits for running changes and refuses later ones, so that the next owner of the store has the file to itself.
+    pub(super) fn close(&self) {
+        self.refuse_changes(StorageError::Closed { file: self.name.clone() });
+    }
+
+    fn refuse_changes(&self, error: StorageError) {
+        self.unwritable.write().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
+    }
+
+    fn change(&self, change: impl FnOnce() -> io::Result<()>) -> Result<(), StorageError> {
+        let unwritable = self.unwritable.read().unwrap_or_else(PoisonError::into_inner);
+        unwritable.clone().map_or(Ok(()), Err)?;
+        let begun = Instant::now();
+        locked(&self.running).push(begun);
+        let changed = change();
+        let mut running = locked(&self.running);
+        if let Some(at) = running.iter().position(|other| *other == begun) {
+            running.swap_remove(at);
+        }
+        changed.map_err(|error| explain(&self.name, &error))
+    }
+}

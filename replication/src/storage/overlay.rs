@@ -1,0 +1,102 @@
+//! Lets redb open a file without changing it. redb writes even to read: it marks the file as in use, and repairs it
+//! after a crash.
+
+use std::io;
+use std::ops::Bound;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
+
+/// A file whose changes stay in memory.
+#[derive(Debug)]
+pub(super) struct Overlay {
+    file: FileBackend,
+    changes: Mutex<Changes>,
+}
+
+#[derive(Debug)]
+struct Changes {
+    length: u64,
+    /// How much of the file is still visible, in bytes.
+    visible: u64,
+    /// Offsets and bytes, oldest first.
+    writes: Vec<(u64, Vec<u8>)>,
+}
+
+impl Overlay {
+    pub(super) fn new(file: FileBackend) -> io::Result<Self> {
+        let length = file.len()?;
+        Ok(Self { file, changes: Mutex::new(Changes { length, visible: length, writes: Vec::new() }) })
+    }
+
+    fn changes(&self) -> MutexGuard<'_, Changes> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl StorageBackend for Overlay {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.changes().length)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        let changes = self.changes();
+        let end = offset.checked_add(out.len() as u64).filter(|end| *end <= changes.length);
+        let end = end.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (stored, beyond) = out.split_at_mut((changes.visible.clamp(offset, end) - offset) as usize);
+        self.file.read(offset, stored)?;
+        beyond.fill(0);
+        for (at, bytes) in &changes.writes {
+            let (from, to) = (offset.max(*at), end.min(at + bytes.len() as u64));
+            if from < to {
+                out[(from - offset) as usize..(to - offset) as usize]
+                    .copy_from_slice(&bytes[(from - at) as usize..(to - at) as usize]);
+            }
+        }
+        Ok(())
+    }
+
+    fn set_len(&self, length: u64) -> io::Result<()> {
+        let mut changes = self.changes();
+        (changes.length, changes.visible) = (length, changes.visible.min(length));
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.changes().writes.push((offset, data.to_vec()));
+        Ok(())
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.file.close()
+    }
+
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.file.try_lock_range(start, end)
+    }
+
+    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.file.try_lock_shared_range(start, end)
+    }
+
+    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.file.lock_range(start, end)
+    }
+
+    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.file.lock_shared_range(start, end)
+    }
+
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<(), BackendError> {
+        self.file.unlock_range(start, end)
+    }
+
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
+        self.file.query_lock_range(start, end)
+    }
+}

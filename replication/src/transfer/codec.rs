@@ -1,0 +1,147 @@
+//! Encodes chunks for the wire, without loss. Pure.
+//!
+//! Training changes most weights by little. Subtracting the previous version turns their high bits into zeros, and
+//! grouping the bytes by their position in a 4-byte word puts these zeros next to each other, where zstd finds them (as
+//! in ZipNN, Hershcovitch et al. 2024). ZipNN uses XOR, which loses 2 to 4 % of the size whenever a small change carries
+//! into higher bits. Differences of 16-bit integers and four planes suit both 2-byte and 4-byte types.
+
+use std::io;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use zstd::bulk::{Compressor, Decompressor};
+
+const PLANES: usize = 4;
+const LEVEL: i32 = 1;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Encoding {
+    Raw,
+    /// One zstd frame.
+    Zstd,
+    /// One zstd frame for each byte plane.
+    Planes,
+    /// The planes of the difference from this chunk of the base blob.
+    Delta(u32),
+}
+
+/// The bytes at positions `plane`, `plane + 4`, and so on.
+fn plane(bytes: &[u8], plane: usize) -> Vec<u8> {
+    let (words, rest) = bytes.as_chunks::<PLANES>();
+    let mut gathered: Vec<u8> = words.iter().map(|word| word[plane]).collect();
+    gathered.extend(rest.get(plane));
+    gathered
+}
+
+/// Reverses [`plane`] for all planes, which follow each other in `planes`.
+fn interleave(mut planes: &[u8]) -> Vec<u8> {
+    let mut bytes = vec![0; planes.len()];
+    let (words, rest) = bytes.as_chunks_mut::<PLANES>();
+    for at in 0..PLANES {
+        let (plane, later) = planes.split_at(words.len() + usize::from(at < rest.len()));
+        let targets = words.iter_mut().map(|word| &mut word[at]).chain(rest.get_mut(at));
+        targets.zip(plane).for_each(|(target, byte)| *target = *byte);
+        planes = later;
+    }
+    bytes
+}
+
+/// Replaces each little-endian 16-bit word of `bytes`, given that of `base`. An odd last byte stays.
+fn combine(mut bytes: Vec<u8>, base: &[u8], with: impl Fn(u16, u16) -> u16) -> Vec<u8> {
+    for (word, base) in bytes.as_chunks_mut::<2>().0.iter_mut().zip(base.as_chunks::<2>().0) {
+        *word = with(u16::from_le_bytes(*word), u16::from_le_bytes(*base)).to_le_bytes();
+    }
+    bytes
+}
+
+/// The difference in zigzag encoding, which keeps small negative numbers small.
+fn subtract(word: u16, base: u16) -> u16 {
+    let difference = word.wrapping_sub(base);
+    (difference << 1) ^ (difference >> 15).wrapping_neg()
+}
+
+/// Reverses [`subtract`].
+fn add(zigzag: u16, base: u16) -> u16 {
+    base.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg())
+}
+
+/// Returns the shortest encoding of `chunk`. `base` is an earlier version of the same length, with its index.
+pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Bytes) {
+    let compress = || -> io::Result<(Encoding, Vec<u8>)> {
+        let mut zstd = Compressor::new(LEVEL)?;
+        let mut planes = |bytes: &[u8]| -> io::Result<Vec<u8>> {
+            Ok((0..PLANES)
+                .map(|at| zstd.compress(&plane(bytes, at)))
+                .collect::<io::Result<Vec<_>>>()?
+                .concat())
+        };
+        if let Some((index, base)) = &base {
+            return Ok((Encoding::Delta(*index), planes(&combine(chunk.to_vec(), base, subtract))?));
+        }
+        let (planes, whole) = (planes(&chunk)?, zstd.compress(&chunk)?);
+        Ok(if planes.len() < whole.len() { (Encoding::Planes, planes) } else { (Encoding::Zstd, whole) })
+    };
+    match compress() {
+        Ok((encoding, compressed)) if compressed.len() < chunk.len() => (encoding, compressed.into()),
+        _ => (Encoding::Raw, chunk),
+    }
+}
+
+/// Decodes a chunk that has `bytes` bytes according to its manifest, and never allocates more. `None` if `encoded` is
+/// malformed or has another size. A [delta](Encoding::Delta) needs its `base`. The caller verifies the result.
+pub(super) fn decode(encoding: Encoding, encoded: Bytes, bytes: usize, base: Option<&[u8]>) -> Option<Bytes> {
+    let decompress = || {
+        let mut buffer = Vec::with_capacity(bytes);
+        Decompressor::new().ok()?.decompress_to_buffer(&encoded, &mut buffer).ok().map(|_| buffer)
+    };
+    let decoded = match encoding {
+        Encoding::Raw => encoded,
+        Encoding::Zstd => decompress()?.into(),
+        Encoding::Planes => interleave(&decompress()?).into(),
+        Encoding::Delta(_) => combine(interleave(&decompress()?), base?, add).into(),
+    };
+    (decoded.len() == bytes).then_some(decoded)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::conformance::parameters;
+
+    #[test]
+    fn a_change_that_fits_into_a_byte_costs_one_byte() {
+        let base = parameters(1, 128 * 1024);
+        let mut chunk = base.to_vec();
+        for (low, step) in chunk.as_chunks_mut::<2>().0.iter_mut().step_by(2).zip(parameters(2, base.len())) {
+            *low = u16::from_le_bytes(*low).wrapping_add_signed(step.cast_signed().into()).to_le_bytes();
+        }
+        let chunk = Bytes::from(chunk);
+        assert_eq!(encode(chunk.clone(), None), (Encoding::Raw, chunk.clone()));
+        let (encoding, encoded) = encode(chunk.clone(), Some((7, base.clone())));
+        assert_eq!(encoding, Encoding::Delta(7));
+        assert!(encoded.len() < chunk.len() / 4 + 100, "{}", encoded.len());
+        assert_eq!(decode(encoding, encoded, chunk.len(), Some(&base)), Some(chunk));
+    }
+
+    #[test]
+    fn data_that_expands_to_another_size_is_refused() {
+        let (encoding, encoded) = encode(vec![0; 1000].into(), None);
+        assert_ne!(encoding, Encoding::Raw);
+        for (bytes, is_accepted) in [(999, false), (1000, true), (1001, false)] {
+            assert_eq!(decode(encoding, encoded.clone(), bytes, None).is_some(), is_accepted);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn every_length_comes_back_unchanged(
+            pairs in prop::collection::vec((prop::sample::select(&[0, 1, 128, 255_u8]), prop::sample::select(&[0, 255_u8])), 1..3000), has_base: bool,
+        ) {
+            let (chunk, base): (Vec<u8>, Vec<u8>) = pairs.into_iter().unzip();
+            let (encoding, encoded) = encode(chunk.clone().into(), has_base.then(|| (0, base.clone().into())));
+            prop_assert_eq!(decode(encoding, encoded, chunk.len(), Some(&base)), Some(chunk.into()));
+        }
+    }
+}

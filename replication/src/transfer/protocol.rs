@@ -1,0 +1,400 @@
+//! The messages of the transfer protocol, and their handlers.
+//!
+//! | tag | request | body | response |
+//! |---|---|---|---|
+//! | `BLOB_OFFER` | [`Subject`] | the root | [`Holding`] |
+//! | `BLOB_PIECE` | [`Piece`] | its chunks | whether the blob is stored now |
+//! | `BLOB_MISSING` | [`Subject`] | | [`Holding`], once no more chunks arrive |
+//! | `BLOB_AWAIT` | [`Await`] | | empty, once the blob is stored |
+//! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
+//!
+//! "Stored" always means durable, if the node has a disk.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::codec::{self, Encoding};
+use super::{MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, locked, stall_timeout};
+use crate::blobs::{Incoming, PinnedBlob, offload};
+use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, Manifest, NodeId};
+use crate::storage::StorageError;
+use crate::transport::{Frame, Refusal};
+use crate::wire;
+
+/// Limit on the chunks of one piece, before encoding.
+pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
+
+/// Most ranges in a [`Holding`]. The sender asks again for the rest.
+const MAX_RANGES: usize = 8192;
+
+/// How long a blob is kept for a peer that has stopped pulling it.
+const LEASE: Duration = Duration::from_secs(60);
+
+/// The blob that a sender wants a receiver to store.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Subject {
+    pub(super) digest: Digest,
+    /// The write that needs it. The receiver keeps the blob until that is decided.
+    pub(super) write: Option<CheckpointId>,
+    /// The blob against which the sender could encode chunks.
+    pub(super) base: Option<Digest>,
+}
+
+/// What a receiver has of a blob.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Holding {
+    Stored,
+    Missing {
+        /// Indices of chunks, in ascending order.
+        chunks: Vec<Range<u32>>,
+        has_base: bool,
+    },
+    /// Not even its root. After an offer: it has no use for the blob.
+    Nothing,
+}
+
+/// Some chunks of a blob, which follow each other in the body.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    pub(super) digest: Digest,
+    /// The blob to which [`Encoding::Delta`] refers.
+    base: Option<Digest>,
+    /// Index, encoding and encoded size of each chunk.
+    parts: Vec<(u32, Encoding, u32)>,
+    /// The nodes to which the receiver passes the piece on.
+    pub(super) relay_to: Vec<NodeId>,
+}
+
+/// Asks for a response once a blob is stored, whoever sends it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Await {
+    pub(super) digest: Digest,
+    pub(super) write: CheckpointId,
+    pub(super) timeout_ms: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Pull {
+    pub(crate) digest: Digest,
+    /// Indices of chunks; none asks for the root.
+    pub(super) chunks: Vec<u32>,
+    /// Whether to compress, and against which blob if the source has it.
+    pub(super) compress: bool,
+    pub(super) base: Option<Digest>,
+    /// Bytes that the sender will ask for, these included.
+    pub(crate) left_bytes: u64,
+    /// Whether no further request follows.
+    pub(crate) is_last: bool,
+    /// No other source serves it, so the receiver should exceed its share.
+    pub(crate) insist: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Pulled {
+    Root,
+    Piece(Piece),
+    /// The source serves enough others: ask again later, or ask one of these nodes.
+    Busy {
+        holders: Vec<NodeId>,
+    },
+    NotHere,
+}
+
+/// Why the chunks of a piece cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum BadPiece {
+    #[error("the piece does not match its manifest")]
+    Corrupt,
+    #[error("this node lacks the base of a delta")]
+    NoBase,
+}
+
+impl Holding {
+    fn missing(indices: &[u32], has_base: bool) -> Self {
+        let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES);
+        Self::Missing { chunks: runs.map(|run| run[0]..run[0] + run.len() as u32).collect(), has_base }
+    }
+
+    /// Decodes a peer's response about a blob of `count` chunks.
+    pub(super) fn decode(response: &Frame, count: usize) -> Result<Self, Refusal> {
+        let holding = wire::decode(&response.head)?;
+        if let Self::Missing { chunks, .. } = &holding {
+            let ascending =
+                |end, range: &Range<u32>| (end <= range.start && !range.is_empty()).then_some(range.end);
+            if chunks.is_empty()
+                || chunks.iter().try_fold(0, ascending).is_none_or(|end| end as usize > count)
+            {
+                return Err(Refusal("it misses chunks that the blob does not have".into()));
+            }
+        }
+        Ok(holding)
+    }
+}
+
+/// Groups the chunks `indices` into pieces of at most `bytes`, or of one chunk.
+pub(super) fn pieces(
+    manifest: &Manifest,
+    indices: impl IntoIterator<Item = u32>,
+    bytes: u64,
+) -> Vec<Vec<u32>> {
+    let (mut pieces, mut room) = (Vec::<Vec<u32>>::new(), 0);
+    for index in indices {
+        let size = u64::from(manifest.chunks()[index as usize].bytes);
+        match pieces.last_mut() {
+            Some(piece) if size <= room => piece.push(index),
+            _ => {
+                pieces.push(vec![index]);
+                room = bytes;
+            }
+        }
+        room = room.saturating_sub(size);
+    }
+    pieces
+}
+
+impl Piece {
+    /// Encodes the `chunks` of `blob`, each with its index. `compress` names the base, if there is one. Blocks.
+    pub(super) fn pack(
+        blob: &PinnedBlob,
+        chunks: impl IntoIterator<Item = (u32, Bytes)>,
+        compress: Option<Option<&PinnedBlob>>,
+    ) -> (Self, Vec<Bytes>) {
+        let earlier_version = |base: &PinnedBlob, index: u32| {
+            let at = base.manifest()?.earlier_version(blob.manifest()?.chunks().get(index as usize)?)?;
+            Some((at, base.chunk(at)?))
+        };
+        let encode = |(index, chunk): (u32, Bytes)| {
+            let (encoding, encoded) = match compress {
+                Some(base) => codec::encode(chunk, base.and_then(|base| earlier_version(base, index))),
+                None => (Encoding::Raw, chunk),
+            };
+            ((index, encoding, encoded.len() as u32), encoded)
+        };
+        let (parts, body) = chunks.into_iter().map(encode).unzip();
+        let base = compress.flatten().map(PinnedBlob::digest);
+        (Self { digest: blob.digest(), base, parts, relay_to: Vec::new() }, body)
+    }
+
+    /// Decodes and verifies the chunks in `body`. Blocks.
+    fn unpack(
+        &self,
+        manifest: &Manifest,
+        mut body: Bytes,
+        base: Option<PinnedBlob>,
+    ) -> Result<Vec<(u32, Bytes)>, BadPiece> {
+        let indices: Vec<u32> = self.parts.iter().map(|(index, ..)| *index).collect();
+        let encoded_bytes: u64 = self.parts.iter().map(|(.., bytes)| u64::from(*bytes)).sum();
+        if manifest.size_of(&indices).is_none_or(|bytes| bytes > MAX_PIECE_BYTES)
+            || encoded_bytes != body.len() as u64
+        {
+            return Err(BadPiece::Corrupt);
+        }
+        let decode = |&(index, encoding, bytes): &(u32, Encoding, u32)| {
+            let chunk = &manifest.chunks()[index as usize];
+            let base = match encoding {
+                Encoding::Delta(at) => {
+                    Some(base.as_ref().and_then(|base| base.chunk(at)).ok_or(BadPiece::NoBase)?)
+                }
+                _ => None,
+            };
+            let decoded =
+                codec::decode(encoding, body.split_to(bytes as usize), chunk.bytes as usize, base.as_deref());
+            Ok((index, decoded.filter(|decoded| chunk.matches(decoded)).ok_or(BadPiece::Corrupt)?))
+        };
+        self.parts.iter().map(decode).collect()
+    }
+}
+
+fn refusal(error: impl ToString) -> Refusal {
+    Refusal(error.to_string())
+}
+
+/// The reason with which a node refuses bytes that do not fit on its disk.
+pub(super) const DISK_FULL: &str = "its disk is full";
+
+fn not_stored(error: StorageError) -> Refusal {
+    if matches!(error, StorageError::Full { .. }) { refusal(DISK_FULL) } else { refusal(error) }
+}
+
+fn response(head: &impl Serialize) -> Frame {
+    Frame::new(0, wire::encode(head))
+}
+
+impl Transfers {
+    /// Whether a request with this tag is for [`handle`](Self::handle).
+    pub(crate) fn takes(tag: u8) -> bool {
+        (wire::BLOB_OFFER..=wire::BLOB_MISSING).contains(&tag)
+    }
+
+    pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let tag = request.tag;
+        let answer = match tag {
+            wire::BLOB_OFFER => self.on_offer(from, request).await,
+            wire::BLOB_PIECE => self.on_piece(from, request).await,
+            wire::BLOB_MISSING => self.on_missing(wire::decode(&request.head)?).await,
+            wire::BLOB_AWAIT => self.on_await(wire::decode(&request.head)?).await,
+            wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
+            unknown => Err(Refusal(format!("unknown message {unknown}"))),
+        };
+        if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {
+            self.relay.answered(from);
+        }
+        answer
+    }
+
+    async fn on_offer(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let subject: Subject = wire::decode(&request.head)?;
+        let Subject { digest, write, .. } = subject;
+        let root = self.verify_root(from, digest, request.into_body());
+        let root = root.ok_or_else(|| Refusal(format!("bytes do not match digest {digest}")))?;
+        if self.is_kept(digest) {
+            return Ok(response(&Holding::Stored));
+        }
+        if write.is_some_and(|write| self.blobs.is_obsolete(write, digest)) {
+            return Ok(response(&Holding::Nothing));
+        }
+        self.blobs.room().await;
+        let incoming = self.blobs.receive(root).await;
+        let incoming = incoming.ok_or_else(|| refusal("the blob is too large for a store without a disk"))?;
+        incoming.stage(write);
+        self.holding(&incoming, subject).await
+    }
+
+    async fn on_missing(&self, subject: Subject) -> Result<Frame, Refusal> {
+        let Some(incoming) = self.blobs.incoming(subject.digest) else {
+            return Ok(response(if self.is_kept(subject.digest) {
+                &Holding::Stored
+            } else {
+                &Holding::Nothing
+            }));
+        };
+        incoming.stage(subject.write);
+        if !incoming.missing().is_empty() {
+            self.relay.at_rest(self, subject.digest).await;
+        }
+        self.holding(&incoming, subject).await
+    }
+
+    async fn holding(&self, incoming: &Incoming, subject: Subject) -> Result<Frame, Refusal> {
+        loop {
+            if self.finish(incoming).await? {
+                return Ok(response(&Holding::Stored));
+            }
+            let missing = incoming.missing();
+            // Otherwise the last chunk has just arrived.
+            if !missing.is_empty() {
+                let has_base = subject.base.is_some_and(|base| self.blobs.holds(base));
+                return Ok(response(&Holding::missing(&missing, has_base)));
+            }
+        }
+    }
+
+    /// Makes `incoming` durable, or hands it to the keeper. Returns false if chunks are missing.
+    async fn finish(&self, incoming: &Incoming) -> Result<bool, Refusal> {
+        let Some(blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
+        if let Some((keeper, bytes)) = self.keeper.get().zip(blob.in_memory()) {
+            keeper.keep(bytes);
+            blob.unstage();
+        }
+        self.blobs.flush().await.map(|()| true).map_err(not_stored)
+    }
+
+    fn is_kept(&self, digest: Digest) -> bool {
+        self.keeper.get().is_some_and(|keeper| keeper.holds(digest))
+    }
+
+    async fn on_piece(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let piece: Piece = wire::decode(&request.head)?;
+        let (digest, body, patience) = (piece.digest, request.into_body(), self.relay.patience(from));
+        let Some(incoming) = self.blobs.incoming(digest) else {
+            return self
+                .is_kept(digest)
+                .then(|| response(&true))
+                .ok_or_else(|| refusal("the blob was not offered"));
+        };
+        let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
+        // The sender gives up after twice this time.
+        let patience = patience.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
+        let relayed = self.relay.pass_on(self, piece, body);
+        self.relay.arrived(digest);
+        incoming.store(chunks).await.map_err(not_stored)?;
+        let is_stored = self.finish(&incoming).await?;
+        // The response paces the sender by this node's uplink, unless all others are far slower.
+        let _ = tokio::time::timeout(patience, relayed).await;
+        Ok(response(&is_stored))
+    }
+
+    /// Decodes and verifies a piece of `incoming` that `from` has sent.
+    pub(super) async fn unpack(
+        &self,
+        from: NodeId,
+        incoming: &Incoming,
+        piece: Piece,
+        body: Bytes,
+    ) -> Result<Vec<(u32, Bytes)>, BadPiece> {
+        let manifest = incoming.manifest().cloned().ok_or(BadPiece::Corrupt)?;
+        let (digest, base) = (manifest.digest(), piece.base.and_then(|base| self.blobs.get(base)));
+        let is_raw = piece.parts.iter().all(|(_, encoding, _)| *encoding == Encoding::Raw);
+        let is_quick = is_raw && body.len() <= MAX_CHUNK_BYTES;
+        let chunks = offload(!is_quick, move || piece.unpack(&manifest, body, base)).await;
+        if chunks == Err(BadPiece::Corrupt) {
+            self.report_corrupt(from, digest);
+        }
+        chunks
+    }
+
+    async fn on_await(&self, Await { digest, write, timeout_ms }: Await) -> Result<Frame, Refusal> {
+        let timeout = Duration::from_millis(timeout_ms).min(MAX_PROVISION_TIMEOUT);
+        let arrival = self.blobs.until(|| match self.blobs.get(digest) {
+            Some(blob) => Some(Ok(blob)),
+            None => self.blobs.is_full().then(|| Err(refusal(DISK_FULL))),
+        });
+        let arrived = tokio::time::timeout(timeout, arrival).await;
+        let blob = arrived.map_err(|_| Refusal(format!("this node does not hold {digest}")))??;
+        self.blobs.room().await;
+        blob.stage(Some(write));
+        self.blobs.flush().await.map(|()| Frame::default()).map_err(refusal)
+    }
+
+    pub(crate) async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
+        let Some(blob) = self.blobs.get(pull.digest) else { return Ok(response(&Pulled::NotHere)) };
+        self.lease(from, &blob, &pull);
+        if pull.chunks.is_empty() {
+            return Ok(response(&Pulled::Root).with_segment(blob.root()));
+        }
+        if blob
+            .manifest()
+            .and_then(|manifest| manifest.size_of(&pull.chunks))
+            .is_none_or(|bytes| bytes > MAX_PIECE_BYTES)
+        {
+            return Err(Refusal(format!("these chunks are no piece of {}", pull.digest)));
+        }
+        let base = pull.base.and_then(|base| self.blobs.get(base));
+        // Damaged chunks are left out. Waiting for their repair could deadlock with a peer that repairs its own.
+        let pack = move || {
+            let intact = pull.chunks.into_iter().filter_map(|index| Some((index, blob.chunk(index)?)));
+            Piece::pack(&blob, intact, pull.compress.then_some(base.as_ref()))
+        };
+        let (piece, body) = offload(pull.compress || self.blobs.is_on_disk(), pack).await;
+        Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
+    }
+
+    /// Keeps a large blob while `peer` pulls it. Otherwise a job that writes faster than the peer reads would release
+    /// every checkpoint before the peer has it.
+    fn lease(&self, peer: NodeId, blob: &PinnedBlob, pull: &Pull) {
+        let mut leases = locked(&self.leases);
+        let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
+        // Requests in flight may overtake each other, so a lease does not begin within the last two windows.
+        let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT as u64 * PIECE_BYTES;
+        if pull.is_last && is_leased {
+            leases.remove(&peer);
+        } else if self.blobs.is_on_disk() && (is_leased || is_far_from_done) {
+            leases.insert(peer, (blob.clone(), Instant::now() + LEASE));
+        }
+    }
+}

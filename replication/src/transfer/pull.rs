@@ -1,0 +1,216 @@
+//! Fetches a blob from the nodes that have it. The receiver asks only for the chunks that it lacks.
+
+use std::collections::BTreeSet;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use rand::SeedableRng;
+use rand::seq::SliceRandom;
+use rand_chacha::ChaCha8Rng;
+
+use super::protocol::{BadPiece, Pull, Pulled, pieces};
+use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time};
+use crate::blobs::{Incoming, PinnedBlob};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record};
+use crate::error::StoreError;
+use crate::storage::StorageError;
+use crate::transport::Frame;
+use crate::wire;
+
+/// Why a pull from one peer did not complete the blob. The chunks that have arrived stay.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PullError {
+    /// The peer does not have the blob, or not all of it.
+    NotHere,
+    /// The peer serves enough others, and names these holders.
+    Busy(Vec<NodeId>),
+    /// The peer sent wrong bytes, which was reported.
+    Corrupt,
+    /// The peer did not answer.
+    Unanswered,
+    /// This node cannot store the blob.
+    Storage(StorageError),
+}
+
+impl From<StorageError> for PullError {
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
+    }
+}
+
+impl Transfers {
+    /// The bytes of an acknowledged checkpoint: local ones, or pulled from its writer or another one of `holders`.
+    ///
+    /// # Errors
+    /// As [`fetch`](Self::fetch).
+    pub(crate) async fn bytes_of(
+        &self,
+        record: &Record,
+        holders: BTreeSet<NodeId>,
+        aggregator: Option<Epoch>,
+        seed: u64,
+    ) -> Result<PinnedBlob, StoreError> {
+        if let Some(blob) = self.blobs.get(record.digest) {
+            return Ok(blob);
+        }
+        let local = self.transport.local();
+        let connected = self.transport.connected().borrow().clone();
+        let reachable = |holder: &NodeId| *holder != local && connected.contains(holder);
+        let mut holders: Vec<NodeId> = holders.into_iter().filter(reachable).collect();
+        // Distributes the load: not all nodes ask the same holder first.
+        holders.shuffle(&mut ChaCha8Rng::seed_from_u64(seed ^ local.0 ^ record.id.round));
+        // The writer certainly has them, so it is asked first, but only while it leads: otherwise it may have
+        // crashed.
+        let writer = record.id.epoch;
+        let leads = aggregator == Some(writer);
+        holders.sort_by_key(|holder| if *holder == writer.node { if leads { 0 } else { 2 } } else { 1 });
+        self.fetch(record, &holders).await
+    }
+
+    /// Returns the bytes of `record`, pulled from `holders` and staged if they are not local. The next holder is asked
+    /// when one fails or makes no progress.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if no holder serves them; the error of this node's disk.
+    pub(crate) async fn fetch(&self, record: &Record, holders: &[NodeId]) -> Result<PinnedBlob, StoreError> {
+        let Record { id, digest, bytes, .. } = *record;
+        let pulling = async {
+            let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
+            let (mut next, mut asked) = (holders.iter().copied(), FuturesUnordered::new());
+            loop {
+                let more =
+                    next.next().inspect(|holder| asked.push(self.pull(*holder, (id, digest, bytes), true)));
+                let answer = match more {
+                    Some(_) => {
+                        let hedge_after = HEDGE_AFTER + processing_time(bytes);
+                        self.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten()
+                    }
+                    // No holder is left to ask: wait for the pending requests.
+                    None => Some(asked.next().await.ok_or(StoreError::Missing { digest })?),
+                };
+                match answer {
+                    Some(Ok(blob)) => return Ok(blob),
+                    Some(Err(PullError::Storage(error))) => return Err(error.into()),
+                    _ => {}
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            blob = self.blobs.arrival(digest) => Ok(blob),
+            pulled = pulling => pulled,
+        }
+    }
+
+    /// Pulls what this node lacks of checkpoint `id` from `peer`, and stages it.
+    pub(crate) async fn pull(
+        &self,
+        peer: NodeId,
+        (id, digest, bytes): (CheckpointId, Digest, u64),
+        insist: bool,
+    ) -> Result<PinnedBlob, PullError> {
+        let is_last = bytes <= MAX_CHUNK_BYTES as u64;
+        let pull = Pull {
+            digest,
+            chunks: Vec::new(),
+            compress: false,
+            base: None,
+            left_bytes: bytes,
+            is_last,
+            insist,
+        };
+        let incoming = match self.blobs.incoming(digest) {
+            Some(incoming) => incoming,
+            None => {
+                let (Pulled::Root, response) = self.ask(peer, &pull).await? else {
+                    return Err(PullError::Corrupt);
+                };
+                let root = self.verify_root(peer, digest, response.into_body()).ok_or(PullError::Corrupt)?;
+                self.blobs.room().await;
+                self.blobs.receive(root).await.ok_or(PullError::NotHere)?
+            }
+        };
+        incoming.stage(Some(id));
+        let base = incoming.manifest().and_then(|_| self.blobs.base(id.slot, digest));
+        self.pull_chunks(peer, &incoming, Pull { base: base.as_ref().map(PinnedBlob::digest), ..pull }).await
+    }
+
+    /// Pulls the missing chunks of a damaged blob from any peer.
+    pub(super) async fn repair(&self, damaged: Incoming) {
+        let Some(digest) = damaged.manifest().map(|manifest| manifest.digest()) else { return };
+        let pull = Pull {
+            digest,
+            chunks: Vec::new(),
+            compress: false,
+            base: None,
+            left_bytes: 0,
+            is_last: true,
+            insist: true,
+        };
+        let peers = self.transport.connected().borrow().clone();
+        for peer in peers {
+            if self.pull_chunks(peer, &damaged, pull.clone()).await.is_ok()
+                && self.blobs.flush().await.is_ok()
+            {
+                return tracing::warn!(%digest, %peer, "a damaged checkpoint is repaired");
+            }
+        }
+    }
+
+    /// Requests the missing chunks of `incoming`, in requests like `pull`.
+    async fn pull_chunks(
+        &self,
+        peer: NodeId,
+        incoming: &Incoming,
+        pull: Pull,
+    ) -> Result<PinnedBlob, PullError> {
+        if let Some(manifest) = incoming.manifest() {
+            let missing = incoming.missing();
+            let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
+            // From the end, so that a push of the same blob is met halfway and not repeated.
+            let mut requests = pieces(manifest, missing, PIECE_BYTES).into_iter().rev().map(|chunks| {
+                let before = left_bytes;
+                left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
+                let compress = self.compresses(peer);
+                let base = pull.base.filter(|_| compress);
+                Pull { chunks, compress, base, left_bytes: before, is_last: left_bytes == 0, ..pull.clone() }
+            });
+            let (mut in_flight, mut outcome) = (FuturesUnordered::new(), Ok(()));
+            loop {
+                // After an error the pieces in flight are still awaited, since their bytes are on the way.
+                let room = if outcome.is_ok() { PIECES_IN_FLIGHT - in_flight.len() } else { 0 };
+                in_flight
+                    .extend(requests.by_ref().take(room).map(|pull| self.pull_piece(peer, incoming, pull)));
+                let Some(pulled) = in_flight.next().await else { break };
+                outcome = outcome.and(pulled);
+            }
+            outcome?;
+        }
+        incoming.complete().await?.ok_or(PullError::NotHere)
+    }
+
+    async fn pull_piece(&self, peer: NodeId, incoming: &Incoming, mut pull: Pull) -> Result<(), PullError> {
+        loop {
+            let (Pulled::Piece(piece), response) = self.ask(peer, &pull).await? else {
+                return Err(PullError::Corrupt);
+            };
+            match self.unpack(peer, incoming, piece, response.into_body()).await {
+                Ok(chunks) => return Ok(incoming.store(chunks).await?),
+                // This node's copy of the base is damaged.
+                Err(BadPiece::NoBase) if pull.base.take().is_some() => {}
+                Err(_) => return Err(PullError::Corrupt),
+            }
+        }
+    }
+
+    async fn ask(&self, peer: NodeId, pull: &Pull) -> Result<(Pulled, Frame), PullError> {
+        let request = Frame::new(wire::BLOB_PULL, wire::encode(pull));
+        let response = self.request(peer, request, pull.left_bytes.min(PIECE_BYTES), 1).await;
+        let response = response.map_err(|_| PullError::Unanswered)?;
+        match wire::decode(&response.head).map_err(|_| PullError::Unanswered)? {
+            Pulled::NotHere => Err(PullError::NotHere),
+            Pulled::Busy { holders } => Err(PullError::Busy(holders)),
+            pulled => Ok((pulled, response)),
+        }
+    }
+}

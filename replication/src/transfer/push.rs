@@ -1,0 +1,171 @@
+//! Sends a blob to one peer, which says what it lacks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+
+use super::protocol::{Await, Holding, Piece, Subject, pieces};
+use super::{PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, stall_timeout};
+use crate::blobs::{PinnedBlob, offload};
+use crate::checkpoint::{CheckpointId, NodeId};
+use crate::transport::{Frame, TransportError};
+use crate::wire;
+
+/// A peer is given up after this many passes over its missing chunks that changed nothing.
+const MAX_FUTILE_PASSES: u32 = 8;
+
+/// A blob to send.
+#[derive(Debug, Clone)]
+pub(super) struct Outgoing {
+    pub(super) blob: PinnedBlob,
+    pub(super) subject: Subject,
+}
+
+impl Outgoing {
+    fn holding(&self, peer: NodeId, response: &Frame) -> Result<Holding, TransportError> {
+        let count = self.blob.manifest().map_or(0, |manifest| manifest.chunks().len());
+        Holding::decode(response, count)
+            .map_err(|refusal| TransportError::Refused { peer, reason: refusal.0 })
+    }
+}
+
+impl Transfers {
+    pub(super) fn outgoing(&self, blob: PinnedBlob, write: Option<CheckpointId>) -> Outgoing {
+        let digest = blob.digest();
+        let slot = write.filter(|_| blob.manifest().is_some()).map(|write| write.slot);
+        let base = slot.and_then(|slot| self.blobs.base(slot, digest)).map(|base| base.digest());
+        Outgoing { blob, subject: Subject { digest, write, base } }
+    }
+
+    /// Returns once later checkpoints have replaced that of `outgoing`, so that no peer would keep it.
+    pub(super) async fn obsolete(&self, outgoing: &Outgoing) {
+        let Subject { digest, write, .. } = outgoing.subject;
+        self.blobs.until(|| write.filter(|write| self.blobs.is_obsolete(*write, digest))).await;
+    }
+
+    pub(super) async fn offer(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
+        let offer =
+            Frame::new(wire::BLOB_OFFER, wire::encode(&outgoing.subject)).with_segment(outgoing.blob.root());
+        outgoing.holding(peer, &self.request(peer, offer, outgoing.blob.size(), 1).await?)
+    }
+
+    /// Asks what `peer` lacks once no more chunks arrive there, and offers the blob if it knows nothing of it.
+    async fn missing(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
+        let question = Frame::new(wire::BLOB_MISSING, wire::encode(&outgoing.subject));
+        match outgoing.holding(peer, &self.transport.request(peer, self.classes.control, question).await?)? {
+            Holding::Nothing => self.offer(peer, outgoing).await,
+            holding => Ok(holding),
+        }
+    }
+
+    /// Sends the chunks `indices` to `peer`, which relays them. `has_base` says whether all these nodes can decode a
+    /// delta. Returns whether `peer` has stored the whole blob.
+    pub(super) async fn send_piece(
+        &self,
+        (peer, relay_to): (NodeId, Vec<NodeId>),
+        outgoing: &Outgoing,
+        indices: Vec<u32>,
+        has_base: bool,
+    ) -> Result<bool, TransportError> {
+        let refused = |reason: String| TransportError::Refused { peer, reason };
+        let chunks =
+            outgoing.blob.chunks(indices.clone()).await.map_err(|error| refused(error.to_string()))?;
+        let compress = relay_to.iter().chain([&peer]).any(|node| self.compresses(*node));
+        let base =
+            outgoing.subject.base.filter(|_| compress && has_base).and_then(|base| self.blobs.get(base));
+        let blob = outgoing.blob.clone();
+        let pack =
+            move || Piece::pack(&blob, indices.into_iter().zip(chunks), compress.then_some(base.as_ref()));
+        let (mut piece, body) = offload(compress, pack).await;
+        let hops = if relay_to.is_empty() { 1 } else { 2 };
+        piece.relay_to = relay_to;
+        let request = Frame { tag: wire::BLOB_PIECE, head: wire::encode(&piece), body };
+        let response = self.request(peer, request, outgoing.blob.size(), hops).await?;
+        wire::decode(&response.head).map_err(|refusal| refused(refusal.0))
+    }
+
+    /// Sends `outgoing` until `peer` has stored it, and retries after `pause` while it is unreachable. `is_offered`
+    /// says that chunks may be on their way there already. Returns false if the transfer stalls or is of no use.
+    pub(super) async fn push(
+        self: &Arc<Self>,
+        peer: NodeId,
+        outgoing: &Outgoing,
+        is_offered: bool,
+        pause: Duration,
+    ) -> bool {
+        let size = outgoing.blob.size();
+        let queued = outgoing.subject.write.map(|write| self.enqueue(peer, write, size));
+        let pushing = async {
+            // A swarm and a write may both want to reach a peer that returns. Small blobs are not worth the wait.
+            let _one_at_a_time = match outgoing.blob.manifest() {
+                Some(manifest) => Some(self.exclusive(peer, manifest.digest()).await),
+                None => None,
+            };
+            let (mut is_offered, mut fewest, mut futile) = (is_offered, usize::MAX, 0);
+            while futile < MAX_FUTILE_PASSES {
+                if let Some(queued) = &queued {
+                    queued.turn().await;
+                }
+                let holding = if is_offered {
+                    self.missing(peer, outgoing).await
+                } else {
+                    self.offer(peer, outgoing).await
+                };
+                match holding {
+                    Ok(Holding::Stored) => return true,
+                    Ok(Holding::Missing { chunks, has_base }) => {
+                        let missing: Vec<u32> = chunks.into_iter().flatten().collect();
+                        futile = if missing.len() < fewest { 0 } else { futile + 1 };
+                        (is_offered, fewest) = (true, fewest.min(missing.len()));
+                        if self.send_all(peer, outgoing, missing, has_base).await {
+                            return true;
+                        }
+                        if self.is_full(peer) {
+                            return false;
+                        }
+                    }
+                    Err(TransportError::Unreachable { .. } | TransportError::Interrupted { .. }) => {
+                        tokio::time::sleep(pause).await;
+                    }
+                    Ok(Holding::Nothing) | Err(_) => return false,
+                }
+            }
+            false
+        };
+        // In a swarm the chunks may reach the peer through others.
+        let watched = Some(peer).filter(|_| !is_offered);
+        tokio::select! {
+            biased;
+            pushed = self.timers.transfer(watched, stall_timeout(size), pushing) => pushed.unwrap_or(false),
+            () = self.obsolete(outgoing) => false,
+        }
+    }
+
+    /// Sends the chunks `indices` until one piece fails. Returns whether `peer` has stored the whole blob.
+    async fn send_all(&self, peer: NodeId, outgoing: &Outgoing, indices: Vec<u32>, has_base: bool) -> bool {
+        let Some(manifest) = outgoing.blob.manifest() else { return false };
+        let send = |piece| self.send_piece((peer, Vec::new()), outgoing, piece, has_base);
+        let mut sent =
+            stream::iter(pieces(manifest, indices, PIECE_BYTES)).map(send).buffer_unordered(PIECES_IN_FLIGHT);
+        while let Some(Ok(is_stored)) = sent.next().await {
+            if is_stored {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Waits until `peer` has stored the blob of a write, whoever sends it; false after `timeout`.
+    pub(super) async fn wait_for_delivery(
+        &self,
+        peer: NodeId,
+        outgoing: &Outgoing,
+        timeout: Duration,
+    ) -> bool {
+        let Subject { digest, write: Some(write), .. } = outgoing.subject else { return false };
+        let head = wire::encode(&Await { digest, write, timeout_ms: timeout.as_millis() as u64 });
+        let answer = self.transport.request(peer, self.classes.control, Frame::new(wire::BLOB_AWAIT, head));
+        matches!(self.timers.reply(timeout + TRANSFER_GRACE, answer).await, Ok(Ok(_)))
+    }
+}

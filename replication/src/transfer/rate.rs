@@ -1,0 +1,116 @@
+//! Estimates whether the link to a peer is slow enough to gain from compression. Pure.
+//!
+//! A sample is the delivery rate of BBR (Cardwell et al. 2016): all bytes that were exchanged with the peer while one
+//! request was in flight, divided by that time. Pauses and a busy peer only lower samples, so the fast ones count.
+//!
+//! A swarm has one small piece in flight per peer, so its samples would measure the round trip. Therefore a request is
+//! fast too if its own bytes were, after the time of its round trips is taken off.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::checkpoint::NodeId;
+
+/// 200 Mbit/s. One core of a small board compresses about twice as fast.
+const SLOW_BYTES_PER_S: f64 = 25e6;
+
+/// Smaller requests measure the round trip, not the bandwidth.
+const MIN_SAMPLE_BYTES: u64 = 32 * 1024;
+
+const SAMPLES: usize = 32;
+
+/// Slow samples in a row that take this long together outweigh all earlier samples: replacing them one by one would take minutes.
+const DECISIVE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+struct Link {
+    delivered_bytes: u64,
+    /// The shortest one seen. Longer ones include the queue of a slow link.
+    round_trip: Option<Duration>,
+    /// Whether each of the last samples was fast.
+    samples: VecDeque<bool>,
+    /// How long requests were in flight since the last fast sample.
+    slow_for: Duration,
+    last_end: Option<Instant>,
+}
+
+/// A request in flight.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Flight {
+    peer: NodeId,
+    begun: Instant,
+    /// How long it would take without any bytes.
+    latency: Duration,
+    delivered_bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Rates(BTreeMap<NodeId, Link>);
+
+impl Rates {
+    /// Records a request that takes `hops` round trips. `round_trip` is the transport's current estimate of one.
+    pub(super) fn begin(
+        &mut self,
+        peer: NodeId,
+        round_trip: Option<Duration>,
+        hops: u32,
+        now: Instant,
+    ) -> Flight {
+        let link = self.0.entry(peer).or_default();
+        link.round_trip = link.round_trip.into_iter().chain(round_trip).min();
+        let latency = link.round_trip.unwrap_or_default() * hops;
+        Flight { peer, begun: now, latency, delivered_bytes: link.delivered_bytes }
+    }
+
+    /// Records that `flight` has moved `bytes`.
+    pub(super) fn end(&mut self, flight: Flight, bytes: u64, now: Instant) {
+        if bytes < MIN_SAMPLE_BYTES {
+            return;
+        }
+        let link = self.0.entry(flight.peer).or_default();
+        link.delivered_bytes += bytes;
+        let is_fast = |bytes: u64, time: Duration| bytes as f64 > SLOW_BYTES_PER_S * time.as_secs_f64();
+        let (delivered, took) = (link.delivered_bytes - flight.delivered_bytes, now - flight.begun);
+        let is_fast = is_fast(delivered, took) || is_fast(bytes, took.saturating_sub(flight.latency));
+        let since = link.last_end.replace(now).map_or(flight.begun, |end| end.max(flight.begun));
+        link.slow_for = if is_fast { Duration::ZERO } else { link.slow_for + (now - since) };
+        if link.slow_for > DECISIVE {
+            link.samples.clear();
+        }
+        link.samples.push_back(is_fast);
+        if link.samples.len() > SAMPLES {
+            link.samples.pop_front();
+        }
+    }
+
+    /// A link is fast if a quarter of its samples are: a token bucket lets single bursts through at any rate. One
+    /// that was never measured counts as slow, which costs little if it is wrong.
+    pub(super) fn is_slow(&self, peer: NodeId) -> bool {
+        self.0.get(&peer).is_none_or(|link| 4 * link.samples.iter().filter(|fast| **fast).count() < SAMPLES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn the_estimate_follows_the_link_also_with_concurrent_requests() {
+        let (mut rates, mut now, peer) = (Rates::default(), Instant::now(), NodeId(2));
+        assert!(rates.is_slow(peer));
+        for (bytes_per_s, is_slow) in [(100e6, false), (12e6, true), (60e6, false)] {
+            let step = Duration::from_secs_f64(1e6 / bytes_per_s);
+            let mut flights: VecDeque<Flight> = (0..8).map(|_| rates.begin(peer, None, 1, now)).collect();
+            for _ in 0..SAMPLES {
+                now += step;
+                rates.end(flights.pop_front().unwrap(), 1_000_000, now);
+                flights.push_back(rates.begin(peer, None, 1, now));
+            }
+            assert_eq!(rates.is_slow(peer), is_slow, "{bytes_per_s}");
+        }
+    }
+}

@@ -1,0 +1,415 @@
+//! Sends a blob from one node to many, at the speed of one link.
+//!
+//! ```text
+//!   sender --piece 1--> node 2 --piece 1--> nodes 3, 4, 5
+//!          --piece 2--> node 3 --piece 2--> nodes 2, 4, 5      and so on: a node that is done gets the next piece
+//! ```
+//!
+//! The sender sends each chunk once, and its receiver relays it to the others that lack it. So every node sends about
+//! as many bytes as it receives, where otherwise one node sends all copies. A node gets its next piece when the last
+//! one has reached another node, which paces it by its own link. What a node misses in the end, because another one
+//! failed or its own link is slow, the sender pushes to it.
+//!
+//! Stores use this for checkpoints. [`Swarm`] offers it on a plane without a store, for the global parameters.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, timeout};
+
+use super::protocol::{Holding, Piece};
+use super::push::Outgoing;
+use super::turns::Turns;
+use super::{Transfers, locked, stall_timeout};
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{Blob, Checkpoint, Digest, NodeId};
+use crate::config::Exchange;
+use crate::event::Silent;
+use crate::store::Carrier;
+use crate::transport::{Class, Frame, Refusal, Transport};
+use crate::wire;
+
+/// Smaller blobs are sent to each node directly: they arrive sooner than a second message.
+pub const LEAST_BYTES: usize = 512 * 1024;
+
+/// From this size on, each receiver has two pieces in flight, so that its link is not idle while it stores and relays one.
+/// A smaller blob would lose more by a longer tail.
+const PIPELINED_BYTES: u64 = 64 * 1024 * 1024;
+
+/// With fewer receivers there is nothing to relay.
+const LEAST_RECEIVERS: usize = 2;
+
+/// Most unfinished transfers of one slot; a newer one replaces the oldest.
+const MAX_TRANSFERS: usize = 4;
+
+/// Pieces that one node has queued for another. A node that is further behind is skipped.
+const MAX_WAITING: usize = 4;
+
+/// Pieces that a node relays at once, each to another node. More would share its link, and lose packets where it is narrow.
+const MAX_AT_ONCE: usize = 4;
+
+/// After this long the next piece is relayed even if the last one has not arrived.
+const MAX_TURN: Duration = Duration::from_millis(250);
+
+/// The first piece waits for the answers to all offers, but at most this long, or twice as long as the first one took.
+const OFFER_GRACE: Duration = Duration::from_millis(100);
+
+/// A transfer is at rest if no piece arrived within this, and within twice the longest gap between two pieces before: on a
+/// slow or shared link, pieces are far apart.
+const AT_REST_AFTER: Duration = Duration::from_millis(100);
+
+/// Relaying a piece may take this many times as long as receiving it before the next one is accepted anyway.
+const MAX_RELAY_SLOWDOWN: u32 = 4;
+
+/// Number of incoming blobs whose pace is remembered.
+const PACES_REMEMBERED: usize = 16;
+
+/// Pause before an unreachable node is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Takes the blobs that a [`Swarm`] receives.
+pub trait Keeper: Send + Sync {
+    /// Whether the blob is here already, so that it need not be sent.
+    fn holds(&self, digest: Digest) -> bool;
+
+    /// Takes a complete, verified blob. It may be called more than once for the same one.
+    fn keep(&self, blob: Blob);
+}
+
+/// The traffic classes of transfers on one plane.
+#[derive(Debug, Clone, Copy)]
+pub struct Classes {
+    /// Questions and answers.
+    pub control: Class,
+    /// Manifests and chunks.
+    pub bulk: Class,
+}
+
+/// One node's part in the swarms of a plane without a store.
+pub struct Swarm(Arc<Transfers>);
+
+impl fmt::Debug for Swarm {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Swarm").field("transport", &self.0.transport).finish_non_exhaustive()
+    }
+}
+
+impl Swarm {
+    /// A swarm among the peers of `transport`. Pass the messages that it [takes](Self::takes) to [`handle`](Self::handle).
+    #[must_use]
+    pub fn new(
+        transport: Arc<dyn Transport>,
+        classes: Classes,
+        exchange: Exchange,
+        keeper: impl Keeper + 'static,
+    ) -> Self {
+        let transfers = Transfers::new(transport, classes, Arc::new(Silent), exchange);
+        transfers.keeper.get_or_init(|| Box::new(keeper));
+        Self(Arc::new(transfers))
+    }
+
+    /// Whether `bytes` reach this many `receivers` sooner through a swarm.
+    #[must_use]
+    pub fn pays_for(bytes: u64, receivers: usize) -> bool {
+        bytes >= LEAST_BYTES as u64 && receivers >= LEAST_RECEIVERS
+    }
+
+    /// Whether a request belongs to a swarm.
+    #[must_use]
+    pub fn takes(request: &Frame) -> bool {
+        matches!(request.tag, wire::BLOB_OFFER | wire::BLOB_PIECE | wire::BLOB_MISSING)
+    }
+
+    /// Answers a request of another node.
+    ///
+    /// # Errors
+    /// The request is invalid.
+    pub async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        self.0.handle(from, request).await
+    }
+
+    /// Sends `blob` to all `receivers` that lack it.
+    #[must_use]
+    pub fn send(&self, blob: &Blob, receivers: Vec<NodeId>) -> Transfer {
+        let Some(blob) = self.0.blobs.insert(blob) else { unreachable!("this chunk store has no disk") };
+        self.0.start_swarm(self.0.outgoing(blob, None), receivers)
+    }
+}
+
+/// A blob on its way to several nodes. Dropping it ends that; what has arrived stays and need not be sent again.
+#[derive(Debug)]
+pub struct Transfer {
+    digest: Digest,
+    /// The receivers that have the blob or were given up.
+    reached: watch::Receiver<BTreeSet<NodeId>>,
+    /// `None` if the store was closed.
+    task: Option<AbortHandle>,
+}
+
+impl Transfer {
+    /// Waits until `receiver` has the blob, or will not get it.
+    pub async fn reached(&self, receiver: NodeId) {
+        // Fails when the transfer has ended.
+        let _ = self.reached.clone().wait_for(|reached| reached.contains(&receiver)).await;
+    }
+
+    fn is_running(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| !task.is_finished())
+    }
+}
+
+impl Drop for Transfer {
+    fn drop(&mut self) {
+        self.task.iter().for_each(AbortHandle::abort);
+    }
+}
+
+impl Transfers {
+    /// Starts a swarm for a write of this node, if that is configured and pays. Returns who carries the bytes now: to
+    /// the backend, a swarm is like a caller that does.
+    pub(crate) fn spread(
+        self: &Arc<Self>,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+        receivers: Vec<NodeId>,
+    ) -> Carrier {
+        let (id, blob) = (checkpoint.id(), checkpoint.blob());
+        if carrier == Carrier::Caller
+            || self.exchange == Exchange::Star
+            || !Swarm::pays_for(blob.size(), receivers.len())
+        {
+            return carrier;
+        }
+        let mut spreading = locked(&self.spreading);
+        spreading.retain(|_, transfers| {
+            transfers.retain(Transfer::is_running);
+            !transfers.is_empty()
+        });
+        let transfers = spreading.entry(id.slot).or_default();
+        // A write that took too long is repeated.
+        if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {
+            transfers.push_back(self.start_swarm(self.outgoing(blob.clone(), Some(id)), receivers));
+            transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS));
+        }
+        Carrier::Caller
+    }
+
+    fn start_swarm(self: &Arc<Self>, outgoing: Outgoing, receivers: Vec<NodeId>) -> Transfer {
+        let (digest, (reached, watching)) = (outgoing.blob.digest(), watch::channel(BTreeSet::new()));
+        let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
+        let transfers = self.clone();
+        let task = self.relay.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = transfers.timers.transfer(None, idle, transfers.swarm(&outgoing, &receivers, reached)) => {}
+                () = transfers.obsolete(&outgoing) => {}
+            }
+        });
+        Transfer { digest, reached: watching, task }
+    }
+
+    async fn swarm(
+        self: &Arc<Self>,
+        outgoing: &Outgoing,
+        receivers: &[NodeId],
+        reached: watch::Sender<BTreeSet<NodeId>>,
+    ) {
+        let turns =
+            outgoing.blob.manifest().map(|manifest| Mutex::new(Turns::new(manifest, receivers.len())));
+        let places =
+            Semaphore::new(self.exchange.given_at_once().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS));
+        let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
+        let serve = async |receiver: NodeId| {
+            // Keeps older checkpoints from going first to a receiver that returns.
+            let _queued =
+                outgoing.subject.write.map(|write| self.enqueue(receiver, write, outgoing.blob.size()));
+            let holding = self.offer(receiver, outgoing).await;
+            unanswered.send_modify(|count| *count -= 1);
+            match (holding, &turns) {
+                (Ok(Holding::Stored | Holding::Nothing), _) => return,
+                (Ok(Holding::Missing { chunks, has_base }), Some(turns)) => {
+                    locked(turns).misses(receiver, chunks.into_iter().flatten().collect(), has_base);
+                    // A node that has not answered cannot be relayed to.
+                    let mut unanswered = unanswered.subscribe();
+                    let _ =
+                        timeout(OFFER_GRACE.max(begun.elapsed()), unanswered.wait_for(|count| *count == 0))
+                            .await;
+                    let _place = places.acquire().await;
+                    let lanes = if outgoing.blob.size() < PIPELINED_BYTES { 1 } else { 2 };
+                    join_all((0..lanes).map(|_| self.give(receiver, outgoing, turns))).await;
+                }
+                _ => {}
+            }
+            self.push(receiver, outgoing, true, RETRY_PAUSE).await;
+        };
+        let served = receivers.iter().map(async |receiver| {
+            serve(*receiver).await;
+            reached.send_modify(|reached| reached.extend([receiver]));
+        });
+        join_all(served).await;
+    }
+
+    /// Sends pieces to `receiver`, one after the other, until none is left for it.
+    async fn give(&self, receiver: NodeId, outgoing: &Outgoing, turns: &Mutex<Turns<'_>>) {
+        loop {
+            let Some(turn) = locked(turns).next(receiver) else { return };
+            let to = (receiver, turn.relay_to.clone());
+            if self.send_piece(to, outgoing, turn.chunks.clone(), turn.has_base).await.is_err() {
+                locked(turns).failed(receiver, &turn);
+            }
+        }
+    }
+}
+
+/// The pieces that are being relayed to one node.
+#[derive(Clone)]
+struct Lane {
+    waiting: Arc<Semaphore>,
+    /// Held by the piece that is being sent.
+    sending: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Default for Lane {
+    fn default() -> Self {
+        Self { waiting: Arc::new(Semaphore::new(MAX_WAITING)), sending: Arc::default() }
+    }
+}
+
+/// How the pieces of one blob have arrived.
+#[derive(Debug, Clone, Copy)]
+struct Pace {
+    digest: Digest,
+    last: Instant,
+    longest_gap: Duration,
+    pieces: u64,
+}
+
+/// A receiver's part in swarms.
+pub(super) struct Relay {
+    lanes: Mutex<BTreeMap<NodeId, Lane>>,
+    sending: Arc<Semaphore>,
+    /// When this node last answered each sender. The next piece shows how fast the link from there is.
+    answered: Mutex<BTreeMap<NodeId, Instant>>,
+    paces: Mutex<VecDeque<Pace>>,
+    /// `None` once it is closed.
+    background: Mutex<Option<JoinSet<()>>>,
+}
+
+impl Default for Relay {
+    fn default() -> Self {
+        Self {
+            lanes: Mutex::default(),
+            sending: Arc::new(Semaphore::new(MAX_AT_ONCE)),
+            answered: Mutex::default(),
+            paces: Mutex::default(),
+            background: Mutex::new(Some(JoinSet::new())),
+        }
+    }
+}
+
+impl Relay {
+    pub(super) fn close(&self) {
+        drop(locked(&self.background).take());
+    }
+
+    /// Runs `task`, unless this is closed.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<AbortHandle> {
+        let mut background = locked(&self.background);
+        let running = background.as_mut()?;
+        while running.try_join_next().is_some() {}
+        Some(running.spawn(task))
+    }
+
+    pub(super) fn answered(&self, sender: NodeId) {
+        locked(&self.answered).insert(sender, Instant::now());
+    }
+
+    /// How long the response to the piece that has just arrived from `sender` waits for its relay.
+    pub(super) fn patience(&self, sender: NodeId) -> Duration {
+        let took = locked(&self.answered).get(&sender).map(Instant::elapsed).unwrap_or_default();
+        MAX_TURN.max(took * MAX_RELAY_SLOWDOWN)
+    }
+
+    pub(super) fn arrived(&self, digest: Digest) {
+        let (mut paces, now) = (locked(&self.paces), Instant::now());
+        let known = paces.iter().position(|pace| pace.digest == digest).and_then(|at| paces.remove(at));
+        let (longest_gap, pieces) =
+            known.map_or_else(Default::default, |pace| (pace.longest_gap.max(now - pace.last), pace.pieces));
+        paces.push_front(Pace { digest, last: now, longest_gap, pieces: pieces + 1 });
+        paces.truncate(PACES_REMEMBERED);
+    }
+
+    /// Waits until the blob `digest` is complete, or no more pieces of it arrive.
+    pub(super) async fn at_rest(&self, transfers: &Transfers, digest: Digest) {
+        let pace = || {
+            let paces = locked(&self.paces);
+            paces
+                .iter()
+                .find(|pace| pace.digest == digest)
+                .map_or_else(Default::default, |pace| (pace.pieces, pace.longest_gap))
+        };
+        let blobs = transfers.blobs();
+        while !blobs.holds(digest) {
+            let (pieces, longest_gap): (u64, Duration) = pace();
+            let next_piece = blobs.until(|| (pace().0 != pieces || blobs.holds(digest)).then_some(()));
+            let rest = AT_REST_AFTER.max(2 * longest_gap);
+            // The progress may be that of a slow third node, so it counts only within the pace seen so far.
+            let limit = if longest_gap.is_zero() { stall_timeout(0) } else { rest * 2 };
+            if !matches!(timeout(limit, transfers.timers.transfer(None, rest, next_piece)).await, Ok(Ok(())))
+            {
+                return;
+            }
+        }
+    }
+
+    /// Sends a piece to the nodes that it names. The future ends when the first of them has it, or none will.
+    pub(super) fn pass_on(
+        &self,
+        transfers: &Transfers,
+        mut piece: Piece,
+        body: Bytes,
+    ) -> impl Future<Output = ()> + Send + use<> {
+        let receivers = std::mem::take(&mut piece.relay_to);
+        let (passed, mut first) = mpsc::channel(1);
+        if !receivers.is_empty() {
+            let frame = Frame::new(wire::BLOB_PIECE, wire::encode(&piece)).with_segment(body);
+            let peers = transfers.transport.peers();
+            for receiver in receivers.into_iter().filter(|receiver| peers.contains(receiver)) {
+                self.relay_to(receiver, transfers, frame.clone(), passed.clone());
+            }
+        }
+        async move {
+            drop(passed);
+            first.recv().await;
+        }
+    }
+
+    fn relay_to(&self, receiver: NodeId, transfers: &Transfers, frame: Frame, passed: mpsc::Sender<()>) {
+        let Lane { waiting, sending } = locked(&self.lanes).entry(receiver).or_default().clone();
+        let Ok(place) = waiting.try_acquire_owned() else { return };
+        let (all_sending, transport, class) =
+            (self.sending.clone(), transfers.transport.clone(), transfers.classes.bulk);
+        self.spawn(async move {
+            let _one_after_another = sending.lock().await;
+            let turn = all_sending.acquire().await;
+            let mut sent = transport.request(receiver, class, frame);
+            let in_time = timeout(MAX_TURN, &mut sent).await;
+            drop(turn);
+            let sent = match in_time {
+                Ok(sent) => sent,
+                Err(_) => sent.await,
+            };
+            // The sender pushes what does not arrive.
+            if sent.is_ok() {
+                let _ = passed.try_send(());
+            }
+            drop(place);
+        });
+    }
+}

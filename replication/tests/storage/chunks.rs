@@ -1,0 +1,259 @@
+//! Checkpoints of several chunks: power loss, full disks, garbage collection and damage.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use replication::conformance::{parameters, until};
+use replication::{
+    Checkpoint, Metadata, NodeId, Payload, PinnedBlob, Query, Slot, StorageError, StoreConfig, StoreError,
+    UploadError,
+};
+use tokio::time::sleep;
+
+use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local, raft};
+use super::power::cut_everywhere_with;
+use super::restart::id;
+
+/// Bytes that all rounds have in common, and bytes that each has of its own.
+const FROZEN_BYTES: usize = 192 * 1024;
+const TRAINED_BYTES: usize = 128 * 1024;
+
+const RETAINED: usize = 2;
+
+/// Longer than a replica keeps the chunks of a write that nobody has committed.
+const GRACE: Duration = Duration::from_secs(11 * 60);
+
+fn value(round: u64) -> Bytes {
+    [parameters(0, FROZEN_BYTES), parameters(round, TRAINED_BYTES)].concat().into()
+}
+
+fn replicated() -> [StoreConfig; 4] {
+    [raft(Payload::Digest), gossip(), backup(), ledger()].map(|backend| backend.retaining(RETAINED))
+}
+
+/// A group that has written `rounds` rounds, and its leader.
+async fn written(backend: &StoreConfig, rounds: u64) -> (Group, NodeId) {
+    println!("with {}", backend.settings.name());
+    let mut group = Group::start(backend, 1, fresh_disks(backend)).await;
+    group.value = value;
+    for _ in 0..rounds {
+        group.write_next().await.unwrap().unwrap();
+    }
+    let leader = group.epoch().await.unwrap().node;
+    (group, leader)
+}
+
+async fn read(blob: &PinnedBlob) -> Result<Vec<u8>, StoreError> {
+    Ok(blob.read(0..blob.size()).try_collect::<Vec<_>>().await?.concat())
+}
+
+/// Four rounds, so that the last one reuses the space of the first.
+async fn survives_power_loss(backend: StoreConfig, victims: &[u64]) {
+    for victim in victims {
+        let points =
+            cut_everywhere_with(backend.clone().retaining(RETAINED), NodeId(*victim), 4, value).await;
+        assert!(points > 60, "{points} points");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_node_keeps_its_chunks_wherever_power_fails() {
+    survives_power_loss(local(), &[1]).await;
+    let alone = StoreConfig { nodes: [NodeId(1)].into(), ..raft(Payload::Digest) };
+    survives_power_loss(alone.clone(), &[1]).await;
+    survives_power_loss(
+        StoreConfig { settings: alone.settings.with_payload(Payload::Inline), ..alone },
+        &[1],
+    )
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn raft_keeps_its_chunks_wherever_power_fails() {
+    survives_power_loss(raft(Payload::Digest), &[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn gossip_keeps_its_chunks_wherever_power_fails() {
+    survives_power_loss(gossip(), &[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_primary_and_its_backup_keep_their_chunks_wherever_power_fails() {
+    survives_power_loss(backup(), &[1, 2]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_ledger_keeps_its_chunks_wherever_power_fails() {
+    survives_power_loss(ledger(), &[1]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_chunk_file_holds_common_chunks_once_and_does_not_grow_with_the_rounds() {
+    for backend in replicated() {
+        let (group, _) = written(&backend, 0).await;
+        for _ in 0..30 {
+            group.write_next().await.unwrap().unwrap();
+            sleep(Duration::from_secs(1)).await;
+        }
+        for (node, disk) in &group.disks {
+            let bytes = disk.chunks().len();
+            assert!(bytes <= FROZEN_BYTES + (RETAINED + 2) * TRAINED_BYTES, "node {node}: {bytes} bytes");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
+    for backend in replicated() {
+        let (group, leader) = written(&backend, 1).await;
+        let store = &group.members[&leader];
+        let first = store.open(Query::Newest(Slot::Global)).await.unwrap().unwrap();
+        for _ in 0..3 * RETAINED {
+            group.write_next().await.unwrap().unwrap();
+            sleep(Duration::from_secs(10)).await;
+        }
+        assert_eq!(store.get(first.id()).await.unwrap(), None);
+        assert!(read(first.blob()).await.unwrap() == value(1));
+        drop(first);
+        let retained_bytes = (FROZEN_BYTES + RETAINED * TRAINED_BYTES) as u64;
+        until("its chunks to be freed", || store.blobs().total_bytes() == retained_bytes).await;
+    }
+}
+
+/// The upload finds its chunks in the store and does not write them. Then their only checkpoint is dropped.
+#[tokio::test(start_paused = true)]
+async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint() {
+    for backend in replicated() {
+        let (mut group, leader) = written(&backend, 0).await;
+        let (store, epoch) = (group.members[&leader].clone(), group.epoch().await.unwrap());
+        let upload = async |bytes: Bytes| {
+            let mut upload = store.blobs().upload_file();
+            upload.write(&bytes).await.unwrap();
+            upload
+        };
+        let commit = async |round, blob| {
+            let checkpoint = Checkpoint::pinned(id(epoch, round), blob, Metadata::new());
+            store.commit(checkpoint, replication::Carrier::Store).await.unwrap()
+        };
+        group.value = |round| parameters(round % 5, 3_000_000);
+        commit(1, upload((group.value)(1)).await.finish().await.unwrap()).await;
+        let again = upload((group.value)(6)).await;
+        for round in 2..6 {
+            commit(round, upload((group.value)(round)).await.finish().await.unwrap()).await;
+            sleep(Duration::from_secs(10)).await;
+        }
+        commit(6, again.finish().await.unwrap()).await;
+        let value = group.value;
+        let mut group = Group::start(&backend, 2, group.power_off(0).await).await;
+        group.value = value;
+        goes_on(&group, 6, "after the collection").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_that_is_aborted_or_cut_off_by_a_power_loss_leaves_nothing() {
+    let backend = local();
+    let (group, leader) = written(&backend, 1).await;
+    let (blobs, before) = (group.members[&leader].blobs().clone(), group.disks[&leader].chunks().len());
+    let begin = async || {
+        let mut upload = blobs.upload_file();
+        upload.write(&parameters(7, 20_000_000)).await.unwrap();
+        sleep(Duration::from_secs(10)).await;
+        assert!(group.disks[&leader].chunks().len() > 10_000_000, "it is streamed to the disk");
+        upload
+    };
+    drop(begin().await);
+    until("the space to be freed", || group.disks[&leader].chunks().len() == before).await;
+
+    let _unfinished = begin().await;
+    let mut group = Group::start(&backend, 2, group.power_off(1).await).await;
+    group.value = value;
+    sleep(GRACE).await;
+    assert_eq!(group.disks[&leader].chunks().len(), before);
+    goes_on(&group, 1, "after the power loss").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_disk_refuses_chunks_and_takes_them_once_there_is_room() {
+    for backend in replicated() {
+        let (group, leader) = written(&backend, 1).await;
+        group.disks[&leader].fill();
+        let mut upload = group.members[&leader].blobs().upload_file();
+        let uploaded = async {
+            upload.write(&parameters(7, 5_000_000)).await?;
+            upload.finish().await
+        };
+        assert!(matches!(uploaded.await, Err(UploadError::Storage(StorageError::Full { .. }))));
+        assert!(matches!(group.write_next().await, Some(Err(StoreError::DiskFull { .. }))));
+        group.disks[&leader].make_room();
+
+        // Now the replicas are full, so nothing may be acknowledged.
+        group.disks.iter().filter(|(node, _)| **node != leader).for_each(|(_, disk)| disk.fill());
+        match (backend.settings.name(), group.write_next().await) {
+            ("raft" | "ledger", failed) => {
+                assert!(matches!(failed, Some(Err(StoreError::DiskFull { .. }))), "{failed:?}")
+            }
+            (_, failed) => assert!(!matches!(failed, Some(Ok(_)))),
+        }
+        group.disks.values().for_each(|disk| disk.make_room());
+        sleep(Duration::from_secs(30)).await;
+        let acknowledged = group.write_next().await.unwrap().unwrap().id.round;
+        let mut group = Group::start(&backend, 2, group.power_off(0).await).await;
+        group.value = value;
+        goes_on(&group, acknowledged, "after the full disk").await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_damaged_chunk_is_fetched_from_a_peer_when_it_is_read() {
+    for backend in replicated() {
+        let (group, leader) = written(&backend, 1).await;
+        group.disks[&leader].flip_chunk_bit(100_000);
+        let latest = group.members[&leader].latest().await.unwrap().unwrap();
+        assert!(*latest.parameters() == value(1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_scrub_repairs_a_chunk_that_nobody_reads() {
+    for backend in replicated() {
+        let (mut group, leader) = written(&backend, 1).await;
+        let blob =
+            group.members[&leader].open(Query::Newest(Slot::Global)).await.unwrap().unwrap().into_blob();
+        group.disks[&leader].flip_chunk_bit(100_000);
+        sleep(Duration::from_secs(6 * 60)).await;
+        for node in backend.nodes.iter().filter(|node| **node != leader) {
+            group.crash(*node).await;
+        }
+        assert!(read(&blob).await.unwrap() == value(1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_bytes_are_never_served() {
+    let (group, leader) = written(&local(), 1).await;
+    group.disks[&leader].flip_chunk_bit(100_000);
+    assert!(group.members[&leader].latest().await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_does_not_build_on_damaged_chunks() {
+    for backend in replicated() {
+        let (mut group, leader) = written(&backend, 1).await;
+        sleep(Duration::from_secs(10)).await;
+        let first = group.members[&leader].open(Query::Newest(Slot::Global)).await.unwrap().unwrap();
+        let frozen = &value(0)[100_000..100_032];
+        for disk in group.disks.values() {
+            if let Some(offset) = disk.chunks().windows(frozen.len()).position(|bytes| bytes == frozen) {
+                disk.flip_chunk_bit(offset);
+            }
+        }
+        let second = Checkpoint::new(id(first.id().epoch, 2), value(2), Metadata::new());
+        group.members[&leader].put(second).await.unwrap();
+        group.crash(leader).await;
+        let successor = group.epoch().await.unwrap().node;
+        assert!(*group.members[&successor].latest().await.unwrap().unwrap().parameters() == value(2));
+    }
+}
