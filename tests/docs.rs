@@ -13,7 +13,7 @@ fn source(named: &[&str]) -> (PathBuf, String) {
         "storage" | "simulation" | "transport" | "raft" | "gossip" | "backup" | "detectors" => {
             "replication/tests"
         }
-        "serve" => "workloads/tests/serve",
+        "serve" => "daemon/tests/serve",
         "suite" => "tests",
         _ => panic!("a document names a test of {binary}, which is none of the test binaries it knows"),
     };

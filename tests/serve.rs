@@ -115,7 +115,7 @@ fn two_wiped_hosts_wait_for_the_recovery_that_they_name() {
         fs::remove_dir_all(hosts.dir.path().join(node.to_string())).unwrap();
         hosts.start(node, &[])
     });
-    hosts.reads(1, 503, "restart node 3 once with `harness serve --recover`");
+    hosts.reads(1, 503, "restart node 3 once with `serve --recover`");
 
     kill_process(Pid::from_raw(wiped[0].child().id() as i32).unwrap(), Signal::TERM).unwrap();
     assert!(wait_for("a waiting host to end", || wiped[0].child().try_wait().unwrap()).success());

@@ -75,6 +75,7 @@ fn no_modules_at_the_top_of_a_crate_import_each_other_in_a_circle() {
         ("runner/src", "run", "progress"),
         ("report/src", "load", "study"),
         ("src", "cmd", "cli"),
+        ("../daemon/src", "cluster", "jobs"),
         ("../workloads/src", "leaderboard", "keyvalue"),
         ("../replication/src", "backend", "raft"),
     ] {

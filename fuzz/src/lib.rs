@@ -25,7 +25,7 @@ mod texts;
 pub type Target = fn(&[u8]) -> bool;
 
 /// Every target by its name, which is that of its folder in `corpus/`.
-pub const TARGETS: [(&str, Target); 22] = [
+pub const TARGETS: [(&str, Target); 23] = [
     ("frame", planes::frame),
     ("replication_plane", planes::replication),
     ("gossip_state", planes::gossip),
@@ -42,6 +42,7 @@ pub const TARGETS: [(&str, Target); 22] = [
     ("tables", results::tables),
     ("inventory_ini", texts::inventory_ini),
     ("inventory_yaml", texts::inventory_yaml),
+    ("cluster_file", texts::cluster_file),
     ("experiment", texts::experiment),
     ("link", texts::link),
     ("words", texts::words),

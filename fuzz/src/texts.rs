@@ -23,6 +23,14 @@ fn text(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok()
 }
 
+/// What is accepted is written as a file that says the same.
+pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
+    use checkpoint_store::cluster::ClusterFile;
+    let Some(Ok(file)) = text(bytes).map(ClusterFile::parse) else { return false };
+    assert_eq!(ClusterFile::parse(&file.text()).map(|again| again.text()), Ok(file.text()));
+    true
+}
+
 pub(crate) fn inventory_ini(bytes: &[u8]) -> bool {
     text(bytes).is_some_and(|text| inventory(text, false))
 }

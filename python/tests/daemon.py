@@ -1,225 +1,261 @@
-"""A stand-in for `harness serve`: the same interface, one host, everything in memory."""
+"""Real daemons on loopback for the tests, and a TCP proxy that injects faults between a client and its daemon."""
 
 from __future__ import annotations
 
-import hashlib
+import atexit
+import functools
+import itertools
 import json
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
 import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+import unittest
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs, urlsplit
+from unittest.mock import patch
+from urllib.parse import urlsplit
 
-LIMIT_BYTES = 1 << 20
+from checkpoint_store import NotLeader, Store, Unavailable
+
+BINARY = Path(os.environ.get("CHECKPOINT_STORE_BIN") or Path(__file__).parents[2] / "target/debug/checkpoint-store").absolute()
+TIMEOUT_S = 60.0
+PORT = 9465
+
+_addresses = itertools.count(1)
+_jobs = itertools.count(1)
 
 
-class Daemon:
-    """Node 1 of a cluster whose other nodes exist by name only. `failures` are answered before anything else is."""
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {TIMEOUT_S} s for {what}")
+        time.sleep(0.02)
 
-    def __init__(self, port: int = 0) -> None:
-        self.leader: tuple[int, int] | None = None
-        self.checkpoints: dict[str, tuple[int, str, bytes]] = {}
-        # By job: the checkpoint before the newest. And the (job, round) of all that were put as folders.
-        self.previous: dict[str, tuple[int, str, bytes]] = {}
-        self.folders: set[tuple[str, int]] = set()
-        # For the next checkpoints that are read: after how many bytes the body stops, and for how long (None: for good).
-        self.interruptions: list[tuple[int, float | None]] = []
-        self.failures: list[tuple[int, str]] = []
-        self.requests: list[str] = []
-        # Answers GET /v1/progress; None stands for a 404.
-        self.progress: Callable[[], int | None] = lambda: 0
-        # How long the next requests wait before they are handled, and the pause before each MiB of a body is read.
-        self.delays_s: list[float] = []
-        self.read_pause_s = 0.0
-        self.limit_bytes = LIMIT_BYTES
-        self.changed = threading.Condition()
-        self._counter = 0
-        self._server = _Server(("127.0.0.1", port), _Handler)
-        self._server.daemon_of_tests = self
-        self.port: int = self._server.server_address[1]
-        self.url = f"http://127.0.0.1:{self.port}"
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(0.01,), daemon=True)
-        self._thread.start()
+
+def stop(process: subprocess.Popen[Any]) -> None:
+    """SIGKILL, and close the pipes."""
+    with process:
+        process.kill()
+
+
+class Cluster:
+    """Daemons numbered from 1, each on a loopback address that no other test process uses."""
+
+    def __init__(self, size: int, unix: bool = False) -> None:
+        if not BINARY.exists():
+            raise FileNotFoundError(f"{BINARY} is missing: run `cargo build -p checkpoint-store`, or set CHECKPOINT_STORE_BIN")
+        self._temporary = tempfile.TemporaryDirectory()
+        self.folder = Path(self._temporary.name)
+        self.nodes = range(1, size + 1)
+        high, low = divmod(os.getpid(), 256)
+        self._hosts = [f"127.{128 + high % 127}.{low}.{next(_addresses)}" for _ in self.nodes]
+        self._unix = unix
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        try:
+            subprocess.run([BINARY, "cluster", *self._hosts], cwd=self.folder, check=True, stdout=subprocess.DEVNULL)
+            # Each daemon rewrites its cluster file.
+            for node in self.nodes:
+                shutil.copy(self.folder / "cluster.toml", self.folder / f"cluster-{node}.toml")
+            self.start(*self.nodes)
+        except BaseException:
+            self.close()
+            raise
+
+    def url(self, node: int = 1) -> str:
+        return f"unix:{self.folder}/{node}.sock" if self._unix else f"http://{self._hosts[node - 1]}:{PORT}"
+
+    def store(self, job: str, node: int = 1) -> Store:
+        return Store(job, self.url(node), TIMEOUT_S)
+
+    def rounds(self, job: str, node: int = 1) -> list[int]:
+        return [entry.round for entry in self.store(job, node).history()]
+
+    def start(self, *nodes: int, wait: bool = True) -> None:
+        for node in nodes:
+            command = [str(BINARY), "serve", "--cluster", f"cluster-{node}.toml", "--node", str(node), "--store", f"store-{node}"]
+            command += ["--listen", self.url(node).removeprefix("http://")]
+            with self._log(node).open("wb") as log:
+                self._processes[node] = subprocess.Popen(command, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        for node in nodes if wait else ():
+            wait_until(functools.partial(self._is_ready, node), f"node {node} to be ready")
+
+    def kill(self, node: int) -> None:
+        stop(self._processes[node])
 
     def elect(self, node: int) -> None:
-        """Begin an epoch of `node`."""
-        with self.changed:
-            self._counter += 1
-            self.leader = (self._counter, node)
-            self.changed.notify_all()
+        """Make `node` the leader, and wait until all nodes know."""
+        leader = self.store("any", node).lead()
+        wait_until(lambda: all(self.store("any", other).leader().epoch == leader.epoch for other in self.nodes), f"node {node} to lead")
 
-    def stop(self) -> None:
-        """End it, and connections with it."""
-        self._server.shutdown()
-        self._server.server_close()
-        with self.changed:
-            self._server.stopped = True
-            self.changed.notify_all()
-        self._thread.join()
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Keep checkpoints of another job moving from node 1 to the others, so that its progress counter grows."""
+        done, store = threading.Event(), self.store("busy")
 
-    def wait_for_request(self, text: str) -> None:
-        """Wait until somebody has asked for `text`."""
-        with self.changed:
-            assert self.changed.wait_for(lambda: any(text in request for request in self.requests), 10)
+        def write() -> None:
+            while not done.wait(0.05):
+                with suppress(Unavailable, NotLeader):
+                    store.put("next", os.urandom(300_000))
 
-    def leadership(self) -> dict[str, Any]:
-        if self.leader is None:
-            return {"epoch": None, "node": None, "here": False}
-        counter, node = self.leader
-        return {"epoch": f"{counter}@{node}", "node": node, "here": node == 1}
+        writer = threading.Thread(target=write)
+        writer.start()
+        try:
+            yield
+        finally:
+            done.set()
+            writer.join()
+
+    def close(self) -> None:
+        for node in self._processes:
+            self.kill(node)
+        self._temporary.cleanup()
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _log(self, node: int) -> Path:
+        return self.folder / f"{node}.log"
+
+    def _is_ready(self, node: int) -> bool:
+        log = self._log(node).read_text()
+        assert self._processes[node].poll() is None, f"node {node} has exited:\n{log}"
+        return "ready for jobs" in log
 
 
-class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-    block_on_close = False
-    daemon_of_tests: Daemon
-    stopped = False
+@functools.cache
+def shared_cluster() -> Cluster:
+    """Three nodes for all tests that kill none."""
+    cluster = Cluster(3)
+    atexit.register(cluster.close)
+    return cluster
 
 
-class _Handler(BaseHTTPRequestHandler):
-    server: _Server
-    protocol_version = "HTTP/1.1"
-    disable_nagle_algorithm = True
+class Proxy:
+    """Forwards connections to a daemon. The client sends one request per connection.
 
-    def log_message(self, format: str, *args: Any) -> None:
-        pass
+    Each request, except polls for progress, consumes the first entry of each of the lists of faults.
+    """
 
-    def handle(self) -> None:
-        # The client may have timed out.
-        with suppress(ConnectionError):
-            super().handle()
+    def __init__(self, url: str) -> None:
+        self.requests: list[str] = []
+        # How long a request is held back.
+        self.delays_s: list[float] = []
+        # Status and code of errors that a test cannot provoke in the daemon, such as a full disk. The request is not forwarded.
+        self.refusals: list[tuple[int, str]] = []
+        # After how many bytes the body of a response stops, and for how long. None drops the connection; at 0, with the headers.
+        self.cuts: list[tuple[int, float | None]] = []
+        # Says whether a poll for progress gets through.
+        self.passes_poll: Callable[[], bool] = lambda: True
+        # While this is cleared, uploads are held back.
+        self.uploads = threading.Event()
+        self.uploads.set()
+        parts = urlsplit(url)
+        self._target = (parts.hostname, parts.port)
+        self._closed = threading.Event()
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, daemon=True).start()
 
-    def _handle(self) -> None:
-        daemon = self.server.daemon_of_tests
-        url = urlsplit(self.path)
-        with daemon.changed:
-            daemon.requests.append(f"{self.command} {self.path}")
-            daemon.changed.notify_all()
-        if url.path == "/v1/progress":
-            counter = daemon.progress()
-            if counter is None:
-                return self._answer(404, b"")
-            return self._answer(200, json.dumps({"progress": counter}).encode())
-        with daemon.changed:
-            if daemon.delays_s:
-                daemon.changed.wait_for(lambda: self.server.stopped, daemon.delays_s.pop(0))
-            if daemon.failures:
-                status, code = daemon.failures.pop(0)
-                return self._refuse(status, code)
-        length = int(self.headers.get("content-length", 0))
-        if length > daemon.limit_bytes:
-            return self._refuse(413, "too_large")
-        pieces = []
-        for start in range(0, length, 1 << 20):
-            time.sleep(daemon.read_pause_s)
-            pieces.append(self.rfile.read(min(1 << 20, length - start)))
-        body = b"".join(pieces)
-        if len(body) < length:
-            raise ConnectionAbortedError
-        parts = url.path.split("/")[2:]
-        answer: dict[tuple[str, ...], Callable[[], None]] = {
-            ("GET", "leader"): self._follow if url.query else self._say_who_leads,
-            ("POST", "leader", "claim"): lambda: self._elect(1),
-            ("POST", "leader", "step-down"): lambda: self._step_down(json.loads(body)),
-        }
-        if parts[0] == "jobs" and self.command == "GET":
-            return self._read(parts[1], parts[-1])
-        if parts[0] == "jobs":
-            with daemon.changed:
-                return self._job(parts[1], parts[-1], parse_qs(url.query).get("epoch", [""])[0], body)
-        answer[(self.command, *parts)]()
+    def count(self, start: str) -> int:
+        return sum(request.startswith(start) for request in self.requests)
 
-    do_GET = do_PUT = do_POST = do_DELETE = _handle
+    def close(self) -> None:
+        self._closed.set()
+        self.uploads.set()
+        self._listener.shutdown(socket.SHUT_RDWR)
 
-    def _read(self, job: str, round_name: str) -> None:
-        daemon = self.server.daemon_of_tests
-        with daemon.changed:
-            retained = [kept[job] for kept in (daemon.checkpoints, daemon.previous) if job in kept]
-        described = [
-            {
-                "job": job,
-                "round": round,
-                "epoch": epoch,
-                "digest": hashlib.sha256(data).hexdigest(),
-                "bytes": len(data),
-                "folder": (job, round) in daemon.folders,
-                "holders": [],
-            }
-            for round, epoch, data in retained
-        ]
-        if round_name == "checkpoints":
-            return self._answer(200, json.dumps(described).encode())
-        for entry, (round, _, data) in zip(described, retained):
-            if round_name in ("latest", str(round)):
-                headers = {f"checkpoint-{name}": str(entry[name]) for name in ("round", "epoch", "digest")}
-                headers["content-type"] = "application/x-tar" if entry["folder"] else "application/octet-stream"
-                return self._answer(200, data, headers, *(daemon.interruptions.pop(0) if daemon.interruptions else (0, 0.0)))
-        self._refuse(404, "no_checkpoint")
+    def _accept(self) -> None:
+        with self._listener, suppress(OSError):
+            while True:
+                threading.Thread(target=self._serve, args=(self._listener.accept()[0],), daemon=True).start()
 
-    def _job(self, job: str, round_name: str, epoch: str, body: bytes) -> None:
-        daemon = self.server.daemon_of_tests
-        saved = daemon.checkpoints.get(job)
-        leadership = daemon.leadership()
-        if not leadership["here"] or (self.command == "PUT" and epoch != leadership["epoch"]):
-            return self._refuse(409, "not_leader", leader=leadership)
-        if self.command == "DELETE":
-            daemon.checkpoints.pop(job, None)
-            daemon.previous.pop(job, None)
-            return self._answer(204, b"")
-        write = (int(round_name), epoch, body)
-        if saved is not None and write != saved and write[0] <= saved[0]:
-            return self._refuse(409, "old_round", newest=saved[0])
-        if saved is not None and write != saved:
-            daemon.previous[job] = saved
-        if self.headers["content-type"] == "application/x-tar":
-            daemon.folders.add((job, write[0]))
-        daemon.checkpoints[job] = write
-        self._answer(200, json.dumps({"job": job, "round": write[0], "holders": [1, 2, 3]}).encode())
+    def _serve(self, client: socket.socket) -> None:
+        with client, suppress(OSError):
+            request = _head(client)
+            line = request.partition(b" HTTP/")[0].decode()
+            self.requests.append(line)
+            cut = None
+            if line == "GET /v1/progress":
+                if not self.passes_poll():
+                    return
+            else:
+                if line.startswith("PUT"):
+                    self.uploads.wait()
+                if self._closed.wait(self.delays_s.pop(0) if self.delays_s else 0):
+                    return
+                if self.refusals:
+                    status, code = self.refusals.pop(0)
+                    body = json.dumps({"error": code, "reason": f"because of {code}"}).encode()
+                    return client.sendall(b"HTTP/1.1 %d Refused\r\ncontent-length: %d\r\n\r\n%s" % (status, len(body), body))
+                cut = self.cuts.pop(0) if self.cuts else None
+            with socket.create_connection(self._target) as daemon:
+                for sock in (client, daemon):
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                daemon.sendall(request)
+                upload = threading.Thread(target=_pipe, args=(client, daemon), daemon=True)
+                upload.start()
+                try:
+                    self._respond(daemon, client, cut)
+                finally:
+                    with suppress(OSError):
+                        client.shutdown(socket.SHUT_RDWR)
+                    upload.join()
 
-    def _elect(self, node: int) -> None:
-        self.server.daemon_of_tests.elect(node)
-        self._say_who_leads()
+    def _respond(self, daemon: socket.socket, client: socket.socket, cut: tuple[int, float | None] | None) -> None:
+        if cut is not None:
+            response = _head(daemon)
+            if cut == (0, None):
+                return
+            end = response.index(b"\r\n\r\n") + 4 + cut[0]
+            while len(response) < end and (piece := daemon.recv(1 << 16)):
+                response += piece
+            client.sendall(response[:end])
+            if cut[1] is None or self._closed.wait(cut[1]):
+                return
+            client.sendall(response[end:])
+        _pipe(daemon, client)
 
-    def _step_down(self, request: dict[str, int]) -> None:
-        if not self.server.daemon_of_tests.leadership()["here"]:
-            return self._refuse(409, "not_leader")
-        self._elect(request.get("to", 2))
 
-    def _say_who_leads(self) -> None:
-        self._answer(200, json.dumps(self.server.daemon_of_tests.leadership()).encode())
+def _head(sock: socket.socket) -> bytes:
+    """Receive at least the headers of a message."""
+    received = b""
+    while b"\r\n\r\n" not in received:
+        if not (piece := sock.recv(1 << 16)):
+            raise ConnectionResetError
+        received += piece
+    return received
 
-    def _follow(self) -> None:
-        self.send_response(200)
-        self.send_header("transfer-encoding", "chunked")
-        self.end_headers()
-        daemon, said = self.server.daemon_of_tests, None
-        with daemon.changed:
-            while not self.server.stopped:
-                if daemon.leadership() != said:
-                    said = daemon.leadership()
-                    line = json.dumps({**said, "a field of later versions": 1}).encode() + b"\n"
-                    self.wfile.write(b"%x\r\n%s\r\n" % (len(line), line))
-                daemon.changed.wait()
-        self.close_connection = True
 
-    def _refuse(self, status: int, code: str, **more: Any) -> None:
-        # Like this a refusal may come before the body was read, and ends the connection.
-        self.close_connection = True
-        self._answer(status, json.dumps({"error": code, "reason": f"because of {code}", **more}).encode())
+def _pipe(source: socket.socket, sink: socket.socket) -> None:
+    with suppress(OSError):
+        while piece := source.recv(1 << 16):
+            sink.sendall(piece)
+    with suppress(OSError):
+        sink.shutdown(socket.SHUT_RDWR)
 
-    def _answer(
-        self, status: int, body: bytes, headers: dict[str, str] | None = None, stop_at: int = 0, pause_s: float | None = 0.0
-    ) -> None:
-        self.send_response(status)
-        for name, value in (headers or {}).items():
-            self.send_header(name, value)
-        if status != 204:
-            self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body[:stop_at])
-        if pause_s is None:
-            raise ConnectionAbortedError
-        time.sleep(pause_s)
-        self.wfile.write(body[stop_at:])
+
+class DaemonTest(unittest.TestCase):
+    """`store` is a new job on node 1 of the shared cluster, behind `proxy`."""
+
+    def setUp(self) -> None:
+        self.enterContext(patch("checkpoint_store.transport.RETRY_PAUSE_S", 0.01))
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.cluster = shared_cluster()
+        self.proxy = Proxy(self.cluster.url())
+        self.addCleanup(self.proxy.close)
+        self.job = f"job-{next(_jobs)}"
+        self.store = Store(self.job, self.proxy.url, TIMEOUT_S)
+
+    def latest(self, store: Store | None = None) -> tuple[int, bytes] | None:
+        saved = (store or self.store).latest()
+        return None if saved is None else (saved.round, saved.data)

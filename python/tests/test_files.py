@@ -1,12 +1,10 @@
-"""Files and folders as checkpoints, against a stand-in for the daemon."""
+"""Files and folders as checkpoints."""
 
 from __future__ import annotations
 
 import io
-import itertools
 import os
 import tarfile
-import tempfile
 import time
 import tracemalloc
 import unittest
@@ -14,9 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import patch
 
-from checkpoint_store import Checkpoint, Refused, Store, StoreError, Unavailable, files
-from checkpoint_store.store import _Deadline
-from daemon import Daemon
+from checkpoint_store import Refused, Unavailable, files
+from checkpoint_store.transport import Deadline
+from daemon import DaemonTest
 
 DATA = os.urandom(2 * files.PIECE_BYTES + 1)
 TREE = {"model.bin": DATA, "empty": b"", "nested/größe 1.json": b"{}", f"{'long' * 30}/block": bytes(512)}
@@ -41,28 +39,17 @@ def archive_of(name: str, kind: bytes) -> bytes:
     return buffer.getvalue()
 
 
-class FilesTest(unittest.TestCase):
+class FilesTest(DaemonTest):
     def setUp(self) -> None:
-        patcher = patch("checkpoint_store.store.RETRY_PAUSE_S", 0.01)
-        patcher.start()
-        self.addCleanup(patcher.stop)
-        self.daemon = Daemon()
-        self.addCleanup(self.daemon.stop)
-        temporary = tempfile.TemporaryDirectory()
-        self.addCleanup(temporary.cleanup)
-        self.source = write_tree(Path(temporary.name) / "source", TREE)
+        super().setUp()
+        self.source = write_tree(self.folder / "source", TREE)
         self.file = self.source / "model.bin"
-        self.out = Path(temporary.name) / "out"
+        self.out = self.folder / "out"
         self.out.mkdir()
-        self.store = Store("plates", self.daemon.url, timeout_s=10)
-        self.store.lead()
-
-    def requests(self, start: str) -> int:
-        return sum(request.startswith(start) for request in self.daemon.requests)
 
     def test_a_file_round_trips_and_replaces_the_destination(self) -> None:
         self.store.put(1, self.file)
-        self.assertEqual(self.store.latest(), Checkpoint(1, "1@1", DATA))
+        self.assertEqual(self.latest(), (1, DATA))
         (self.out / "model").write_bytes(b"old")
         self.assertEqual([self.store.download(self.out / "model")], self.store.history())
         self.assertEqual(read_tree(self.out), {"model": DATA})
@@ -88,12 +75,13 @@ class FilesTest(unittest.TestCase):
 
     def test_a_repeated_put_reads_the_path_again(self) -> None:
         for round, path in enumerate((self.file, self.source), 1):
-            self.daemon.failures = [(503, "unavailable")] * 2
+            self.proxy.cuts = [(0, None)] * 2
             self.store.put(round, path)
             # The daemon accepts the same round again only with the same bytes.
             self.store.put(round, path)
-        self.assertEqual(self.requests("PUT"), 8)
-        self.assertEqual(self.daemon.previous["plates"][2], DATA)
+        self.assertEqual(self.proxy.count("PUT"), 8)
+        self.store.download(self.out / "model", round=1)
+        self.assertEqual(read_tree(self.out), {"model": DATA})
 
     def test_a_path_that_cannot_be_stored_fails_before_anything_is_sent(self) -> None:
         with self.assertRaises(FileNotFoundError):
@@ -101,7 +89,7 @@ class FilesTest(unittest.TestCase):
         (self.source / "link").symlink_to(self.file)
         with self.assertRaisesRegex(OSError, "only regular files"):
             self.store.put(1, self.source)
-        self.assertEqual(self.requests("PUT"), 0)
+        self.assertEqual(self.proxy.count("PUT"), 0)
 
     def test_a_file_that_changes_aborts_the_upload(self) -> None:
         read = files.read
@@ -119,17 +107,17 @@ class FilesTest(unittest.TestCase):
     def test_a_download_that_is_cut_off_starts_again(self) -> None:
         self.store.put(1, self.file)
         self.store.put(2, self.source)
-        self.daemon.interruptions = [(1000, None)]
+        self.proxy.cuts = [(1000, None)]
         self.store.download(self.out / "file", round=1)
         # At the border between two entries, a cut looks like the end of the archive.
-        self.daemon.interruptions = [(512, None), (len(DATA), None)]
+        self.proxy.cuts = [(512, None), (len(DATA), None)]
         self.store.download(self.out / "folder")
         self.assertEqual(read_tree(self.out), {"file": DATA} | {f"folder/{name}": data for name, data in TREE.items()})
 
     def test_a_failed_download_leaves_the_destination_as_it_was(self) -> None:
         self.store.put(1, self.file)
         (self.out / "model").write_bytes(b"old")
-        self.store.timeout_s, self.daemon.interruptions = 0.1, [(len(DATA) - 1, None)] * 1000
+        self.store.timeout_s, self.proxy.cuts = 0.1, [(len(DATA) - 1, None)] * 1000
         with self.assertRaises(Unavailable):
             self.store.download(self.out / "model")
         self.assertEqual(os.listdir(self.out), ["model"])
@@ -141,27 +129,27 @@ class FilesTest(unittest.TestCase):
             self.store.download(self.source)
         with self.assertRaises(FileNotFoundError):
             self.store.download(self.out / "missing" / "folder")
-        self.assertEqual(self.requests("GET /v1/jobs"), 2)
+        self.assertEqual(self.proxy.count("GET /v1/jobs"), 2)
         self.assertEqual(read_tree(self.source), TREE)
 
     def test_an_archive_cannot_write_outside_its_folder(self) -> None:
-        self.daemon.folders.add(("plates", 1))
         paths = [(name, tarfile.REGTYPE) for name in ("../../escaped", "a/../../../escaped", str(self.out / "escaped"), ".")]
         for name, kind in paths + [("a", kind) for kind in (tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE)]:
-            self.daemon.checkpoints["plates"] = (1, "1@1", archive_of(name, kind))
-            with self.assertRaisesRegex(StoreError, "not a regular file inside the folder"):
-                self.store.download(self.out / "folder")
+            # The daemon never sends such an archive, so it is unpacked directly.
+            with self.assertRaisesRegex(tarfile.TarError, "not a regular file inside the folder"):
+                files.write(self.out / "folder", [archive_of(name, kind)], folder=True)
             self.assertEqual(os.listdir(self.out), [])
 
     def test_a_stream_that_stalls_outlasts_the_timeout_while_the_daemon_makes_progress(self) -> None:
         self.store.timeout_s = 1
-        self.daemon.progress = itertools.count().__next__
-        self.daemon.limit_bytes, self.daemon.delays_s = 32 << 20, [1.5]
-        os.truncate(self.file, self.daemon.limit_bytes)
+        self.enterContext(self.cluster.busy())
+        self.proxy.delays_s = [1.5]
+        # More than the sockets buffer, so that sending blocks.
+        os.truncate(self.file, 32 << 20)
         self.store.put(1, self.file)
-        self.daemon.interruptions = [(1000, 1.5)]
+        self.proxy.cuts = [(1000, 1.5)]
         self.store.download(self.out / "model")
-        self.assertEqual((self.requests("PUT"), self.requests("GET /v1/jobs")), (1, 1))
+        self.assertEqual((self.proxy.count("PUT"), self.proxy.count("GET /v1/jobs")), (1, 1))
 
     def test_only_a_transfer_that_gets_further_postpones_the_deadline(self) -> None:
         now = [0.0]
@@ -172,7 +160,7 @@ class FilesTest(unittest.TestCase):
                 yield b"x"
 
         with patch.object(time, "monotonic", lambda: now[0]):
-            deadline = _Deadline(60)
+            deadline = Deadline(60)
             for count, left_s in [(3, 60), (3, 30), (1, 20)]:
                 list(deadline.postponed_by(slow(count)))
                 self.assertEqual(deadline.at - now[0], left_s)

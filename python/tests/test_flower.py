@@ -23,7 +23,7 @@ from safetensors.numpy import load
 import checkpoint_store.flower
 from checkpoint_store import NoDaemon, NotLeader, Store, Unavailable
 from checkpoint_store.flower import CannotKeep, OtherJob, Replicated
-from daemon import Daemon
+from daemon import Cluster, DaemonTest, wait_until
 
 NODES = 5
 ROUNDS = 3
@@ -193,24 +193,29 @@ def outcome(result: Result) -> tuple[Any, ...]:
     return (arrays, *(repr(getattr(result, name)) for name in vars(result) if name != "arrays"))
 
 
-class ReplicatedTest(unittest.TestCase):
+class ReplicatedTest(DaemonTest):
     def setUp(self) -> None:
+        super().setUp()
         logging.getLogger("flwr").setLevel(logging.CRITICAL)
         # Messages carry these, and only Flower's own processes set them.
         TaskIdentity.run_id = TaskIdentity.task_id = TaskIdentity.node_id = 1
-        self.daemon = Daemon()
-        self.addCleanup(self.daemon.stop)
+        self.cluster.elect(1)
+        for job in ("job", "job.evaluated"):
+            self.cluster.store(job).forget()
         for change in (
-            patch.dict("os.environ", {"CHECKPOINT_STORE_URL": self.daemon.url}),
+            patch.dict("os.environ", {"CHECKPOINT_STORE_URL": self.proxy.url}),
             # Flower shuffles the nodes, and sums of floats depend on their order.
             patch("random.sample", lambda nodes, count: sorted(nodes)[:count]),
             # Flower collects garbage after some messages, which would take half of the time.
             patch("gc.collect"),
             patch("checkpoint_store.flower.DISK_FULL_PAUSE_S", 0.01),
-            patch("checkpoint_store.store.RETRY_PAUSE_S", 0.01),
         ):
             change.start()
             self.addCleanup(change.stop)
+
+    def newest(self, job: str) -> int:
+        """The newest stored round, or 0."""
+        return max((entry.round for entry in self.cluster.store(job).history()), default=0)
 
     def start(self, one: Strategy | Replicated, nodes: Grid, rounds: int = ROUNDS, arrays: Any = None) -> Result:
         """What an app does, the same with and without a store."""
@@ -250,10 +255,12 @@ class ReplicatedTest(unittest.TestCase):
         for name in ("FedAvg", "FedAvgM", "FedAdam"):
             large = ArrayRecord({"weight": Array(np.ones(20_000))})
             result = self.start(Replicated(STRATEGIES[name](), name), Nodes(), arrays=large)
-            saved = load(self.daemon.checkpoints[name][2])
+            stored = Store(name).latest()
+            assert stored is not None
+            saved = load(stored.data)
             np.testing.assert_array_equal(saved.pop("weight"), result.arrays["weight"].numpy())
             self.assertTrue(all(key.startswith("strategy/") for key in saved), saved.keys())
-            sizes[name] = round(len(self.daemon.checkpoints[name][2]) / large["weight"].numpy().nbytes)
+            sizes[name] = round(len(stored.data) / large["weight"].numpy().nbytes)
         self.assertEqual(sizes, {"FedAvg": 1, "FedAvgM": 2, "FedAdam": 3})
 
     def test_a_job_that_is_done_returns_its_result_and_trains_on_if_told_to(self) -> None:
@@ -321,7 +328,7 @@ class ReplicatedTest(unittest.TestCase):
             def __init__(self, when: str, what: Any) -> None:
                 super().__init__()
                 self.when = when
-                self.appear = lambda now: setattr(self, "late", what) if now == when else None
+                self.appear: Callable[[str], None] = lambda now: setattr(self, "late", what) if now == when else None
 
             def configure_train(self, *given: Any) -> Any:
                 self.appear("configure_train")
@@ -342,8 +349,7 @@ class ReplicatedTest(unittest.TestCase):
                     job, nodes = f"{when}-{type(what).__name__}", Nodes()
                     with self.assertRaisesRegex(CannotKeep, r'late of Late has .*ignore=\("late",\)'):
                         self.start(Replicated(Late(when, what), job), nodes)
-                    saved = self.daemon.checkpoints.get(job, (0,))
-                    self.assertEqual((nodes.requests, saved[0]), (requests, kept))
+                    self.assertEqual((nodes.requests, self.newest(job)), (requests, kept))
 
     def test_another_version_of_flower_is_refused(self) -> None:
         with patch("flwr.__version__", "1.43.0"), self.assertRaisesRegex(ImportError, r"flwr 1.42 .* flwr 1.43.0: pip"):
@@ -351,7 +357,7 @@ class ReplicatedTest(unittest.TestCase):
 
     def test_without_a_daemon_nothing_is_trained(self) -> None:
         nodes = Nodes()
-        with self.assertRaisesRegex(NoDaemon, "harness serve"):
+        with self.assertRaisesRegex(NoDaemon, "checkpoint-store serve"):
             self.start(Replicated(FedAvg(), "job", "http://127.0.0.1:1"), nodes)
         self.assertEqual(nodes.requests, 0)
 
@@ -359,37 +365,40 @@ class ReplicatedTest(unittest.TestCase):
         class Partition(FedAvg):
             def aggregate_train(partitioned, server_round: int, replies: Iterable[Message]) -> Any:
                 if server_round == 3:
-                    self.daemon.elect(2)
+                    self.cluster.elect(2)
                 return super().aggregate_train(server_round, replies)
 
         with self.assertRaisesRegex(NotLeader, "round 3 does not count, because this host no longer leads"):
             self.start(Replicated(Partition(), "job"), Nodes())
-        self.assertEqual(self.daemon.checkpoints["job"][0], 2)
+        self.assertEqual(self.cluster.rounds("job", node=2), [2, 1])
 
     def test_nobody_waits_for_nodes_that_have_gone_over_to_a_successor(self) -> None:
         class Gone(Nodes):
             def pull_messages(nodes, message_ids: Iterable[str]) -> Iterable[Message]:
-                self.daemon.elect(2)
+                self.cluster.elect(2)
                 return []
 
         with self.assertRaisesRegex(NotLeader, "node 2 leads now"):
             self.start(Replicated(FedAvg(), "job"), Gone())
 
     def test_nobody_waits_for_nodes_from_which_this_host_is_cut_off(self) -> None:
+        cluster = self.enterContext(Cluster(3))
+
         class CutOff(Nodes):
             def pull_messages(nodes, message_ids: Iterable[str]) -> Iterable[Message]:
-                self.daemon.leader = None
+                cluster.kill(2)
+                cluster.kill(3)
                 return []
 
         with patch("checkpoint_store.store.LEADERLESS_S", 0.0), self.assertRaisesRegex(NotLeader, "cut off"):
-            self.start(Replicated(FedAvg(), "job"), CutOff())
+            self.start(Replicated(FedAvg(), "job", cluster.url(1)), CutOff())
 
     def test_a_full_disk_is_waited_for_and_an_unknown_outcome_is_not_a_round(self) -> None:
         expected = outcome(self.start(FedAvg(), Nodes()))
 
         class Interrupted(Nodes):
             def push_messages(nodes, messages: Iterable[Message]) -> Iterable[str]:
-                self.daemon.failures = [failure] * times if nodes.requests == 2 else []
+                self.proxy.refusals = [failure] * times if nodes.requests == 2 else []
                 return super().push_messages(messages)
 
         failure, times = (507, "disk_full"), 3
@@ -397,20 +406,20 @@ class ReplicatedTest(unittest.TestCase):
         failure, times = (503, "unavailable"), 1000
         with self.assertRaises(Unavailable):
             self.start(Replicated(FedAvg(), "cut-off", timeout_s=0.05), Interrupted())
-        self.assertEqual(self.daemon.checkpoints["cut-off"][0], 1)
+        self.assertEqual(self.newest("cut-off"), 1)
 
     def test_a_standby_goes_on_once_its_host_leads(self) -> None:
         expected = outcome(self.start(FedAvg(), Nodes()))
         with self.assertRaises(Killed):
             self.start(Replicated(FedAvg(), "job"), Nodes(5))
-        self.daemon.elect(2)
+        self.cluster.elect(2)
         results: list[Result] = []
         with patch.dict("os.environ", {"CHECKPOINT_STORE_STANDBY": "1"}):
             standby = threading.Thread(target=lambda: results.append(self.start(Replicated(FedAvg(), "job"), Nodes())))
             standby.start()
-            self.daemon.wait_for_request("follow")
-            self.daemon.elect(1)
-            standby.join(10)
+            wait_until(lambda: self.proxy.count("GET /v1/leader?follow"), "the standby to wait")
+            self.cluster.elect(1)
+            standby.join(60)
         self.assertEqual(outcome(results[0]), expected)
 
 

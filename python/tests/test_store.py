@@ -1,199 +1,193 @@
-"""The client against a stand-in for the daemon."""
+"""Writes, reads, history, retries and leadership."""
 
 from __future__ import annotations
 
 import itertools
-import threading
+import math
 import unittest
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 from unittest.mock import patch
 
-from checkpoint_store import (
-    Checkpoint,
-    DiskFull,
-    Leader,
-    NoDaemon,
-    NotLeader,
-    OldRound,
-    Store,
-    StoreError,
-    TooLarge,
-    Unavailable,
-)
-from daemon import LIMIT_BYTES, Daemon
+from checkpoint_store import DiskFull, NoCheckpoint, NoDaemon, NotLeader, OldRound, Refused, Store, TooLarge, Unavailable
+from daemon import TIMEOUT_S, Cluster, DaemonTest, wait_until
 
 
-class StoreTest(unittest.TestCase):
-    def setUp(self) -> None:
-        patcher = patch("checkpoint_store.store.RETRY_PAUSE_S", 0.01)
-        patcher.start()
-        self.addCleanup(patcher.stop)
-        self.daemon = Daemon()
-        self.addCleanup(lambda: self.daemon.stop())
-        self.store = Store("plates", self.daemon.url, timeout_s=10)
-
-    def test_the_latest_round_comes_back_as_it_was(self) -> None:
-        self.assertIsNone(self.store.latest())
-        self.assertEqual(self.store.lead(), Leader("1@1", 1, here=True))
-        self.store.put(1, b"one")
-        self.store.put(2, bytes(range(256)))
-        self.assertEqual(self.store.latest(), Checkpoint(2, "1@1", bytes(range(256))))
+class StoreTest(DaemonTest):
+    def test_every_host_can_write_and_read(self) -> None:
+        self.assertIsNone(self.latest())
+        for node in self.cluster.nodes:
+            stored = self.cluster.store(self.job, node).put(node, bytes(range(256)) * node)
+            self.assertEqual((stored.round, stored.bytes), (node, 256 * node))
+            self.assertEqual(self.latest(), (node, bytes(range(256)) * node))
         self.store.forget()
-        self.assertIsNone(self.store.latest())
+        self.assertIsNone(self.latest())
 
-    def test_without_lead_the_epoch_in_force_counts_if_this_host_leads(self) -> None:
-        self.daemon.elect(2)
-        with self.assertRaisesRegex(NotLeader, r"node 2 does\): call lead\(\)") as caught:
-            self.store.put(1, b"")
-        self.assertEqual(caught.exception.leader, Leader("1@2", 2, here=False))
-        self.daemon.elect(1)
-        self.store.put(1, b"")
+    def test_a_unix_socket_serves_leases_and_checkpoints(self) -> None:
+        store = self.enterContext(Cluster(1, unix=True)).store("plates")
+        with store.acquire():
+            store.put(1, bytes(1 << 20))
+            self.assertEqual(self.latest(store), (1, bytes(1 << 20)))
 
-    def test_a_process_that_was_cut_off_cannot_write_even_when_its_host_leads_again(self) -> None:
-        self.store.lead()
-        self.store.put(1, b"")
-        self.daemon.elect(2)
-        self.daemon.elect(1)
-        for _ in range(2):
-            with self.assertRaises(NotLeader) as caught:
-                self.store.put(2, b"")
-            self.assertEqual(caught.exception.leader, Leader("3@1", 1, here=True))
-        self.store.lead()
-        self.store.put(2, b"")
+    def test_next_is_stored_once_when_its_response_is_lost(self) -> None:
+        self.store.put(4, b"four")
+        self.proxy.cuts = [(0, None)]
+        self.assertEqual(self.store.put("next", b"five").round, 5)
+        self.assertEqual((self.proxy.count("PUT"), self.cluster.rounds(self.job)), (3, [5, 4]))
 
-    def test_a_host_that_is_cut_off_notices_after_a_moment(self) -> None:
-        self.store.lead()
-        here = self.daemon.leader
-        with patch("checkpoint_store.store.LEADERLESS_S", 0.0):
-            for known in (None, here, None):
-                self.daemon.leader = known
-                self.store.check_leadership()
-            with self.assertRaisesRegex(NotLeader, "cut off from the others"):
-                self.store.check_leadership()
+    def test_retention_keeps_the_last_the_best_and_the_pinned(self) -> None:
+        self.store.set_retention(last=1, best=1, mode="max")
+        self.store.put(1, b"1", metric=-1e-7)
+        self.store.pin(1)
+        for round, metric in [(2, 1e20), (3, 0.5), (4, None)]:
+            self.store.put(round, bytes(round), metric=metric)
+        history = [(entry.round, entry.metric, entry.pinned) for entry in self.store.history()]
+        self.assertEqual(history, [(4, None, False), (2, 1e20, False), (1, -1e-7, True)])
+        with self.assertRaises(NoCheckpoint):
+            self.store.pin(3)
+        self.store.unpin(1)
+        self.store.put(5, b"5")
+        self.assertEqual(self.cluster.rounds(self.job), [5, 2])
 
-    def test_stepping_down_twice_is_stepping_down(self) -> None:
-        self.store.lead()
-        self.assertEqual(self.store.step_down(to=3), Leader("2@3", 3, here=False))
-        self.assertEqual(self.store.step_down(), Leader("2@3", 3, here=False))
+    def test_after_a_rollback_the_later_round_can_be_written_again(self) -> None:
+        self.store.put(1, b"good")
+        self.store.put(2, b"NaN")
+        self.store.rollback(1)
+        self.assertEqual(self.latest(), (1, b"good"))
+        self.store.put(2, b"better")
+        self.assertEqual(self.latest(), (2, b"better"))
 
-    def test_refusals_are_typed_and_are_not_repeated(self) -> None:
-        self.store.lead()
+    def test_refusals_are_typed_and_are_not_retried(self) -> None:
         self.store.put(5, b"five")
         with self.assertRaises(OldRound) as caught:
             self.store.put(5, b"another five")
         self.assertEqual(caught.exception.newest, 5)
-        for status, code, kind in [
-            (507, "disk_full", DiskFull),
-            (400, "bad_request", StoreError),
-        ]:
-            self.daemon.failures = [(status, code)]
-            with self.assertRaisesRegex(kind, f"because of {code}"):
-                self.store.put(6, b"six")
+        self.proxy.refusals = [(507, "disk_full")]
+        with self.assertRaisesRegex(DiskFull, "because of disk_full"):
+            self.store.put(6, b"six")
+        self.assertEqual(self.proxy.count("PUT"), 3)
 
-    def test_a_refusal_before_the_body_was_read_is_heard(self) -> None:
-        self.store.lead()
+    def test_a_refusal_before_the_body_was_read_is_received(self) -> None:
+        self.proxy.refusals = [(413, "too_large")]
         with self.assertRaises(TooLarge):
-            self.store.put(1, bytes(32 * LIMIT_BYTES))
+            self.store.put(1, bytes(32 << 20))
 
-    def test_unavailable_is_repeated_with_the_same_write_until_the_timeout(self) -> None:
-        self.store.lead()
-        self.daemon.failures = [(503, "unavailable")] * 3
+    def test_bad_input_is_refused_with_a_remedy_before_any_request(self) -> None:
+        store: Any = self.store
+        calls: list[tuple[Callable[[], object], str]] = [
+            (lambda: store.put(0, b""), "add 1"),
+            (lambda: store.put(1.0, b""), "use an integer"),
+            (lambda: store.put_in_background(1, "model.pt"), "pathlib.Path"),
+            (lambda: store.put(1, b"", metric=math.nan), "finite number, or None"),
+            (lambda: store.set_retention(last=0), "last >= 1"),
+            (lambda: store.set_retention(mode="best"), '"min" or "max"'),
+            (lambda: store.acquire(progress_timeout_s=0), "positive number"),
+            (store.progress, r"call acquire\(\) first"),
+            (store.finish, r"call acquire\(\) first"),
+        ]
+        for call, remedy in calls:
+            with self.assertRaisesRegex(Refused, remedy):
+                call()
+        self.assertEqual(self.proxy.requests, [])
+        for job in ("", "a/b", "a" * 65):
+            with self.assertRaisesRegex(Refused, "1 to 64 characters"):
+                Store(job)
+        for url in ("localhost:9465", "https://a", "http://a:port", "http://a/v1", "unix:relative.sock"):
+            with self.assertRaisesRegex(Refused, "use one like http://127.0.0.1:9465 or unix:/"):
+                Store("a", url)
+
+    def test_job_and_url_come_from_the_arguments_then_the_environment_then_the_defaults(self) -> None:
+        with patch.dict("os.environ", {"CHECKPOINT_STORE_JOB": "b", "CHECKPOINT_STORE_URL": "http://localhost:2"}):
+            stores = [Store("a", "http://localhost:1"), Store()]
+        with patch.dict("os.environ", clear=True):
+            stores.append(Store())
+        expected = [("a", "http://localhost:1"), ("b", "http://localhost:2"), ("job", "http://127.0.0.1:9465")]
+        self.assertEqual([(store.job, store.url) for store in stores], expected)
+
+
+class RetryTest(DaemonTest):
+    def test_unavailable_is_retried_until_the_timeout(self) -> None:
+        self.proxy.refusals = [(503, "unavailable")] * 3
         self.store.put(1, b"one")
-        self.assertEqual([request[:3] for request in self.daemon.requests], ["POS"] + 4 * ["PUT"])
+        self.assertEqual(self.proxy.count("PUT"), 4)
         self.store.timeout_s = 0.05
-        self.daemon.failures = [(503, "unavailable")] * 1000
+        self.proxy.refusals = [(503, "unavailable")] * 1000
         with self.assertRaisesRegex(Unavailable, "because of unavailable"):
             self.store.put(2, b"two")
 
-    def puts(self) -> int:
-        return sum(request.startswith("PUT") for request in self.daemon.requests)
-
-    def test_a_transfer_that_makes_progress_outlasts_the_timeout_and_is_sent_once(self) -> None:
-        self.store.lead()
-        self.store.timeout_s = 1
-        self.daemon.progress = itertools.count().__next__
-        self.daemon.delays_s = [1.5, 1.5]
-        self.store.put(1, b"one")
-        self.assertEqual(self.puts(), 1)
-        self.assertEqual(self.store.latest(), Checkpoint(1, "1@1", b"one"))
-
-    def test_time_with_progress_is_left_for_retries(self) -> None:
-        self.store.lead()
+    def test_time_with_progress_does_not_count_and_is_left_for_retries(self) -> None:
+        self.enterContext(self.cluster.busy())
         self.store.timeout_s = 2
-        self.daemon.progress = itertools.count().__next__
-        self.daemon.delays_s, self.daemon.failures = [2.2], [(503, "unavailable")]
+        self.proxy.delays_s, self.proxy.refusals = [2.5], [(503, "unavailable")]
         self.store.put(1, b"one")
-        self.assertEqual(self.puts(), 2)
+        self.assertEqual(self.proxy.count("PUT"), 2)
 
-    def test_a_transfer_times_out_if_progress_stops_or_is_unknown(self) -> None:
-        self.store.lead()
+    def test_a_request_times_out_if_there_is_no_progress_or_it_is_unknown(self) -> None:
         self.store.timeout_s = 1
-        stalling, flapping = iter([1, 2]), itertools.cycle([7, None])
-        for progress in (lambda: next(stalling, 2), lambda: None, lambda: next(flapping)):
-            self.daemon.progress, self.daemon.delays_s = progress, [10]
+        for answers in ([True], [False], [True, False]):
+            self.proxy.passes_poll, self.proxy.delays_s = itertools.cycle(answers).__next__, [TIMEOUT_S]
             with self.assertRaisesRegex(Unavailable, "no progress"):
                 self.store.put(1, b"one")
-        self.assertEqual(self.puts(), 3)
-
-    def test_a_slow_upload_outlasts_the_timeout(self) -> None:
-        self.store.lead()
-        self.store.timeout_s = 1
-        self.daemon.limit_bytes, self.daemon.read_pause_s = 32 << 20, 0.08
-        self.daemon.progress = itertools.count().__next__
-        self.store.put(1, bytes(self.daemon.limit_bytes))
-        self.assertEqual(self.puts(), 1)
+        self.assertEqual(self.proxy.count("PUT"), 3)
 
     def test_fast_requests_do_not_poll_for_progress(self) -> None:
-        self.store.lead()
-        self.store.put(1, b"one")
-        self.assertNotIn("GET /v1/progress", self.daemon.requests)
+        with patch("checkpoint_store.transport.PROGRESS_POLL_S", TIMEOUT_S):
+            self.store.put(1, b"one")
+        self.assertEqual(self.proxy.count("GET /v1/progress"), 0)
 
     def test_a_daemon_that_restarts_is_waited_for(self) -> None:
-        self.store.lead()
-        self.daemon.stop()
-        checkpoints = self.daemon.checkpoints
-        restart = threading.Timer(0.05, lambda: setattr(self, "daemon", Daemon(self.daemon.port)))
-        restart.start()
-        self.assertIsNone(self.store.latest())
-        restart.join()
-        self.assertEqual(checkpoints, {})
+        cluster = self.enterContext(Cluster(1))
+        store = cluster.store("plates")
+        store.put(1, b"one")
+        cluster.kill(1)
+        cluster.start(1, wait=False)
+        self.assertEqual(self.latest(store), (1, b"one"))
 
-    def test_a_daemon_that_was_never_there_is_not(self) -> None:
-        store = Store("plates", "http://127.0.0.1:1")
-        for ask in (store.leader, store.lead, store.wait_until_leading):
-            with self.assertRaisesRegex(NoDaemon, "http://127.0.0.1:1: start `harness serve`"):
-                ask()
-
-    def test_a_standby_hears_when_its_host_leads_and_survives_a_restart_of_the_daemon(self) -> None:
-        self.daemon.elect(2)
-        heard: list[Leader] = []
-        standby = threading.Thread(target=lambda: heard.append(self.store.wait_until_leading()))
-        standby.start()
-        self.daemon.wait_for_request("follow")
-        self.daemon.stop()
-        self.daemon = Daemon(self.daemon.port)
-        self.daemon.wait_for_request("follow")
-        self.assertEqual(heard, [])
-        self.daemon.elect(1)
-        standby.join(10)
-        self.assertEqual(heard, [Leader("1@1", 1, here=True)])
-        self.store.put(1, b"one")
+    def test_a_daemon_that_never_answered_is_not(self) -> None:
+        for url in ("http://127.0.0.1:1", f"unix:{self.folder}/missing.sock"):
+            store = Store("plates", url, timeout_s=math.inf)
+            for ask in (store.acquire, store.wait_until_leading):
+                with self.assertRaisesRegex(NoDaemon, f"{url}: start `checkpoint-store serve`"):
+                    ask()
 
     def test_a_standby_waits_beyond_its_timeout_for_a_daemon_that_is_not_ready(self) -> None:
-        self.daemon.elect(1)
-        self.daemon.failures = [(503, "not_ready")] * 3
-        self.assertTrue(Store("plates", self.daemon.url, timeout_s=0.1).wait_until_leading().here)
+        self.cluster.elect(1)
+        self.proxy.refusals = [(503, "not_ready")] * 2
+        self.assertTrue(Store(self.job, self.proxy.url, timeout_s=0.1).wait_until_leading().here)
+        self.proxy.refusals = [(503, "not_ready")] * 2
+        with Store(self.job, self.proxy.url, timeout_s=0.1).acquire() as lease:
+            self.assertTrue(lease.held)
 
-    def test_the_url_comes_from_the_argument_then_the_environment_then_the_default(self) -> None:
-        with patch.dict("os.environ", {"CHECKPOINT_STORE_URL": "http://localhost:1"}):
-            self.assertEqual(Store("a", "http://localhost:2").url, "http://localhost:2")
-            self.assertEqual(Store("a").url, "http://localhost:1")
-        with patch.dict("os.environ", clear=True):
-            self.assertEqual(Store("a").url, "http://127.0.0.1:9465")
 
-    def test_names_that_the_interface_does_not_know_are_refused(self) -> None:
-        for job, url in [("", None), ("a/b", None), ("a" * 65, None), ("a", "localhost:9465"), ("a", "https://a")]:
-            with self.assertRaises(ValueError):
-                Store(job, url)
+class LeadershipTest(DaemonTest):
+    def test_a_process_that_was_cut_off_cannot_write_even_when_its_host_leads_again(self) -> None:
+        self.store.lead()
+        self.store.put(1, b"")
+        self.cluster.elect(2)
+        with self.assertRaisesRegex(NotLeader, "node 2 leads now"):
+            self.store.check_leadership()
+        self.cluster.elect(1)
+        with self.assertRaises(NotLeader) as caught:
+            self.store.put(2, b"")
+        self.assertEqual(caught.exception.leader, self.store.leader())
+        self.store.lead()
+        self.store.put(2, b"")
+
+    def test_after_stepping_down_writes_are_refused_and_stepping_down_again_does_nothing(self) -> None:
+        self.store.lead()
+        leader = self.store.step_down(to=3)
+        self.assertEqual((leader.node, leader.here), (3, False))
+        self.assertEqual(self.store.step_down(), leader)
+        with self.assertRaises(NotLeader):
+            self.store.put(1, b"")
+
+    def test_a_standby_returns_once_its_host_leads(self) -> None:
+        self.cluster.elect(2)
+        standby = self.enterContext(ThreadPoolExecutor()).submit(self.store.wait_until_leading)
+        wait_until(lambda: self.proxy.count("GET /v1/leader?follow"), "the standby to wait")
+        self.cluster.elect(1)
+        self.assertEqual(standby.result(TIMEOUT_S), self.store.leader())
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 //! hold it. The state is in memory, on the file system of the current directory, or on tmpfs (/dev/shm),
 //! where flushes are free. For every backend that replicates.
 //!
-//! `cargo bench -p replication --bench disk [-- FILTER]`. After criterion's own figures, the last part
+//! `cargo bench -p checkpoint-store-replication --bench disk [-- FILTER]`. After criterion's own figures, the last part
 //! measures all variants in alternation and prints medians and ratios. Compare those, because they were
 //! measured under the same load.
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record, Slot, retained_digests};
 use crate::error::StoreError;
 
 /// The verdict of the order rules on a record.
@@ -65,6 +65,18 @@ pub enum Query {
     Newest(Slot),
     /// The one with this id.
     Named(CheckpointId),
+}
+
+/// Discards those of `records`, which are oldest first, that the one at index `at` replaces: all that its
+/// [`RETAIN_KEY`](crate::RETAIN_KEY) does not list, or else all but `retained`, itself included. Returns their digests.
+pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained: usize) -> Vec<Digest> {
+    let Some(mut listed) = records.get(at).and_then(|record| retained_digests(&record.metadata)) else {
+        let surplus = (at + 1).saturating_sub(retained.max(1));
+        return records.drain(..surplus).map(|record| record.digest).collect();
+    };
+    let unlisted: Vec<usize> =
+        (0..at).rev().filter(|index| !listed.remove(&records[*index].digest)).collect();
+    unlisted.into_iter().filter_map(|index| records.remove(index)).map(|record| record.digest).collect()
 }
 
 /// The newest acknowledged checkpoints of every slot.
@@ -134,9 +146,13 @@ impl Acknowledged {
         }
         let slot = self.slots.entry(record.id.slot).or_default();
         slot.push_back(record);
-        let discarded = if slot.len() > self.retained { slot.pop_front() } else { None };
-        let unreferenced = discarded.map(|record| record.digest).filter(|digest| !self.refers_to(*digest));
-        (Admission::New, unreferenced.into_iter().collect())
+        let discarded = discard_before(slot, slot.len() - 1, self.retained);
+        (Admission::New, self.unreferenced(discarded))
+    }
+
+    fn unreferenced(&self, mut digests: Vec<Digest>) -> Vec<Digest> {
+        digests.retain(|digest| !self.refers_to(*digest));
+        digests
     }
 
     /// `id` takes the place of older checkpoints: with it `retained` of them stay, and all newer ones. Returns the digests that
@@ -144,10 +160,8 @@ impl Acknowledged {
     pub(crate) fn replace_older(&mut self, id: CheckpointId, retained: usize) -> Vec<Digest> {
         let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
         let older = slot.partition_point(|known| known.id < id);
-        let surplus = (older + 1).saturating_sub(retained.max(1));
-        let mut released: Vec<Digest> = slot.drain(..surplus).map(|record| record.digest).collect();
-        released.retain(|digest| !self.refers_to(*digest));
-        released
+        let discarded = discard_before(slot, older, retained);
+        self.unreferenced(discarded)
     }
 
     /// Acknowledges `record` on the authority of `epoch`: checkpoints of earlier epochs that `record` does
@@ -175,14 +189,18 @@ impl Acknowledged {
     pub(crate) fn fill(&mut self, record: Record) -> (Admission, Vec<Digest>) {
         let slot = self.slots.entry(record.id.slot).or_default();
         let at = slot.partition_point(|known| known.id < record.id);
-        let known = slot.iter().any(|known| known.id == record.id);
-        if known || (at == 0 && slot.len() >= self.retained) {
+        let id = record.id;
+        if slot.iter().any(|known| known.id == id) {
             return (Admission::Repeat, Vec::new());
         }
-        slot.insert(at, record);
-        let discarded = if slot.len() > self.retained { slot.pop_front() } else { None };
-        let unreferenced = discarded.map(|record| record.digest).filter(|digest| !self.refers_to(*digest));
-        (Admission::New, unreferenced.into_iter().collect())
+        let mut filled = slot.clone();
+        filled.insert(at, record);
+        let discarded = discard_before(&mut filled, slot.len(), self.retained);
+        if !filled.iter().any(|known| known.id == id) {
+            return (Admission::Repeat, Vec::new());
+        }
+        *slot = filled;
+        (Admission::New, self.unreferenced(discarded))
     }
 
     /// Whether a retained checkpoint has these bytes.
@@ -235,6 +253,24 @@ mod tests {
         assert_eq!(acknowledged.fill(at(4)), (Admission::New, vec![at(3).digest]));
         let rounds: Vec<u64> = acknowledged.records().map(|record| record.id.round).collect();
         assert_eq!(rounds, [4, 5, 6]);
+    }
+
+    #[test]
+    fn a_checkpoint_can_list_the_earlier_ones_to_retain() {
+        let mut acknowledged = Acknowledged::new(2);
+        let mut insert = |round, content, retain: &[u8]| {
+            let mut record = record(1, round, Phase::AggregateFit, content);
+            let digests: Vec<String> =
+                retain.iter().map(|content| Digest::of(&[*content]).to_hex()).collect();
+            record.metadata.insert(crate::RETAIN_KEY.into(), digests.join(","));
+            let released = acknowledged.insert(record).1;
+            (acknowledged.records().map(|record| record.id.round).collect::<Vec<_>>(), released)
+        };
+        insert(1, 1, &[]);
+        insert(2, 2, &[1]);
+        assert_eq!(insert(3, 3, &[1, 2]), (vec![1, 2, 3], vec![]));
+        assert_eq!(insert(4, 3, &[1]), (vec![1, 4], vec![Digest::of(&[2])]));
+        assert_eq!(insert(5, 5, &[]), (vec![5], vec![Digest::of(&[3]), Digest::of(&[1])]));
     }
 
     #[test]

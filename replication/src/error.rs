@@ -74,7 +74,7 @@ pub enum StoreError {
     },
     /// The disk is full. Everything acknowledged is on it, and the store resumes writing when there is space.
     /// The write may have happened on other nodes.
-    #[error("the disk is full: {reason}")]
+    #[error("{reason}")]
     DiskFull {
         /// The file that could not grow.
         reason: String,

@@ -94,7 +94,7 @@ pub use backend::{BACKENDS, Scheme, Settings, StoreConfig, described, open};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
     Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, FileEntry, Held, MAX_CHECKPOINT_BYTES,
-    MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase, Record, Slot,
+    MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase, RETAIN_KEY, Record, Slot,
 };
 pub use config::{Compression, ConfigError, Exchange, Payload, Site, Window};
 pub use error::{Outcome, StoreError};

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::admission;
 use crate::archive::{CHECKPOINTS, NODE_STATE, Row, copy_blobs};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{CheckpointId, Digest, Held, NodeId, Record, Slot};
@@ -46,6 +47,20 @@ impl Survivor {
             return Ok(Some(Self::Raft(survivor)));
         }
         Ok(Holder::read(storage, &blobs)?.map(Self::Holder))
+    }
+
+    /// Turns the Raft store of `node` into that of a new cluster with no other member, in place. Nodes of the old cluster that
+    /// reach it later are fenced. Returns false, with nothing changed, if `storage` holds no Raft log.
+    ///
+    /// # Errors
+    /// [`StorageError`]: the content is invalid, or cannot be written.
+    pub async fn continue_alone(storage: &Storage, node: NodeId) -> Result<bool, StorageError> {
+        let blobs = Blobs::open(storage.clone())?;
+        let Some(survivor) = raft::Survivor::read(storage, &blobs).await? else { return Ok(false) };
+        // Otherwise they would be collected when the survivor's pins are dropped.
+        survivor.records().for_each(|record| blobs.refer(record.id, record.digest));
+        storage.write(admission::next_generation(storage, survivor.alone(storage, node)?)?);
+        storage.flush().await.map(|()| true)
     }
 
     /// Compares survivors of a cluster: the one with the greater position has seen more. It is the term and

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::acknowledged::discard_before;
 use crate::archive::NODE_STATE;
 use crate::checkpoint::{Digest, Epoch, NodeId, Record, Slot};
 use crate::members::{self, Members};
@@ -80,7 +81,8 @@ impl Seed {
             slots.entry(record.id.slot).or_default().push_back(record);
         }
         for (slot, mut records) in slots {
-            records.drain(..records.len().saturating_sub(retained));
+            let newest = records.len() - 1;
+            discard_before(&mut records, newest, retained);
             self.rows.put(table, wire::encode(&slot), wire::encode(&records));
             self.records.extend(records);
         }

@@ -43,6 +43,11 @@ pub struct Description {
     pub ranks_nodes: bool,
     /// Whether it replaces voters that are away.
     pub replaces_voters: bool,
+    /// Whether it implements [`CheckpointStore::remove`](crate::CheckpointStore::remove), and a store may be opened again with
+    /// other nodes.
+    pub removes_members: bool,
+    /// Whether it stores signatures, so that the nodes' signing keys can never change.
+    pub stores_signatures: bool,
 }
 
 /// Where a backend keeps its state.

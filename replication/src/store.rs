@@ -299,6 +299,16 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// [`StoreError::FixedMembers`] if the backend does not support changes of membership.
     async fn leave(&self) -> Result<(), StoreError>;
 
+    /// On the aggregator: removes a member, whether it is alive or not. Returns once the change is committed, or at once if
+    /// `node` is not a member. Asked to remove itself, the aggregator transfers leadership: repeat the call on its successor.
+    /// See [`Description::removes_members`](crate::settings::Description::removes_members).
+    ///
+    /// # Errors
+    /// As [`leave`](Self::leave), and [`StoreError::NotAggregator`].
+    async fn remove(&self, _node: NodeId) -> Result<(), StoreError> {
+        Err(StoreError::FixedMembers)
+    }
+
     fn guarantees(&self) -> Guarantees;
 
     /// Stops the store's tasks. Nothing is acknowledged afterwards. Idempotent.

@@ -3,14 +3,17 @@
 #   harness cluster 10.0.0.1 10.0.0.2 10.0.0.3
 #   ansible-playbook -i boards.ini scripts/pi/serve.yml -e cluster=$PWD/cluster.toml
 #
-# Options of `harness serve` go with it, the same for all boards: -e '{"serve_options": "--backend gossip"}'. teardown.yml takes it back;
-# the checkpoints stay in /var/lib/private/harness-serve.
+# The service runs as the user that Ansible logs in as, or as -e trainer_user=NAME, and only that user can reach it, at
+# unix:/run/checkpoint-store/api.sock. Further options: -e '{"serve_options": "--monitor 0.0.0.0:9466"}'. teardown.yml removes the
+# service; the checkpoints stay in /var/lib/checkpoint-store.
 - name: Serve jobs
   hosts: all
   become: true
   gather_subset: ["!all", "!min", service_mgr]
   vars:
-    usual: /usr/local/bin/harness
+    trainer: "{{ trainer_user | default(ansible_user | default('root')) }}"
+    unit: "{{ lookup('ansible.builtin.file', '../../daemon/checkpoint-store.service') }}"
+    program: "{{ harness_program | default('/usr/local/bin/harness') }}"
   tasks:
     - name: See that the cluster's file was named
       ansible.builtin.assert:
@@ -20,35 +23,39 @@
 
     - name: Make the folder of its file
       ansible.builtin.file:
-        path: /var/lib/harness
+        path: /var/lib/checkpoint-store
         state: directory
-        mode: "0755"
+        owner: "{{ trainer }}"
+        mode: "0700"
 
-    - name: Copy the cluster's file
+    # The daemon keeps its copy up to date.
+    - name: Copy the cluster's file, unless there is one
       ansible.builtin.copy:
         src: "{{ cluster }}"
-        dest: /var/lib/harness/cluster.toml
+        dest: /var/lib/checkpoint-store/cluster.toml
+        force: false
+        owner: "{{ trainer }}"
         mode: "0600"
       notify: Start it again
 
     - name: Write its options
       ansible.builtin.copy:
-        content: "HARNESS_SERVE={{ serve_options | default('') }}\n"
-        dest: /etc/default/harness-serve
+        content: "SERVE_OPTIONS={{ serve_options | default('') }}\n"
+        dest: /etc/default/checkpoint-store
         mode: "0644"
       notify: Start it again
 
     - name: Copy the service
       ansible.builtin.copy:
-        content: "{{ lookup('ansible.builtin.file', 'harness-serve.service') | replace(usual, harness_program | default(usual)) }}\n"
-        dest: /etc/systemd/system/harness-serve.service
+        content: "{{ unit | replace('/usr/local/bin/checkpoint-store', program) | replace('=TRAINER', '=' + trainer) }}\n"
+        dest: /etc/systemd/system/checkpoint-store.service
         mode: "0644"
       when: ansible_service_mgr == "systemd"
       notify: Start it again
 
     - name: Start it now and at every start
       ansible.builtin.systemd:
-        name: harness-serve.service
+        name: checkpoint-store.service
         daemon_reload: true
         enabled: true
         state: started
@@ -57,7 +64,7 @@
   handlers:
     - name: Start it again
       ansible.builtin.systemd:
-        name: harness-serve.service
+        name: checkpoint-store.service
         daemon_reload: true
         state: restarted
       when: ansible_service_mgr == "systemd"

@@ -15,7 +15,7 @@
 
     - name: Serve no jobs any more
       ansible.builtin.systemd:
-        name: harness-serve.service
+        name: checkpoint-store.service
         state: stopped
         enabled: false
       when: ansible_service_mgr == "systemd"
@@ -31,8 +31,8 @@
         - /usr/local/sbin/harness-measuring
         - /etc/default/harness-measuring
         - /etc/systemd/system/harness-measuring.service
-        - /etc/default/harness-serve
-        - /etc/systemd/system/harness-serve.service
+        - /etc/default/checkpoint-store
+        - /etc/systemd/system/checkpoint-store.service
 
     # With `-e harness_user=NAME`, as in setup.yml: only whom that made.
     - name: See whether the user that nodes ran as is there

@@ -88,10 +88,10 @@ impl Stage {
         let options = "--backend gossip";
         let serve = json!({"ansible_service_mgr": "none", "cluster": cluster, "serve_options": options});
         self.play("serve.yml", &serve);
-        let copied = self.testbed.seen_from(1, "/var/lib/harness/cluster.toml");
+        let copied = self.testbed.seen_from(1, "/var/lib/checkpoint-store/cluster.toml");
         assert_eq!(fs::read(copied).unwrap(), fs::read(cluster).unwrap());
-        let written = fs::read_to_string(self.testbed.seen_from(1, "/etc/default/harness-serve")).unwrap();
-        assert_eq!(written, "HARNESS_SERVE=--backend gossip\n");
+        let written = fs::read_to_string(self.testbed.seen_from(1, "/etc/default/checkpoint-store")).unwrap();
+        assert_eq!(written, "SERVE_OPTIONS=--backend gossip\n");
     }
 
     /// A job whose aggregator is killed; returns the folder of its results.

@@ -79,5 +79,5 @@ macro_rules! targets {
 
 targets! {
     frame replication_plane gossip_state learning_plane keyvalue storage cifar tensors rest control relay manifest results tables
-    inventory_ini inventory_yaml experiment link words packet etcd node_status
+    inventory_ini inventory_yaml cluster_file experiment link words packet etcd node_status
 }

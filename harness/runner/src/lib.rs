@@ -7,22 +7,20 @@
 //!   record, progress             the results folder; what a person sees of a run
 //!   node, metrics, capture       what every node has; what it shows; its packets
 //!   simulation                   all nodes in this process, over a simulated network, in virtual time
-//!   daemon                       a node without a controller, beside jobs of one's own
 //!   control                      JSON lines between controller and node, over stdin and stdout
 //! ```
 //!
 //! It deliberately does not know how a checkpoint is replicated or what a round computes: it sees events.
 
 pub mod agent;
-#[cfg(target_pointer_width = "64")]
-pub mod allocator;
+
 pub mod board;
 pub mod capability;
 pub mod capture;
 pub mod clock;
 pub mod cluster;
 pub mod control;
-pub mod daemon;
+
 pub mod data;
 pub mod disk;
 pub mod doctor;

@@ -2,7 +2,6 @@
 //!
 //! ```text
 //!   plan, fault, link, inventory   what a run is, as data
-//!   cluster_file                   the hosts of a cluster that nobody starts together
 //!   rows, results                  the tables and summaries of a results folder
 //!   stats                          medians, intervals and histograms of samples
 //!   units, shell, files, exit      quantities and commands in words; files; errors that name the option and the remedy
@@ -10,7 +9,6 @@
 //!
 //! It starts nothing and knows no run.
 
-pub mod cluster_file;
 #[cfg(any(test, feature = "example"))]
 pub mod example;
 pub mod exit;

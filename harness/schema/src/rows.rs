@@ -662,7 +662,7 @@ mod tests {
         let now = std::fs::read_to_string(&file).unwrap();
         assert!(
             now == text,
-            "docs/RESULTS.md is of other columns: HARNESS_WRITE_DOCS=1 cargo test -p schema columns_as_they_are"
+            "docs/RESULTS.md is of other columns: HARNESS_WRITE_DOCS=1 cargo test -p checkpoint-store-schema columns_as_they_are"
         );
     }
 }

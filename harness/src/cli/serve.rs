@@ -1,54 +1,25 @@
-//! Options of `harness serve` and `harness cluster`, and those that say which Flower app runs.
+//! Options of `harness serve`, and those that say which Flower app runs.
 
-use std::net::{Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use clap::Args;
-use replication::{Bootstrap, NodeId};
-use runner::daemon::Daemon;
-use schema::cluster_file::ClusterFile;
+use checkpoint_store::cluster::StoreOptions;
+use checkpoint_store::daemon::Daemon;
+use clap::{Args, FromArgMatches as _};
 use schema::exit::Usage;
 use schema::link::Link;
-use schema::plan::workload::flower::{FLEET_PORT, FlowerApp, HTTP_PORT, SUPERLINK_PORT};
-use schema::plan::{DiskStore, Member};
+use schema::plan::validate_suitability;
+use schema::plan::workload::flower::{FLEET_PORT, FlowerApp, SUPERLINK_PORT};
 use workloads::federated::Policy;
 
 use super::BackendArgs;
 
-/// `harness cluster`.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct ClusterArgs {
-    /// The address of each host, by which the others reach it: node 1, node 2, and so on.
-    #[arg(value_name = "ADDRESS", required = true, num_args = 2..)]
-    pub nodes: Vec<Ipv4Addr>,
-    /// The file; it must not be there yet.
-    #[arg(long, value_name = "FILE", default_value = "cluster.toml")]
-    pub out: PathBuf,
-}
-
 /// `harness serve`.
 #[derive(Debug, Clone, PartialEq, Args)]
+#[group(id = "harness-serve")]
 pub struct ServeArgs {
-    /// The file of the cluster, the same on every host; `harness cluster` writes it.
-    #[arg(long, value_name = "FILE", default_value = "cluster.toml", help_heading = "Cluster")]
-    pub cluster: PathBuf,
-    /// Which node this host is [default: the one whose address this host has].
-    #[arg(long, value_name = "N", help_heading = "Cluster")]
-    pub node: Option<u64>,
-    /// Folder for this node's store, which has to survive a restart [default: the folder store beside the file of the cluster].
-    #[arg(long = "store", value_name = "DIR", help_heading = "Cluster")]
-    pub store_dir: Option<PathBuf>,
-    /// Start a new cluster once a majority of the hosts is reachable and empty, instead of all. Give it once, on one host,
-    /// and only if the missing hosts hold no checkpoints.
-    #[arg(long, help_heading = "Cluster")]
-    pub bootstrap: bool,
-    /// Continue from the intact stores that are reachable, after too many were lost. Give it once, on one host with an intact
-    /// store. Checkpoints that none of these stores has are lost.
-    #[arg(long, conflicts_with = "bootstrap", help_heading = "Cluster")]
-    pub recover: bool,
-    /// TCP port of the HTTP interface for the jobs of this host, on loopback.
-    #[arg(long, value_name = "PORT", default_value_t = HTTP_PORT, help_heading = "Jobs")]
-    pub http_port: u16,
+    /// The options of `checkpoint-store serve`.
+    #[command(flatten)]
+    pub daemon: checkpoint_store::cli::ServeArgs,
     /// Run this Flower app on whichever host leads: the folder with its pyproject.toml, the same on every host.
     #[arg(long, value_name = "APP_DIR", help_heading = "Jobs")]
     pub flower: Option<PathBuf>,
@@ -61,7 +32,7 @@ pub struct ServeArgs {
     /// How the app is run.
     #[command(flatten)]
     pub app: AppArgs,
-    /// The store; the same on every host.
+    /// The store, if the cluster file has no options for it; the same on every host.
     #[command(flatten)]
     pub store: BackendArgs,
 }
@@ -104,81 +75,55 @@ impl AppArgs {
 }
 
 impl ServeArgs {
-    /// When this host may form a cluster.
-    fn bootstrap(&self) -> Bootstrap {
-        match (self.recover, self.bootstrap) {
-            (true, _) => Bootstrap::Recover,
-            (_, true) => Bootstrap::Majority,
-            _ => Bootstrap::Unanimous,
-        }
-    }
-
-    /// The configuration of this host of `cluster`.
+    /// Applies the options that `checkpoint-store serve` lacks.
     ///
     /// # Errors
     /// The first contradiction, by option, with its remedy.
-    pub fn to_daemon(&self, cluster: ClusterFile) -> Result<Daemon, Usage> {
-        let members = cluster.members();
-        let node = self.own_node(&members)?;
+    pub fn configure(&self, daemon: &mut Daemon) -> Result<(), Usage> {
         let (policy, stateless) = (self.store.policy.0, self.store.stateless);
         if policy != Policy::First || stateless {
             let option = if stateless { "--stateless" } else { "--policy" };
-            return Err(Usage::option(
-                option,
-                "",
-                "jobs of one's own decide that themselves",
-                "leave it out",
-            ));
+            return Err(Usage::option(option, "", "not supported by `serve`", "leave it out"));
         }
-        let mut backend = self.store.to_plan(members.len() as u64, &Link::default(), Some(0))?;
+        let nodes: Vec<_> = daemon.file.roster.hosts.iter().map(|host| host.node).collect();
+        validate_suitability(&self.store.suitability, &nodes)?;
+        let own = daemon.file.roster.host(daemon.node).and_then(|host| host.address.host().parse().ok());
+        let measured = runner::resources::measure(own.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED));
+        let given = self.store.suitability.iter().find(|given| given.node == daemon.node);
+        daemon.resources = given.map_or(measured, |given| given.apply(measured));
+
+        let mut settings = self.store.to_plan(nodes.len() as u64, &Link::default(), Some(0))?;
         if self.store.compression.is_none() {
-            backend.shared.compression = replication::Compression::Auto;
+            settings.shared.compression = replication::Compression::Auto;
         }
-        if self.bootstrap && backend.description().replaces_voters {
-            let wrong = format!("--backend {} chooses its first voters among all hosts", backend.name());
-            return Err(Usage::option("--bootstrap", "", wrong, "start all hosts without it"));
+        settings.check(nodes.len() as u64).map_err(|refusal| Usage(refusal.to_string()))?;
+        if daemon.file.store == StoreOptions::default() {
+            daemon.settings = settings;
+        } else if self.has_store_options() && settings != daemon.settings {
+            let file = daemon.file_path.display();
+            return Err(Usage(format!(
+                "the options of the store contradict [store] in {file}; leave them out"
+            )));
         }
-        let app = self.flower.as_ref().map(|dir| self.app(dir)).transpose()?;
-        let here = self.cluster.parent().unwrap_or(Path::new(""));
-        let dir = self.store_dir.clone().unwrap_or_else(|| here.join("store"));
-        cluster.validate(&backend, &self.store.suitability)?;
-        Ok(Daemon {
-            node,
-            settings: backend,
-            disk: DiskStore { dir, cluster: cluster.name() },
-            cluster,
-            bootstrap: self.bootstrap(),
-            suitability: self.store.suitability.iter().find(|given| given.node == node).copied(),
-            http_port: self.http_port,
-            app,
-        })
+        Ok(())
     }
 
-    fn app(&self, dir: &Path) -> Result<FlowerApp, Usage> {
+    fn has_store_options(&self) -> bool {
+        let unset = BackendArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(["serve"]);
+        let unset = unset.and_then(|matches| BackendArgs::from_arg_matches(&matches));
+        unset.is_ok_and(|unset| unset != BackendArgs { suitability: Vec::new(), ..self.store.clone() })
+    }
+
+    /// The Flower app, if there is one.
+    ///
+    /// # Errors
+    /// An invalid path.
+    pub fn app(&self) -> Result<Option<FlowerApp>, Usage> {
+        let Some(dir) = &self.flower else { return Ok(None) };
         let dir = std::path::absolute(dir).map_err(|error| {
             Usage::option("--flower", dir.display(), error, "name the folder that `flwr run` takes")
         })?;
         let app = self.app.to_plan(dir, false)?;
-        Ok(FlowerApp { fleet_port: self.fleet_port, superlink_port: self.superlink_port, ..app })
-    }
-
-    /// The node that was named, or the one with an address of this host.
-    fn own_node(&self, members: &[Member]) -> Result<NodeId, Usage> {
-        if let Some(node) = self.node {
-            let found = members.iter().find(|member| member.node.0 == node);
-            return found.map(|member| member.node).ok_or_else(|| {
-                let wrong = format!("the cluster has nodes 1 to {}", members.len());
-                Usage::option("--node", node, wrong, "name one of them")
-            });
-        }
-        let here = |member: &&Member| UdpSocket::bind((member.ip, 0)).is_ok();
-        let own: Vec<&Member> = members.iter().filter(here).collect();
-        match own[..] {
-            [own] => Ok(own.node),
-            [] => Err(Usage(
-                "no address of the cluster's file is this host's; correct the file, or add --node N".into(),
-            )),
-            _ => Err(Usage("several addresses of the cluster's file are this host's; add --node N".into())),
-        }
+        Ok(Some(FlowerApp { fleet_port: self.fleet_port, superlink_port: self.superlink_port, ..app }))
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
+use checkpoint_store::jobs::{Catalog, JobName};
 use futures_util::TryStreamExt as _;
 use replication::{CheckpointId, PinnedBlob, Slot, Storage, StorageError, Survivor};
 use runner::http::client;
@@ -20,7 +21,6 @@ use schema::units::show_bytes;
 use serde::Deserialize;
 use serde_json::Value;
 use workloads::federated;
-use workloads::jobs::{JobName, Stored};
 use workloads::tensors::{self, Tensor};
 
 use super::print;
@@ -179,8 +179,10 @@ async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
     match jobs_in_old_format(survivor).await {
         Some(jobs) => jobs,
         None => {
-            let oldest_first = Stored::all(survivor.records()).into_iter().rev();
-            oldest_first.map(|stored| (stored.job.to_string(), (stored.job.slot(), stored.round))).collect()
+            let newest = |catalog: Catalog| {
+                Some((catalog.job.to_string(), (catalog.job.slot(), catalog.newest()?.round)))
+            };
+            Catalog::all(survivor.records()).into_iter().filter_map(newest).collect()
         }
     }
 }

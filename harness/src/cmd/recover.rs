@@ -79,7 +79,7 @@ fn source(args: &RecoverArgs) -> Result<(PathBuf, Option<NodeId>), Usage> {
 
 async fn look(args: &RecoverArgs, folder: &Path) -> anyhow::Result<Old> {
     let label = Label::read(folder)?.ok_or_else(|| {
-        refusal(args, format_args!("there is no {CLUSTER_FILE} beside the stores"), "name a folder of stores")
+        refusal(args, format_args!("there is no {CLUSTER_FILE} beside the stores"), "name a folder with the stores of a run; for the store of a daemon, use `checkpoint-store recover`")
     })?;
     if label.members_change {
         let wrong = "nodes joined or left its cluster: which belong to it cannot be told";

@@ -23,8 +23,9 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 from flwr.serverapp.strategy.strategy_utils import log_strategy_start_info
 
+from .errors import DiskFull, NotLeader, Refused
 from .job import CannotKeep, Job, OtherJob
-from .store import DiskFull, NotLeader, Refused, Store
+from .store import Store
 
 __all__ = ["CannotKeep", "OtherJob", "Replicated"]
 
@@ -196,7 +197,8 @@ class Replicated:
         told = False
         while True:
             try:
-                return store.put(current_round, data)
+                store.put(current_round, data)
+                return
             except NotLeader as error:
                 raise NotLeader(
                     f"{what} does not count, because this host no longer leads: {error}. "

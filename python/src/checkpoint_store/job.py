@@ -19,8 +19,8 @@ from flwr.serverapp.strategy import (
 )
 from flwr.serverapp.strategy.fedopt import FedOpt
 
+from .errors import Refused
 from .packing import Json, Packer, from_file, to_file, unpack
-from .store import Refused
 
 FORMAT = 1
 

@@ -1,84 +1,50 @@
-"""The client of `harness serve`: one job's checkpoints, and who may write them."""
+"""The client of `checkpoint-store serve`: one job's checkpoints, and who may write them."""
 
 from __future__ import annotations
 
 import json
+import logging
+import math
+import operator
 import os
 import re
-import selectors
-import socket
 import tarfile
+import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass, field, replace
-from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from http.client import HTTPResponse
 from pathlib import Path
-from typing import Any, TypeVar
-from urllib.parse import urlsplit
+from typing import Any, Literal
+from urllib.parse import urlencode
 
 from . import files
+from .errors import (
+    DiskFull,
+    JobFinished,
+    Leased,
+    LeaseLost,
+    NoCheckpoint,
+    NotLeader,
+    NotReady,
+    OldRound,
+    Refused,
+    StoreError,
+    TooLarge,
+    Unavailable,
+)
+from .lease import Lease
+from .transport import DEFAULT_URL, RETRY_PAUSE_S, SILENCE_S, Deadline, Transport, local_errors
 
-_T = TypeVar("_T")
+Data = bytes | bytearray | memoryview | os.PathLike[str]
 
-DEFAULT_URL = "http://127.0.0.1:9465"
-RETRY_PAUSE_S = 0.25
-# How often the daemon is asked for progress while a response is late, and how long it has to answer.
-PROGRESS_POLL_S = 1.0
-# The daemon sends a line every 5 s to those who follow the leadership. Three missing ones mean that it hangs.
-SILENCE_S = 15.0
+MAX_ROUND = 1 << 53
 # For so long nobody may lead before a host that led counts as cut off. An election is over sooner.
 LEADERLESS_S = 5.0
-# The message of a `Refused` begins with it. Flower passes on nothing else of an exception in an app.
-REFUSED = "refused until something is changed: "
 
-
-class StoreError(Exception):
-    """Whatever the store refuses or cannot do. Its subclasses say what to do about it."""
-
-
-class Refused(StoreError, ValueError):
-    """Trying again is of no use before somebody has changed something: `reason` says what."""
-
-    def __init__(self, reason: str) -> None:
-        super().__init__(REFUSED + reason)
-        self.reason = reason
-
-
-class NotLeader(StoreError):
-    """This host may not write: another one leads, or nobody does. `leader` is what the daemon knows of it."""
-
-    def __init__(self, message: str, leader: Leader | None = None) -> None:
-        super().__init__(message)
-        self.leader = leader
-
-
-class OldRound(StoreError):
-    """The store has this round or a later one, `newest`. Rounds of a job only grow."""
-
-    def __init__(self, message: str, newest: int | None = None) -> None:
-        super().__init__(message)
-        self.newest = newest
-
-
-class TooLarge(Refused):
-    """The checkpoint is larger than the store accepts."""
-
-
-class DiskFull(StoreError):
-    """A disk has no room for the checkpoint. Nothing was written; the same write succeeds once there is room."""
-
-
-class Unavailable(StoreError):
-    """Too few hosts answered in time. A write may have happened or not; repeating the same one is safe."""
-
-
-class NotReady(Unavailable):
-    """The daemon runs, but has not joined its cluster yet. The message says what it waits for."""
-
-
-class NoDaemon(Unavailable):
-    """Nobody listens at the store's URL."""
+_log = logging.getLogger("checkpoint_store")
 
 
 @dataclass(frozen=True)
@@ -101,128 +67,228 @@ class Checkpoint:
 
 @dataclass(frozen=True)
 class CheckpointInfo:
-    """Describes a stored checkpoint."""
+    """Describes a stored checkpoint. `metric` and `pinned` are not filled in by `download()`, and not compared."""
 
     round: int
     epoch: str
     digest: str
     bytes: int
     folder: bool
-
-
-class _Deadline:
-    """When to give up, on the monotonic clock. Progress postpones it."""
-
-    def __init__(self, timeout_s: float) -> None:
-        self.at = time.monotonic() + timeout_s
-        self._furthest_bytes = 0
-
-    def postponed_by(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass a body through. Time does not count while the transfer gets further than every earlier attempt."""
-        position, left_s = 0, self.at - time.monotonic()
-        for piece in pieces:
-            position += len(piece)
-            if position > self._furthest_bytes:
-                self._furthest_bytes = position
-                self.at = max(self.at, time.monotonic() + left_s)
-            left_s = self.at - time.monotonic()
-            yield piece
-
-
-class _PatientSocket(socket.socket):
-    """Calls `wait` with a selector event before each send and receive, so that `wait` decides when to time out."""
-
-    def __init__(self, connected: socket.socket, wait: Callable[[socket.socket, int], None]) -> None:
-        timeout_s = connected.gettimeout()
-        super().__init__(fileno=connected.detach())
-        self.settimeout(timeout_s)
-        self._wait = wait
-
-    def sendall(self, data: Any, flags: int = 0, /) -> None:
-        rest = memoryview(data)
-        while rest:
-            self._wait(self, selectors.EVENT_WRITE)
-            rest = rest[self.send(rest, flags) :]
-
-    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        self._wait(self, selectors.EVENT_READ)
-        return super().recv_into(buffer, nbytes, flags)
+    metric: float | None = field(default=None, compare=False)
+    pinned: bool = field(default=False, compare=False)
 
 
 class Store:
-    """The checkpoints of one job.
+    """The checkpoints of one job. Use it from one thread at a time.
 
-    `url` is the daemon's on this host; without it CHECKPOINT_STORE_URL counts, then http://127.0.0.1:9465. What fails
-    only for now (hosts that do not answer, a daemon that restarts) is repeated for `timeout_s`. Time in which checkpoint
-    bytes move between this host and others does not count, so a slow transfer does not time out.
+    `job` defaults to CHECKPOINT_STORE_JOB, then "job". `url` is that of the daemon on this host, `http://HOST:PORT` or
+    `unix:/PATH`; it defaults to CHECKPOINT_STORE_URL, then http://127.0.0.1:9465.
+
+    Temporary failures (an election, a daemon that restarts) are retried for `timeout_s`. Time in which checkpoint bytes
+    move between this host and others does not count, so a slow transfer does not time out.
     """
 
-    def __init__(self, job: str = "job", url: str | None = None, timeout_s: float = 60.0) -> None:
+    def __init__(self, job: str | None = None, url: str | None = None, timeout_s: float = 60.0) -> None:
+        if job is None:
+            job = os.environ.get("CHECKPOINT_STORE_JOB") or "job"
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", job):
             raise Refused(f"job {job!r}: a job's name has 1 to 64 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit")
         self.job = job
         self.url = url or os.environ.get("CHECKPOINT_STORE_URL") or DEFAULT_URL
-        self.timeout_s = timeout_s
-        parts = urlsplit(self.url)
-        if parts.scheme != "http" or not parts.netloc:
-            raise Refused(f"url {self.url!r} (or CHECKPOINT_STORE_URL): expected one like {DEFAULT_URL}")
-        self._address = parts.netloc
+        self._transport = Transport(self.url, timeout_s, _error_of)
+        self._path = f"/v1/jobs/{job}"
+        self._lease = Lease.from_environment(job, self._transport, self.wait)
+        self._saving: threading.Thread | None = None
+        self._save_error: BaseException | None = None
         self._epoch: str | None = None
-        self._has_answered = False
         self._leaderless_since: float | None = None
+
+    @property
+    def timeout_s(self) -> float:
+        """How long temporary failures are retried."""
+        return self._transport.timeout_s
+
+    @timeout_s.setter
+    def timeout_s(self, value: float) -> None:
+        self._transport.timeout_s = value
+
+    def acquire(self, progress_timeout_s: float | None = None) -> Lease:
+        """Block until this process holds the job's lease. Raises `JobFinished` if there is nothing left to do.
+
+        The lease is held until it is released (use the result in a `with` statement), or this process or its daemon ends.
+        With `progress_timeout_s` it is also lost after that long without a `put()` or `progress()`.
+        Under `checkpoint-store run`, this returns that command's lease at once.
+        """
+        if progress_timeout_s is not None and not 0 < progress_timeout_s < math.inf:
+            raise Refused(f"progress_timeout_s={progress_timeout_s!r}: use a positive number of seconds, or None for no limit")
+        if self._lease is not None and self._lease.inherited:
+            return self._lease
+        if self._lease is not None and self._lease.held:
+            raise Refused(f"this Store already holds the lease of job {self.job!r}: call acquire() once, outside the training loop")
+        self.wait()
+        self._lease = Lease.acquire(self.job, self._transport, self.wait, progress_timeout_s)
+        self._epoch = None
+        return self._lease
+
+    def progress(self) -> None:
+        """Report that training advances. Raises `LeaseLost`, or the error of a background save that has failed.
+
+        Cheap enough for every step: it sends few requests, and does not wait for a background save.
+        """
+        if self._saving is not None and not self._saving.is_alive():
+            self.wait()
+        self._require_lease("progress").progress()
+
+    def finish(self) -> None:
+        """Wait for the background save, mark the job as finished, and end the lease. Standbys get `JobFinished`.
+
+        `checkpoint-store run` finishes the job itself when its command succeeds, so under it this only waits.
+        """
+        self.wait()
+        self._require_lease("finish").finish()
+
+    def put(self, round: int | Literal["next"], data: Data, *, metric: float | None = None) -> CheckpointInfo:
+        """Store the checkpoint of a round, or of the one after the newest. Returns once it is replicated.
+
+        `data` is bytes, or the path of a file or folder. A path is streamed, and read again if the write is repeated, so
+        it must not change until this returns. `OSError` is raised if it does, cannot be read, or contains a link.
+        `metric` ranks the checkpoint for `set_retention(best=...)`.
+
+        After `acquire()` every write carries the lease's token, and after `lead()` the leader's epoch. So a process that
+        was cut off cannot overwrite the rounds of its successor.
+        """
+        return self._prepare_put(round, data, metric)()
+
+    def put_in_background(self, round: int | Literal["next"], data: Data, *, metric: float | None = None) -> None:
+        """Start a `put()` in a thread, after waiting for the previous one. A path must not change until `wait()` returns.
+
+        A failure is logged at once, and raised by the next call that reads or writes checkpoints, `progress()` or `wait()`.
+        """
+        put = self._prepare_put(round, bytes(data) if isinstance(data, (bytearray, memoryview)) else data, metric)
+
+        def save() -> None:
+            try:
+                put()
+            except BaseException as error:
+                self._save_error = error
+                # The program may never make another call.
+                _log.error("round %s of job %s may not have been saved: %s", round, self.job, error)
+
+        # Not a daemon thread: the interpreter completes the save before it exits.
+        self._saving = threading.Thread(target=save, name="checkpoint-store save", daemon=False)
+        self._saving.start()
+
+    def wait(self) -> None:
+        """Wait until the background save, if any, is replicated. Raises its error, once."""
+        if self._saving is not None:
+            self._saving.join()
+            self._saving = None
+        error, self._save_error = self._save_error, None
+        if error is not None:
+            raise error
+
+    def latest(self) -> Checkpoint | None:
+        """The newest checkpoint, in memory, or None if the job has none. For a folder, use `download()`."""
+
+        def receive(response: HTTPResponse, _: Deadline) -> Checkpoint:
+            round, epoch = int(response.headers["checkpoint-round"]), response.headers["checkpoint-epoch"]
+            if _is_folder(response):
+                raise Refused(f"round {round} of job {self.job!r} is a folder: call download(path) instead of latest()")
+            return Checkpoint(round, epoch, response.read())
+
+        try:
+            return self._transport.exchange("GET", self._read_path(None), None, receive)
+        except NoCheckpoint:
+            return None
+
+    def download(self, path: str | os.PathLike[str], round: int | None = None) -> CheckpointInfo | None:
+        """Stream the checkpoint of `round`, or the newest, to `path`. Returns None if there is no such checkpoint.
+
+        `path` appears complete or not at all. A file replaces an existing file. A folder needs a new path or an empty
+        folder, otherwise `FileExistsError` is raised. Other local failures raise `OSError`, too.
+        """
+
+        def receive(response: HTTPResponse, deadline: Deadline) -> CheckpointInfo:
+            headers, folder = response.headers, _is_folder(response)
+            try:
+                with local_errors():
+                    size = files.write(Path(path).absolute(), deadline.postponed_by(self._transport.pieces(response)), folder)
+            except tarfile.TarError as error:
+                raise StoreError(f"{self.url} sent a folder that cannot be unpacked: {error}") from error
+            return CheckpointInfo(int(headers["checkpoint-round"]), headers["checkpoint-epoch"], headers["checkpoint-digest"], size, folder)
+
+        try:
+            return self._transport.exchange("GET", self._read_path(round), None, receive)
+        except NoCheckpoint:
+            return None
+
+    def history(self) -> list[CheckpointInfo]:
+        """The checkpoints that the store retains of this job, newest first."""
+        self.wait()
+        try:
+            return [_info(entry) for entry in json.loads(self._transport.request("GET", f"{self._path}/checkpoints"))]
+        except NoCheckpoint:
+            return []
+
+    def set_retention(self, last: int = 2, best: int = 0, mode: Literal["min", "max"] = "min") -> None:
+        """Retain the `last` newest checkpoints, the `best` ones by their metric, and all pinned ones."""
+        if last < 1 or best < 0 or mode not in ("min", "max"):
+            raise Refused(f'retention last={last!r}, best={best!r}, mode={mode!r}: use last >= 1, best >= 0, and "min" or "max"')
+        self._change("PUT", "/retention", {"last": last, "best": best, "mode": mode})
+
+    def pin(self, round: int) -> None:
+        """Retain a checkpoint until `unpin()`. Raises `NoCheckpoint` if it is gone already."""
+        self._change("PUT", f"/checkpoints/{_round(round)}/pin")
+
+    def unpin(self, round: int) -> None:
+        """Leave a checkpoint to the retention policy again."""
+        self._change("DELETE", f"/checkpoints/{_round(round)}/pin")
+
+    def rollback(self, round: int) -> None:
+        """Delete the checkpoints after `round`. This revokes the lease, and reopens a finished job."""
+        self._change("POST", "/rollback", {"round": _round(round)})
+        self._drop_lease()
+
+    def forget(self) -> None:
+        """Delete the job with all its checkpoints. This revokes the lease."""
+        self._change("DELETE", "")
+        self._drop_lease()
+
+    # Leadership of the cluster. Flower's server has to run on the leader; other jobs use a lease instead.
 
     def lead(self) -> Leader:
         """Make this host the leader, and write in its epoch from now on."""
-        return self.write_in(self._leadership("POST", "/v1/leader/claim", b"{}"))
+        return self.write_in(self._leadership("POST", "/v1/leader/claim", {}))
 
     def wait_until_leading(self) -> Leader:
         """Wait, for as long as it takes, until this host leads. Then write in its epoch."""
-        deadline = _Deadline(self.timeout_s)
+        deadline = Deadline(self.timeout_s)
         while True:
             try:
-                with self._open("GET", "/v1/leader?follow=true", None, SILENCE_S) as lines:
+                with self._transport.open("GET", "/v1/leader?follow=true", None, SILENCE_S) as lines:
                     for line in lines:
-                        deadline = _Deadline(self.timeout_s)
+                        deadline = Deadline(self.timeout_s)
                         leader = _leader(json.loads(line))
                         if leader.here:
                             return self.write_in(leader)
                     raise Unavailable(f"{self.url} no longer says who leads")
             except NotReady:
                 # The daemon runs, but waits for other hosts or for its refill.
-                deadline = _Deadline(self.timeout_s)
+                deadline = Deadline(self.timeout_s)
                 time.sleep(RETRY_PAUSE_S)
             except Unavailable as error:
-                self._pause(error, deadline)
+                self._transport.pause(error, deadline)
 
     def step_down(self, to: int | None = None) -> Leader:
         """Let another host lead: node `to`, or whichever the store picks. Nothing happens if this one does not."""
-        self._epoch = None
         try:
-            return self._leadership("POST", "/v1/leader/step-down", json.dumps({"to": to} if to else {}).encode())
+            return self._leadership("POST", "/v1/leader/step-down", {"to": to} if to else {})
         except NotLeader:
             return self.leader()
 
     def leader(self) -> Leader:
         """Who leads now."""
         return self._leadership("GET", "/v1/leader")
-
-    def put(self, round: int, data: bytes | os.PathLike[str]) -> None:
-        """Store the checkpoint of a round. Once this returns, it survives whatever the store promises to survive.
-
-        `data` is bytes, or the path of a file or folder. A path is streamed, and read again if the write is repeated, so
-        it must not change until this returns. `OSError` is raised if it does, cannot be read, or contains a link.
-
-        All writes belong to the epoch in which the first one was made. So a process that was cut off cannot write over
-        its successor's rounds, not even when its host leads again; it has to call `lead()` and then `latest()`.
-        """
-        if self._epoch is None:
-            leader = self.leader()
-            if not leader.here:
-                other = "nobody does" if leader.node is None else f"node {leader.node} does"
-                raise NotLeader(f"this host does not lead ({other}): call lead() before put()", leader)
-            self.write_in(leader)
-        self._request("PUT", f"/v1/jobs/{self.job}/checkpoints/{round}?epoch={self._epoch}", data)
-        self._leaderless_since = None
 
     def check_leadership(self) -> None:
         """Raise `NotLeader` once what is written in this host's epoch will be refused. To be called again and again.
@@ -245,186 +311,66 @@ class Store:
         elif now - self._leaderless_since > LEADERLESS_S:
             raise NotLeader("this host is cut off from the others, which may follow another one by now", leader)
 
-    def latest(self) -> Checkpoint | None:
-        """The newest checkpoint, in memory, or None if the job has none. For a folder, use `download()`."""
-
-        def receive(response: HTTPResponse, _: _Deadline) -> Checkpoint:
-            round, epoch = int(response.headers["checkpoint-round"]), response.headers["checkpoint-epoch"]
-            if _is_folder(response):
-                raise Refused(f"round {round} of job {self.job!r} is a folder: call download(path) instead of latest()")
-            return Checkpoint(round, epoch, response.read())
-
-        try:
-            return self._exchange("GET", f"/v1/jobs/{self.job}/checkpoints/latest", None, receive)
-        except _NoCheckpoint:
-            return None
-
-    def download(self, path: str | os.PathLike[str], round: int | None = None) -> CheckpointInfo | None:
-        """Stream the checkpoint of `round`, or the newest, to `path`. Returns None if there is no such checkpoint.
-
-        `path` appears complete or not at all. A file replaces an existing file. A folder needs a new path or an empty
-        folder, otherwise `FileExistsError` is raised. Other local failures raise `OSError`, too.
-        """
-
-        def receive(response: HTTPResponse, deadline: _Deadline) -> CheckpointInfo:
-            headers, folder = response.headers, _is_folder(response)
-            try:
-                with _local_errors():
-                    size = files.write(Path(path).absolute(), deadline.postponed_by(self._pieces(response)), folder)
-            except tarfile.TarError as error:
-                raise StoreError(f"{self.url} sent a folder that cannot be unpacked: {error}") from error
-            return CheckpointInfo(int(headers["checkpoint-round"]), headers["checkpoint-epoch"], headers["checkpoint-digest"], size, folder)
-
-        try:
-            return self._exchange("GET", f"/v1/jobs/{self.job}/checkpoints/{'latest' if round is None else round}", None, receive)
-        except _NoCheckpoint:
-            return None
-
-    def history(self) -> list[CheckpointInfo]:
-        """The checkpoints that the store retains of this job, newest first."""
-        try:
-            return [_info(entry) for entry in json.loads(self._request("GET", f"/v1/jobs/{self.job}/checkpoints"))]
-        except _NoCheckpoint:
-            return []
-
-    def forget(self) -> None:
-        """Delete the job's checkpoints and free their space on the hosts. Only the host that leads may."""
-        self._request("DELETE", f"/v1/jobs/{self.job}")
-
     def write_in(self, leader: Leader) -> Leader:
         """Make all writes from now on belong to the epoch of `leader`."""
         self._epoch = leader.epoch
         return leader
 
-    def _leadership(self, method: str, path: str, body: bytes | None = None) -> Leader:
-        return _leader(json.loads(self._request(method, path, body)))
+    def _leadership(self, method: str, path: str, body: dict[str, Any] | None = None) -> Leader:
+        return _leader(json.loads(self._transport.request(method, path, body)))
 
-    def _request(self, method: str, path: str, body: bytes | os.PathLike[str] | None = None) -> bytes:
-        return self._exchange(method, path, body, lambda response, _: response.read())
+    def _require_lease(self, call: str) -> Lease:
+        if self._lease is None:
+            raise Refused(f"{call}() needs the lease of job {self.job!r}: call acquire() first")
+        return self._lease
 
-    def _exchange(
-        self, method: str, path: str, body: bytes | os.PathLike[str] | None, receive: Callable[[HTTPResponse, _Deadline], _T]
-    ) -> _T:
-        """Ask until `receive` has a complete answer. Every request of this interface may be repeated."""
-        deadline = _Deadline(self.timeout_s)
-        while True:
-            try:
-                with self._open(method, path, body, max(deadline.at - time.monotonic(), 1.0), deadline) as response:
-                    return receive(response, deadline)
-            except _LocalError as local:
-                raise local.error from None
-            except Unavailable as error:
-                self._pause(error, deadline)
+    def _drop_lease(self) -> None:
+        """The stream would report the revocation a moment later, too late for an immediate `acquire()`."""
+        if self._lease is not None:
+            self._lease.release()
 
-    def _pieces(self, response: HTTPResponse) -> Iterator[bytes]:
-        with self._network_errors():
-            while piece := response.read(files.PIECE_BYTES):
-                yield piece
-            # With a size, `read` reports a lost connection as the end of the body.
-            if response.length:
-                raise IncompleteRead(b"", response.length)
+    def _change(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
+        self.wait()
+        self._transport.request(method, self._path + path, body)
 
-    def _pause(self, error: Unavailable, deadline: _Deadline) -> None:
-        """Wait a moment before the next try, or give up."""
-        # A daemon that has answered before is restarting. One that never has was not started: waiting does not help.
-        never_there = isinstance(error, NoDaemon) and not self._has_answered
-        if never_there or time.monotonic() + RETRY_PAUSE_S > deadline.at:
-            raise error
-        time.sleep(RETRY_PAUSE_S)
+    def _prepare_put(self, round: int | Literal["next"], data: Data, metric: float | None) -> Callable[[], CheckpointInfo]:
+        """Check everything that needs no request, so that a background save fails early."""
+        name = round if round == "next" else _round(round)
+        if not isinstance(data, (bytes, bytearray, memoryview, os.PathLike)):
+            raise Refused(f"a checkpoint cannot be a {type(data).__name__}: pass bytes, or a file or folder as a pathlib.Path")
+        query: dict[str, object] = {}
+        if metric is not None:
+            if not math.isfinite(metric):
+                raise Refused(f"metric={metric!r}: pass a finite number, or None to store the checkpoint without a metric")
+            query["metric"] = float(metric)
+        self.wait()
+        if self._epoch is not None:
+            query["epoch"] = self._epoch
+        elif self._lease is not None:
+            self._lease.check()
+            query["lease"] = self._lease.token
+        return partial(self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data)
 
-    def _progress(self) -> int | None:
-        """The daemon's transfer counter, or None if it cannot be read."""
-        try:
-            with self._open("GET", "/v1/progress", None, PROGRESS_POLL_S) as response:
-                return int(json.loads(response.read())["progress"])
-        except (StoreError, ValueError, TypeError, KeyError):
-            return None
+    def _put(self, path: str, data: Data) -> CheckpointInfo:
+        stored = _info(json.loads(self._transport.request("PUT", path, data)))
+        self._leaderless_since = None
+        return stored
 
-    def _await_socket(self, sock: socket.socket, event: int, timeout_s: float, deadline: _Deadline) -> None:
-        """Wait until `sock` is ready for `event`. Intervals with progress count towards neither `timeout_s` nor `deadline`."""
-        interval_s = min(PROGRESS_POLL_S, timeout_s / 4)
-        previous: int | None = None
-        polled = time.monotonic()
-        with selectors.DefaultSelector() as selector:
-            selector.register(sock, event)
-            while not selector.select(min(interval_s, timeout_s)):
-                if timeout_s <= 0:
-                    raise TimeoutError("no response and no progress")
-                counter = self._progress()
-                now = time.monotonic()
-                if counter is not None and previous is not None and counter != previous:
-                    deadline.at += now - polled
-                else:
-                    timeout_s -= now - polled
-                polled = now
-                if counter is not None:
-                    previous = counter
-
-    @contextmanager
-    def _network_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except (OSError, HTTPException) as error:
-            raise Unavailable(f"{self.url} did not answer to the end: {error!r}") from error
-
-    @contextmanager
-    def _open(
-        self, method: str, path: str, body: bytes | os.PathLike[str] | None, timeout_s: float, deadline: _Deadline | None = None
-    ) -> Iterator[HTTPResponse]:
-        """Send one request. With a `deadline`, progress of the daemon extends every wait for it."""
-        content = _body(method, body)
-        pieces = content.pieces
-        with closing(HTTPConnection(self._address, timeout=timeout_s)) as connection, self._network_errors():
-            try:
-                connection.connect()
-            except OSError as error:
-                raise NoDaemon(
-                    f"nobody listens at {self.url}: start `harness serve` on this host, or set CHECKPOINT_STORE_URL"
-                ) from error
-            if deadline is not None:
-                connection.sock = _PatientSocket(connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline))
-                pieces = deadline.postponed_by(pieces)
-            # The daemon may refuse a body before it has read all of it. Its answer can be read all the same.
-            with suppress(BrokenPipeError, ConnectionResetError):
-                connection.request(method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)})
-            with connection.getresponse() as response:
-                self._has_answered = True
-                if response.status >= 400:
-                    raise _refusal(response.status, response.read())
-                yield response
+    def _read_path(self, round: int | None) -> str:
+        """With the lease's token, the daemon never answers with an outdated checkpoint."""
+        path = f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}"
+        self.wait()
+        if self._lease is None or self._lease.released:
+            return path
+        self._lease.check()
+        return f"{path}?lease={self._lease.token}"
 
 
-class _NoCheckpoint(StoreError):
-    pass
-
-
-class _LocalError(Exception):
-    """Carries an error of the local file system past the handlers that would retry it as a network error."""
-
-    def __init__(self, error: OSError) -> None:
-        self.error = error
-
-
-@contextmanager
-def _local_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise _LocalError(error) from error
-
-
-def _local_pieces(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    with _local_errors():
-        yield from pieces
-
-
-def _body(method: str, data: bytes | os.PathLike[str] | None) -> files.Body:
-    if isinstance(data, os.PathLike):
-        body = files.read(Path(data))
-        return replace(body, pieces=_local_pieces(body.pieces))
-    view = memoryview(b"" if data is None else data).cast("B")
-    pieces = (bytes(view[start : start + files.PIECE_BYTES]) for start in range(0, len(view), files.PIECE_BYTES))
-    return files.Body(files.FILE_TYPE if method == "PUT" else "application/json", len(view), pieces)
+def _round(round: Any) -> int:
+    with suppress(TypeError):
+        if 1 <= (number := operator.index(round)) <= MAX_ROUND:
+            return number
+    raise Refused(f"round {round!r}: use an integer from 1 to 2**53; if your loop counts from 0, add 1")
 
 
 def _is_folder(response: HTTPResponse) -> bool:
@@ -432,12 +378,18 @@ def _is_folder(response: HTTPResponse) -> bool:
 
 
 def _info(entry: dict[str, Any]) -> CheckpointInfo:
-    return CheckpointInfo(entry["round"], entry["epoch"], entry["digest"], entry["bytes"], entry["folder"])
+    return CheckpointInfo(
+        entry["round"], entry["epoch"], entry["digest"], entry["bytes"], entry["folder"], entry.get("metric"), entry.get("pinned", False)
+    )
 
 
 _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
+    "bad_request": Refused,
     "disk_full": DiskFull,
-    "no_checkpoint": _NoCheckpoint,
+    "finished": JobFinished,
+    "lease_lost": LeaseLost,
+    "leased": Leased,
+    "no_checkpoint": NoCheckpoint,
     "not_ready": NotReady,
     "too_large": TooLarge,
     "unavailable": Unavailable,
@@ -448,13 +400,15 @@ def _leader(answer: dict[str, Any]) -> Leader:
     return Leader(answer["epoch"], answer["node"], answer["here"])
 
 
-def _refusal(status: int, body: bytes) -> StoreError:
+def _error_of(status: int, body: bytes) -> StoreError:
     """The error that a JSON answer describes."""
     try:
         answer: dict[str, Any] = json.loads(body)
         code, reason = answer["error"], answer["reason"]
     except (ValueError, TypeError, KeyError):
-        return StoreError(f"HTTP status {status}, which `harness serve` does not answer like this: {body[:200]!r}")
+        return StoreError(
+            f"HTTP status {status} from something other than `checkpoint-store serve` ({body[:200]!r}): check CHECKPOINT_STORE_URL"
+        )
     if code == "not_leader":
         return NotLeader(reason, _leader(answer["leader"]) if "leader" in answer else None)
     if code == "old_round":

@@ -34,7 +34,7 @@ from flwr.supercore.run import RunStatus
 from flwr.superlink.cli.flower_superlink import flower_superlink
 from flwr.superlink.routers.fleet import node_auth
 
-from .store import REFUSED
+from .errors import REFUSED
 
 POLL_S = 0.2
 CLOCK_TOLERANCE_S = 300

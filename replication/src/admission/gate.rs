@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::standing::{ClusterId, Mark, Report, Standing, Ticket};
+use super::standing::{Cluster, ClusterId, Mark, Report, Standing, Ticket};
 use crate::changes::Changes;
 use crate::checkpoint::{Epoch, NodeId};
 use crate::config::Site;
@@ -228,6 +228,23 @@ impl Gate {
         };
         Frame::new(0, wire::encode(&report))
     }
+}
+
+/// The cluster into which `storage` was admitted.
+pub(crate) fn cluster_of(storage: &Storage) -> Result<Option<ClusterId>, StorageError> {
+    Ok(match storage.load(STANDING)?.first().map(|(_, standing)| storage.decode(standing)).transpose()? {
+        Some(Standing::Member(Cluster { id, .. }) | Standing::RolledBack(_, id)) => Some(id),
+        Some(Standing::Empty(_)) | None => None,
+    })
+}
+
+/// Adds to `rows` that `storage` belongs to a recovered cluster, which fences the old one.
+pub(crate) fn next_generation(storage: &Storage, rows: Batch) -> Result<Batch, StorageError> {
+    let old = cluster_of(storage)?.unwrap_or_default();
+    // Survivors that are recovered independently must not take each other for members.
+    let random = crate::transport::identity::secret().map_err(|error| storage.damaged(error.to_string()))?;
+    let id = old.recovered(u32::from_le_bytes(std::array::from_fn(|index| random[index])));
+    Ok(standing_row(rows, &Standing::Member(Cluster { id, ..Cluster::default() })))
 }
 
 fn standing_row(mut rows: Batch, standing: &Standing) -> Batch {

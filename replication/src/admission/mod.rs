@@ -27,7 +27,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::gate::{Gate, Gated, Inbox};
-use self::standing::{Cluster, ClusterId, Mark, Report, Standing, Step, Survey};
+pub(crate) use self::gate::{cluster_of, next_generation};
+pub use self::standing::ClusterId;
+use self::standing::{Cluster, Mark, Report, Standing, Step, Survey};
 use crate::backend::StoreConfig;
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Digest, NodeId, Record};

@@ -12,12 +12,19 @@ use crate::settings::majority_of;
 /// A random number that identifies a store until it is admitted.
 pub(super) type Ticket = u64;
 
-/// Tells apart clusters of the same hosts. Stores that predate admission have the default.
+/// Tells apart clusters of the same hosts: every bootstrap and every recovery makes a new one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct ClusterId {
+pub struct ClusterId {
     /// Number of disaster recoveries.
-    pub(super) generation: u32,
+    pub generation: u32,
     nonce: u32,
+}
+
+impl ClusterId {
+    /// The id after a disaster recovery.
+    pub(super) fn recovered(self, nonce: u32) -> Self {
+        Self { generation: self.generation.saturating_add(1), nonce }
+    }
 }
 
 /// How far a node's store has come. It only decreases if the store is lost or rolled back.
@@ -127,7 +134,7 @@ impl Survey<'_> {
             return Step::Demote(cluster.id);
         }
         if let Some(old) = own.filter(|_| bootstrap == Bootstrap::Recover) {
-            let id = ClusterId { generation: old.generation.saturating_add(1), nonce: nonce as u32 };
+            let id = old.recovered(nonce as u32);
             let recover = Step::Recover { old, new: Cluster { id, invited: self.tickets() } };
             return if has_majority {
                 recover

@@ -27,6 +27,8 @@ pub const BACKUP: Description = Description {
     has_log: false,
     ranks_nodes: false,
     replaces_voters: false,
+    removes_members: false,
+    stores_signatures: false,
 };
 
 /// Settings of primary-backup replication.

@@ -418,6 +418,13 @@ impl Blobs {
         }
     }
 
+    /// Fails if the disk has no space for a blob of `bytes`. A small one is a row of the database, and a row that does not fit
+    /// would hold up all later ones, including the deletions that make room.
+    pub(crate) fn require_space(&self, bytes: u64) -> Result<(), StorageError> {
+        let storage = self.0.storage.as_ref().filter(|_| (1..=MAX_CHUNK_BYTES as u64).contains(&bytes));
+        storage.map_or(Ok(()), |storage| storage.chunks().require_space())
+    }
+
     /// Whether writes wait for space on a full disk.
     pub(crate) fn is_full(&self) -> bool {
         self.0.storage.as_ref().is_some_and(Storage::is_full)

@@ -6,13 +6,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::chunker::Chunker;
 use super::{Blobs, PinnedBlob, offload};
 use crate::checkpoint::{
-    Blob, Chunk, FileEntry, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_MANIFEST_BYTES,
+    Anchor, Blob, Chunk, FileEntry, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_MANIFEST_BYTES,
     MAX_PARAMETER_BYTES, Manifest, Paths,
 };
 use crate::storage::StorageError;
 
 /// Bytes that are collected before they are cut, hashed and written.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
+
+/// Smaller files of a folder share chunks, because every chunk takes whole pages of the disk.
+const SMALL_FILE_BYTES: usize = 32 * 1024;
 
 /// Upper bound for what a chunk, or a file beside its path, adds to a manifest, in bytes.
 const ENTRY_BYTES: usize = 40;
@@ -54,6 +57,8 @@ struct State {
     /// The bytes from `cut` on are not part of a chunk yet. Earlier ones stay only if there is no disk.
     buffer: Vec<u8>,
     cut: usize,
+    /// How many of the bytes from `cut` on are complete small files, which will share a chunk.
+    packed: usize,
     size: u64,
     /// On disk, the upload holds a reference to each of them.
     chunks: Vec<Chunk>,
@@ -79,6 +84,7 @@ impl Upload {
             chunker: Chunker::default(),
             buffer: Vec::new(),
             cut: 0,
+            packed: 0,
             size: 0,
             chunks: Vec::new(),
             files: is_folder.then(Vec::new),
@@ -96,7 +102,9 @@ impl Upload {
     /// If this is the upload of a single file.
     pub async fn next_file(&mut self, path: &str) -> Result<(), UploadError> {
         locked(&self.0).paths.insert(path)?;
-        self.blocking(|state| state.cut(true)).await?;
+        if !locked(&self.0).pack_small_file() {
+            self.blocking(|state| state.cut(true)).await?;
+        }
         let mut state = locked(&self.0);
         let Some(files) = &mut state.files else { panic!("only a folder has several files") };
         files.push(FileEntry { path: path.into(), bytes: 0 });
@@ -155,27 +163,49 @@ impl State {
         if self.manifest_bytes > MAX_MANIFEST_BYTES { Err(UploadError::TooManyParts) } else { Ok(()) }
     }
 
-    fn cut(&mut self, at_end: bool) -> Result<(), UploadError> {
-        let on_disk = self.blobs.is_on_disk();
-        while let Some((length, anchor)) = self.chunker.cut(&self.buffer[self.cut..], at_end) {
-            self.count_in_manifest(0)?;
-            let bytes = &self.buffer[self.cut..self.cut + length];
-            let chunk = Chunk::of(bytes, anchor);
-            self.chunks.push(chunk);
-            self.cut += length;
-            if on_disk {
-                self.blobs.index().retain_chunks(&[chunk]);
-                self.blobs.write_chunk(chunk, bytes)?;
-            }
+    /// Adds the current file to the packed ones, if it is small and they do not fill a chunk yet.
+    fn pack_small_file(&mut self) -> bool {
+        let file_bytes = self.files.as_ref().and_then(|files| files.last()).map_or(0, |file| file.bytes);
+        let uncut = self.buffer.len() - self.cut;
+        let is_packed = file_bytes < SMALL_FILE_BYTES as u64 && uncut < 2 * SMALL_FILE_BYTES;
+        if is_packed {
+            self.packed = uncut;
         }
-        if on_disk {
+        is_packed
+    }
+
+    fn cut(&mut self, at_end: bool) -> Result<(), UploadError> {
+        if self.packed > 0 {
+            let uncut = self.buffer.len() - self.cut;
+            let ends_with_small_file = at_end && uncut - self.packed < SMALL_FILE_BYTES;
+            let packed = std::mem::take(&mut self.packed);
+            self.add_chunk(if ends_with_small_file { uncut } else { packed }, Anchor::default())?;
+        }
+        while let Some((length, anchor)) = self.chunker.cut(&self.buffer[self.cut..], at_end) {
+            self.add_chunk(length, anchor)?;
+        }
+        if self.blobs.is_on_disk() {
             self.buffer.drain(..std::mem::take(&mut self.cut));
+        }
+        Ok(())
+    }
+
+    fn add_chunk(&mut self, length: usize, anchor: Anchor) -> Result<(), UploadError> {
+        self.count_in_manifest(0)?;
+        let bytes = &self.buffer[self.cut..self.cut + length];
+        let chunk = Chunk::of(bytes, anchor);
+        self.chunks.push(chunk);
+        self.cut += length;
+        if self.blobs.is_on_disk() {
+            self.blobs.index().retain_chunks(&[chunk]);
+            self.blobs.write_chunk(chunk, bytes)?;
         }
         Ok(())
     }
 
     fn finish(&mut self) -> Result<PinnedBlob, UploadError> {
         let blob = if self.files.is_none() && self.size <= MAX_CHUNK_BYTES as u64 {
+            self.blobs.require_space(self.size)?;
             Blob::new(self.take_buffer())
         } else {
             self.cut(true)?;

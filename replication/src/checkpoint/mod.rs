@@ -2,7 +2,7 @@
 
 mod manifest;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -287,6 +287,16 @@ pub const MAX_PARAMETER_BYTES: u64 = 256 * 1024 * 1024;
 
 /// Default number of checkpoints that a store retains per slot. Older ones are discarded.
 pub const DEFAULT_RETAINED: usize = 8;
+
+/// The metadata key with which a checkpoint decides the retention of its slot. Its value is a comma-separated list of
+/// digests in hexadecimal, possibly empty. The newest earlier checkpoint with each of these digests is retained, and no
+/// other earlier one. Without this key, a slot retains a fixed number of its newest checkpoints.
+pub const RETAIN_KEY: &str = "retain";
+
+/// The digests that `metadata` lists under [`RETAIN_KEY`].
+pub(crate) fn retained_digests(metadata: &Metadata) -> Option<BTreeSet<Digest>> {
+    Some(metadata.get(RETAIN_KEY)?.split(',').filter_map(Digest::from_hex).collect())
+}
 
 /// A checkpoint without its bytes: what the nodes of a backend agree on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::announce::{Announcement, Order, metadata_digest, order};
-use crate::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
 
 /// Most slots that are kept: enough for every tensor of a large model for every worker.
 pub(super) const MAX_SLOTS: usize = 16_384;
@@ -29,6 +29,13 @@ pub(super) struct Entry {
     pub(super) holders: BTreeSet<NodeId>,
     /// Nodes that have acknowledged it to its writer. They had promised no later epoch.
     pub(super) acknowledged: BTreeSet<NodeId>,
+}
+
+impl Entry {
+    /// The earlier checkpoints that this one retains, if it lists them.
+    fn retains(&self) -> Option<BTreeSet<Digest>> {
+        retained_digests(self.metadata.as_ref()?)
+    }
 }
 
 /// The result of [`Catalogue::learn`].
@@ -75,11 +82,14 @@ impl Catalogue {
             entry.holders.extend(holder);
             return Learned::Known;
         }
+        // What was announced may never arrive: the newest checkpoint that is here stays, with those that it lists.
+        let here = slot.values().rfind(|entry| entry.held);
+        let (listed, here) = (here.and_then(Entry::retains), here.map(|entry| entry.announced.order()));
         let oldest = slot.first_key_value().map(|(order, _)| *order);
         let is_oldest = slot.len() >= most_known && oldest.is_some_and(|oldest| announced.order() < oldest);
         // Otherwise a node would fetch again what it has just given up.
         let newer_here = slot.range(announced.order()..).filter(|(_, entry)| entry.held).count();
-        if is_oldest || newer_here >= retained {
+        if is_oldest || newer_here >= if listed.is_some() { 1 } else { retained } {
             return Learned::Refused;
         }
         let holders = holder.into_iter().collect();
@@ -87,10 +97,12 @@ impl Catalogue {
             announced.order(),
             Entry { announced, metadata: None, held: false, holders, acknowledged: BTreeSet::new() },
         );
-        // What was announced may never arrive: the newest checkpoint that is here stays.
-        let here = slot.iter().rfind(|(_, entry)| entry.held).map(|(order, _)| *order);
-        let oldest =
-            slot.keys().copied().find(|order| Some(*order) != here).filter(|_| slot.len() > most_known);
+        let is_listed = |entry: &Entry| {
+            entry.held && listed.as_ref().is_some_and(|listed| listed.contains(&entry.announced.digest))
+        };
+        let mut unlisted = slot.iter().filter(|(_, entry)| !is_listed(entry)).map(|(order, _)| *order);
+        let is_full = unlisted.clone().count() > most_known;
+        let oldest = unlisted.find(|order| Some(*order) != here).filter(|_| is_full);
         let discarded = oldest.and_then(|oldest| slot.remove(&oldest)).map(|entry| entry.announced.digest);
         Learned::New(discarded.into_iter().filter(|digest| !self.refers_to(*digest)).collect())
     }
@@ -125,9 +137,15 @@ impl Catalogue {
     pub(super) fn replace_older(&mut self, id: CheckpointId) -> Vec<Digest> {
         let retained = self.retained_of(id.slot);
         let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
-        let older = slot.range(..order(id)).count();
-        let discarded = (retained..=older).filter_map(|_| slot.pop_first());
-        let mut discarded: Vec<Digest> = discarded.map(|(_, entry)| entry.announced.digest).collect();
+        let mut older: Vec<Order> = slot.range(..order(id)).rev().map(|(order, _)| *order).collect();
+        match slot.get(&order(id)).and_then(Entry::retains) {
+            Some(mut listed) => {
+                older.retain(|order| !(slot[order].held && listed.remove(&slot[order].announced.digest)));
+            }
+            None => drop(older.drain(..older.len().min(retained - 1))),
+        }
+        let discarded = older.iter().rev().filter_map(|order| slot.remove(order));
+        let mut discarded: Vec<Digest> = discarded.map(|entry| entry.announced.digest).collect();
         discarded.retain(|digest| !self.refers_to(*digest));
         discarded
     }

@@ -55,6 +55,8 @@ pub const GOSSIP: Description = Description {
     has_log: false,
     ranks_nodes: true,
     replaces_voters: false,
+    removes_members: false,
+    stores_signatures: false,
 };
 
 /// How many thousandths of the interval the middle of the detection window is; 0 where there is no interval.

@@ -19,6 +19,8 @@ pub const LEDGER: Description = Description {
     has_log: true,
     ranks_nodes: false,
     replaces_voters: false,
+    removes_members: false,
+    stores_signatures: true,
 };
 
 /// The rules of the ledger.

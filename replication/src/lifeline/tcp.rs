@@ -48,12 +48,28 @@ pub enum LifelineError {
 /// The lifelines of one node, over TCP.
 pub struct TcpLifeline {
     local: SocketAddr,
-    identity: Identity,
-    peers: BTreeMap<NodeId, SocketAddr>,
-    connector: TlsConnector,
+    routes: SharedRoutes,
     counters: Arc<Counters>,
     listening: JoinHandle<()>,
     held: Held,
+}
+
+/// The peers, and how to authenticate them.
+struct Routes {
+    identity: Identity,
+    peers: BTreeMap<NodeId, SocketAddr>,
+    connector: TlsConnector,
+    acceptor: TlsAcceptor,
+}
+
+type SharedRoutes = Arc<Mutex<Arc<Routes>>>;
+
+impl Routes {
+    fn new(identity: Identity, peers: BTreeMap<NodeId, SocketAddr>) -> Result<Arc<Self>, IdentityError> {
+        let connector = TlsConnector::from(Arc::new(identity.lifeline_client()?));
+        let acceptor = TlsAcceptor::from(Arc::new(identity.lifeline_server()?));
+        Ok(Arc::new(Self { identity, peers, connector, acceptor }))
+    }
 }
 
 /// Incoming lifelines: the newest of each peer.
@@ -75,21 +91,28 @@ impl TcpLifeline {
         local: SocketAddr,
         peers: BTreeMap<NodeId, SocketAddr>,
     ) -> Result<Arc<Self>, LifelineError> {
-        let connector = TlsConnector::from(Arc::new(identity.lifeline_client()?));
-        let acceptor = TlsAcceptor::from(Arc::new(identity.lifeline_server()?));
+        let routes = Arc::new(Mutex::new(Routes::new(identity, peers)?));
         let listener = TcpListener::bind(local).await;
         let listener = listener.map_err(|source| LifelineError::Listen { address: local, source })?;
         let local = listener.local_addr().unwrap_or(local);
         let (counters, held) = (Arc::<Counters>::default(), Held::default());
         let listening = tokio::spawn(listen(Listener {
             socket: listener,
-            acceptor,
-            identity: identity.clone(),
-            candidates: peers.keys().copied().collect(),
+            routes: routes.clone(),
             counters: counters.clone(),
             held: held.clone(),
         }));
-        Ok(Arc::new(Self { local, identity, peers, connector, counters, listening, held }))
+        Ok(Arc::new(Self { local, routes, counters, listening, held }))
+    }
+
+    /// Replaces the identity and the peers, for lifelines that are established from now on.
+    pub(crate) fn reconfigure(
+        &self,
+        identity: Identity,
+        peers: BTreeMap<NodeId, SocketAddr>,
+    ) -> Result<(), IdentityError> {
+        *lock(&self.routes) = Routes::new(identity, peers)?;
+        Ok(())
     }
 
     #[must_use]
@@ -99,16 +122,19 @@ impl TcpLifeline {
 
     /// Connects a lifeline to `node` and waits until it ends.
     async fn once(&self, node: NodeId) -> io::Result<()> {
-        let address = self.peers.get(&node).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let name = ServerName::try_from(self.identity.name_of(node)).map_err(io::Error::other)?;
+        let routes = lock(&self.routes).clone();
+        let address = routes.peers.get(&node).copied().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let name = ServerName::try_from(routes.identity.name_of(node)).map_err(io::Error::other)?;
         let connecting = async {
             let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
             // A capture filters by this node's address.
-            socket.bind(SocketAddr::new(self.local.ip(), 0))?;
+            if !self.local.ip().is_unspecified() {
+                socket.bind(SocketAddr::new(self.local.ip(), 0))?;
+            }
             let stream = socket.connect(address).await?;
             stream.set_nodelay(true)?;
             let stream = Counting { stream, counters: self.counters.clone() };
-            let mut stream = self.connector.connect(name, stream).await?;
+            let mut stream = routes.connector.connect(name, stream).await?;
             if stream.read_u8().await? != ESTABLISHED {
                 return Err(io::ErrorKind::InvalidData.into());
             }
@@ -152,9 +178,7 @@ impl Lifeline for TcpLifeline {
 
 struct Listener {
     socket: TcpListener,
-    acceptor: TlsAcceptor,
-    identity: Identity,
-    candidates: Vec<NodeId>,
+    routes: SharedRoutes,
     counters: Arc<Counters>,
     held: Held,
 }
@@ -189,9 +213,11 @@ type Accepted = tokio_rustls::server::TlsStream<Counting>;
 async fn accept(listener: &Listener, stream: TcpStream) -> io::Result<(NodeId, Accepted)> {
     stream.set_nodelay(true)?;
     let stream = Counting { stream, counters: listener.counters.clone() };
-    let mut stream = listener.acceptor.accept(stream).await?;
+    let routes = lock(&listener.routes).clone();
+    let candidates: Vec<NodeId> = routes.peers.keys().copied().collect();
+    let mut stream = routes.acceptor.accept(stream).await?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let node = certificate.and_then(|certificate| listener.identity.whose(certificate, &listener.candidates));
+    let node = certificate.and_then(|certificate| routes.identity.whose(certificate, &candidates));
     let node = node.ok_or_else(|| io::Error::other("the certificate does not belong to a peer"))?;
     stream.write_u8(ESTABLISHED).await?;
     stream.flush().await?;
@@ -209,8 +235,8 @@ fn hold(listener: &Listener, node: NodeId, mut lifeline: Accepted) {
     }
 }
 
-fn lock(held: &Held) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, AbortHandle>> {
-    held.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[derive(Debug, Default)]

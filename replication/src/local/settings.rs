@@ -17,6 +17,8 @@ pub const NONE: Description = Description {
     has_log: false,
     ranks_nodes: false,
     replaces_voters: false,
+    removes_members: false,
+    stores_signatures: false,
 };
 
 /// Level 1 of self-recovery.

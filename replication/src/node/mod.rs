@@ -11,11 +11,13 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-pub use self::network::{Faults, IdleTimeouts, LearningPlane, Network, Planes, QuicNetwork};
-use crate::admission::{Bootstrap, admit};
+pub use self::network::{Addresses, Faults, IdleTimeouts, LearningPlane, Network, Planes, QuicNetwork};
+use crate::admission::{Bootstrap, ClusterId, admit, cluster_of};
 use crate::backend::{StoreConfig, open};
-use crate::checkpoint::NodeId;
+use crate::blobs::PinnedBlob;
+use crate::checkpoint::{NodeId, Record};
 use crate::config::{ConfigError, Site};
+use crate::error::StoreError;
 use crate::event::{Observer, Silent};
 use crate::lifeline::LifelineError;
 use crate::settings::Refusal;
@@ -23,6 +25,7 @@ use crate::storage::{SimulatedDisk, Storage, StorageError};
 use crate::store::AnyStore;
 use crate::suitability::Resources;
 use crate::supervisor::Supervisor;
+use crate::transfer::Transfers;
 use crate::transport::identity::{self, IdentityError};
 use crate::transport::quic::BindError;
 
@@ -142,7 +145,10 @@ pub struct Node {
     pub planes: Planes,
     /// Its replica of the store.
     pub store: AnyStore,
+    /// The cluster of its store; `None` without a disk or without replicas. Nodes of different clusters ignore each other.
+    pub cluster_id: Option<ClusterId>,
     storage: Option<Storage>,
+    transfers: Arc<Transfers>,
     supervisor: Supervisor,
 }
 
@@ -182,6 +188,24 @@ impl Node {
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.planes.replication.local()
+    }
+
+    /// The bytes of `record`, which need not be acknowledged: local ones, or pulled from the first of `holders` that has them.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if none serves them; [`StoreError::DiskFull`].
+    pub fn fetch<'a>(
+        &'a self,
+        record: &'a Record,
+        holders: &'a [NodeId],
+    ) -> BoxFuture<'a, Result<PinnedBlob, StoreError>> {
+        Box::pin(async move {
+            if let Some(blob) = self.store.blobs().get(record.digest) {
+                return Ok(blob);
+            }
+            self.store.blobs().require_space(record.bytes)?;
+            self.transfers.fetch(record, holders).await
+        })
     }
 
     /// Waits until a task that the store depends on has failed, and returns the reason. The store is then closed, and the
@@ -278,8 +302,11 @@ impl Starting {
 
     async fn open(self, site: Site) -> Result<Node, NodeError> {
         let (storage, supervisor) = (site.storage.clone(), site.supervisor.clone());
+        let site = Site { blobs: Some(site.open_blobs().map_err(ConfigError::from)?), ..site };
+        let cluster_id = storage.as_ref().map_or(Ok(None), cluster_of).map_err(ConfigError::from)?;
+        let transfers = Transfers::open(&site).map_err(ConfigError::from)?;
         let store = open(self.config.store, site).await?;
         tracing::info!(node = %self.planes.replication.local(), %store, "store open");
-        Ok(Node { planes: self.planes, store, storage, supervisor })
+        Ok(Node { planes: self.planes, store, cluster_id, storage, transfers, supervisor })
     }
 }

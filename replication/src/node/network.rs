@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::NodeError;
@@ -13,7 +13,7 @@ use crate::transport::Transport;
 use crate::transport::identity::{Identity, Plane};
 use crate::transport::quic::corrupt::Corruption;
 use crate::transport::quic::impair::{self, Impairment, InjectedFaults};
-use crate::transport::quic::{BindError, HANDSHAKE_TIMEOUT, QuicConfig, QuicTransport};
+use crate::transport::quic::{BindError, ConnectFailure, HANDSHAKE_TIMEOUT, QuicConfig, QuicTransport};
 
 /// Stores detect a silent peer by their own heartbeats, so their connections may be quiet for longer. That matters because every
 /// pair of nodes has two, and keep-alives count as replication traffic.
@@ -39,20 +39,48 @@ pub enum Network {
 pub struct QuicNetwork {
     /// The id and the credentials of this node.
     pub identity: Identity,
-    /// The address of every node, including this one and those that may join later.
-    pub hosts: BTreeMap<NodeId, IpAddr>,
+    /// The addresses of every node, including those that may join later. This node binds its own.
+    pub hosts: BTreeMap<NodeId, Addresses>,
     /// The hosts to connect to at the start. [`Planes::set_peers`] changes them.
     pub peers: BTreeSet<NodeId>,
-    /// UDP port of the learning plane on every host.
-    pub learning_port: u16,
-    /// UDP port of the replication plane on every host.
-    pub replication_port: u16,
+    /// Other nodes that may connect on the learning plane. They are never dialled.
+    pub guests: BTreeSet<NodeId>,
     /// What the workload needs of the learning plane.
     pub learning: LearningPlane,
     /// See [`QuicConfig::bulk_unused_after`].
     pub bulk_unused_after: Option<Duration>,
     /// Faults to inject; none by default.
     pub faults: Faults,
+}
+
+/// The UDP addresses of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Addresses {
+    /// On the learning plane.
+    pub learning: SocketAddr,
+    /// On the replication plane. Lifelines use the same address with TCP.
+    pub replication: SocketAddr,
+}
+
+impl Addresses {
+    /// For a node whose address is not known. It may connect, but is not dialled.
+    pub const UNKNOWN: Self = Self::new(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0, 0);
+
+    /// Two ports of one IP address.
+    #[must_use]
+    pub const fn new(ip: IpAddr, learning_port: u16, replication_port: u16) -> Self {
+        Self {
+            learning: SocketAddr::new(ip, learning_port),
+            replication: SocketAddr::new(ip, replication_port),
+        }
+    }
+
+    fn on(self, plane: Plane) -> SocketAddr {
+        match plane {
+            Plane::Learning => self.learning,
+            Plane::Replication => self.replication,
+        }
+    }
 }
 
 /// What a workload needs of the learning plane.
@@ -93,9 +121,11 @@ impl QuicNetwork {
         Self {
             identity,
             peers: hosts.keys().copied().collect(),
-            hosts,
-            learning_port,
-            replication_port,
+            hosts: hosts
+                .into_iter()
+                .map(|(node, ip)| (node, Addresses::new(ip, learning_port, replication_port)))
+                .collect(),
+            guests: BTreeSet::new(),
             learning: LearningPlane {
                 peers: false,
                 clients: false,
@@ -109,33 +139,35 @@ impl QuicNetwork {
 
     pub(super) async fn bind(&self, store: &StoreConfig) -> Result<Planes, NodeError> {
         let node = self.identity.node();
-        let ip = *self.hosts.get(&node).ok_or(NodeError::NoAddress(node))?;
-        let replication = QuicTransport::bind(self.config(Plane::Replication, ip, store))?;
-        let learning = QuicTransport::bind(self.config(Plane::Learning, ip, store))?;
-        let mut planes = Planes::new(learning.clone(), replication.clone(), None);
+        let own = *self.hosts.get(&node).ok_or(NodeError::NoAddress(node))?;
+        let replication = QuicTransport::bind(self.config(Plane::Replication, own.replication, store))?;
+        let learning = QuicTransport::bind(self.config(Plane::Learning, own.learning, store))?;
+        let mut lifeline = None;
         if store.settings.shared.fast_failover {
-            // Hosts that have not joined yet do no harm here: only the aggregator is dialled.
-            let others = self.addresses(self.replication_port, |other| *other != node);
-            let own = SocketAddr::new(ip, self.replication_port);
-            planes.lifeline = Some(TcpLifeline::bind(self.identity.clone(), own, others).await?);
+            lifeline =
+                Some(TcpLifeline::bind(self.identity.clone(), own.replication, self.lifeline_peers()).await?);
         }
-        planes.sockets = Some(Arc::new(Sockets { network: self.clone(), learning, replication }));
-        Ok(planes)
+        let planes = Planes::new(learning.clone(), replication.clone(), lifeline.clone().map(|tcp| tcp as _));
+        let sockets = Sockets { network: Mutex::new(self.clone()), learning, replication, lifeline };
+        Ok(Planes { sockets: Some(Arc::new(sockets)), ..planes })
     }
 
-    fn config(&self, plane: Plane, ip: IpAddr, store: &StoreConfig) -> QuicConfig {
-        let (port, corruption) = match plane {
-            Plane::Learning => (self.learning_port, &self.faults.learning),
-            Plane::Replication => (self.replication_port, &self.faults.replication),
+    fn config(&self, plane: Plane, bind: SocketAddr, store: &StoreConfig) -> QuicConfig {
+        let corruption = match plane {
+            Plane::Learning => &self.faults.learning,
+            Plane::Replication => &self.faults.replication,
         };
         let nodes = self.hosts.len() as u32;
         let timeouts = IdleTimeouts::of(plane, self.learning, &store.settings, nodes.into());
         let seed = store.seed ^ self.identity.node().0;
         // The port gives each plane its own schedule of losses.
-        let impaired =
-            impair::wrapper(self.faults.link, seed ^ (u64::from(port) << 32), self.faults.injected.clone());
+        let impaired = impair::wrapper(
+            self.faults.link,
+            seed ^ (u64::from(bind.port()) << 32),
+            self.faults.injected.clone(),
+        );
         let mut config = QuicConfig {
-            peers: self.addresses(port, |node| self.peers.contains(node)),
+            peers: self.peers_on(plane),
             keep_alive: timeouts.keep_alive,
             control_idle_timeout: timeouts.idle_timeout,
             bulk_unused_after: self.bulk_unused_after,
@@ -144,21 +176,29 @@ impl QuicNetwork {
             seed,
             corruption: corruption.clone(),
             wrap_socket: Some(impaired),
-            ..QuicConfig::new(self.identity.clone(), plane, SocketAddr::new(ip, port))
+            ..QuicConfig::new(self.identity.clone(), plane, bind)
         };
         if plane == Plane::Learning {
-            if !self.learning.peers {
-                config.peers.clear();
-            }
             config.clients = self.learning.clients;
             config.max_body_bytes = self.learning.max_body_bytes;
         }
         config
     }
 
-    fn addresses(&self, port: u16, wanted: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, SocketAddr> {
-        let hosts = self.hosts.iter().filter(|(node, _)| wanted(node));
-        hosts.map(|(node, ip)| (*node, SocketAddr::new(*ip, port))).collect()
+    fn peers_on(&self, plane: Plane) -> BTreeMap<NodeId, SocketAddr> {
+        if plane == Plane::Learning && !self.learning.peers {
+            return BTreeMap::new();
+        }
+        let guests =
+            self.guests.iter().filter(|_| plane == Plane::Learning).map(|node| (node, &Addresses::UNKNOWN));
+        let peers = self.hosts.iter().filter(|(node, _)| self.peers.contains(node));
+        guests.chain(peers).map(|(node, addresses)| (*node, addresses.on(plane))).collect()
+    }
+
+    /// Hosts that have not joined yet do no harm here: only the aggregator is dialled.
+    fn lifeline_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
+        let others = self.hosts.iter().filter(|(node, _)| **node != self.identity.node());
+        others.map(|(node, addresses)| (*node, addresses.replication)).collect()
     }
 }
 
@@ -175,9 +215,10 @@ pub struct Planes {
 
 #[derive(Debug)]
 struct Sockets {
-    network: QuicNetwork,
+    network: Mutex<QuicNetwork>,
     learning: Arc<QuicTransport>,
     replication: Arc<QuicTransport>,
+    lifeline: Option<Arc<TcpLifeline>>,
 }
 
 impl Planes {
@@ -196,12 +237,35 @@ impl Planes {
     /// # Errors
     /// See [`QuicTransport::set_peers`].
     pub fn set_peers(&self, nodes: &[NodeId]) -> Result<(), BindError> {
-        let Some(Sockets { network, learning, replication }) = self.sockets.as_deref() else { return Ok(()) };
-        let addresses = |port| network.addresses(port, |node| nodes.contains(node));
-        if network.learning.peers {
-            learning.set_peers(addresses(network.learning_port))?;
+        self.reconfigure(|network| network.peers = nodes.iter().copied().collect())
+    }
+
+    /// Applies a `change` of the identity, the hosts, the peers or the guests to the running network. Connections to nodes
+    /// that remain stay open. Has no effect on provided transports.
+    ///
+    /// # Errors
+    /// See [`QuicTransport::reconfigure`].
+    pub fn reconfigure(&self, change: impl FnOnce(&mut QuicNetwork)) -> Result<(), BindError> {
+        let Some(Sockets { network, learning, replication, lifeline }) = self.sockets.as_deref() else {
+            return Ok(());
+        };
+        let mut network = network.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut network);
+        if let Some(lifeline) = lifeline {
+            lifeline.reconfigure(network.identity.clone(), network.lifeline_peers())?;
         }
-        replication.set_peers(addresses(network.replication_port))
+        learning.reconfigure(network.identity.clone(), network.peers_on(Plane::Learning))?;
+        replication.reconfigure(network.identity.clone(), network.peers_on(Plane::Replication))
+    }
+
+    /// Why `peer` is not connected on `plane`; see [`QuicTransport::failure`].
+    #[must_use]
+    pub fn failure(&self, plane: Plane, peer: NodeId) -> Option<ConnectFailure> {
+        let sockets = self.sockets.as_deref()?;
+        match plane {
+            Plane::Learning => sockets.learning.failure(peer),
+            Plane::Replication => sockets.replication.failure(peer),
+        }
     }
 
     /// The traffic of the lifelines so far.
@@ -210,7 +274,8 @@ impl Planes {
         self.lifeline.as_ref().map(|lifeline| lifeline.count()).unwrap_or_default()
     }
 
-    pub(super) async fn close(&self) {
+    /// Closes both transports and the lifeline. Idempotent.
+    pub async fn close(&self) {
         tokio::join!(self.learning.close(), self.replication.close());
         if let Some(lifeline) = &self.lifeline {
             lifeline.close();

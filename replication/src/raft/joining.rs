@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, EmptyNode};
 use serde::{Deserialize, Serialize};
@@ -26,8 +27,12 @@ use super::proposer::Proposer;
 use crate::checkpoint::{Epoch, NodeId};
 use crate::error::StoreError;
 use crate::event::StoreEvent;
+use crate::settings::majority_of;
 use crate::transport::{Class, Frame, Refusal, TransportError};
 use crate::wire;
+
+/// How many heartbeat intervals a removal waits for the remaining voters to catch up, before it is tried again later.
+const CATCH_UP_HEARTBEATS: u32 = 10;
 
 /// A request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,6 +156,16 @@ impl Members {
     }
 }
 
+fn voters_after(voters: BTreeSet<u64>, change: &ChangeMembers<u64, EmptyNode>) -> BTreeSet<u64> {
+    match change {
+        ChangeMembers::AddVoterIds(added) => &voters | added,
+        ChangeMembers::RemoveVoters(removed) => &voters - removed,
+        ChangeMembers::ReplaceAllVoters(next) => next.clone(),
+        ChangeMembers::Batch(changes) => changes.iter().fold(voters, voters_after),
+        _ => voters,
+    }
+}
+
 impl Proposer {
     fn members(&self) -> Members {
         let metrics = self.raft.server_metrics();
@@ -207,7 +222,7 @@ impl Proposer {
     }
 
     /// Performs the next step of a request of `from`.
-    async fn advance(&self, from: NodeId, request: Request) -> Result<Answer, Refusal> {
+    pub(super) async fn advance(&self, from: NodeId, request: Request) -> Result<Answer, Refusal> {
         // One change at a time: concurrent requests are repeated later.
         let Ok(_changing) = self.changing.try_lock() else { return Ok(Answer::UnderWay) };
         let chosen = self.config.electorate != Electorate::Everyone;
@@ -245,9 +260,47 @@ impl Proposer {
         Ok(Answer::UnderWay)
     }
 
+    /// Whether a majority of `voters` has the bytes of every checkpoint in this leader's log, or gets them within a few
+    /// heartbeats. Raft itself only ensures that they have the entries.
+    async fn majority_holds_everything(&self, voters: &BTreeSet<u64>) -> bool {
+        let last = self.raft.data_metrics().borrow_watched().last_log.map(|last| last.index);
+        let holds_everything = async |voter: NodeId| {
+            for _ in 0..CATCH_UP_HEARTBEATS {
+                let report = if voter == self.transport.local() {
+                    Some(self.report().await)
+                } else {
+                    reports(&self.transport, [voter]).await.remove(&voter)
+                };
+                match report {
+                    Some(report) if report.complete && report.applied >= last => return Some(()),
+                    Some(_) => tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms)).await,
+                    None => break,
+                }
+            }
+            None
+        };
+        let asked: FuturesUnordered<_> =
+            voters.iter().map(|voter| holds_everything(NodeId(*voter))).collect();
+        let needed = majority_of(voters.len());
+        asked.filter_map(std::future::ready).take(needed).count().await == needed
+    }
+
     /// Changes the membership. A failure is only logged, because the requests are repeated.
     pub(super) async fn change(&self, change: ChangeMembers<u64, EmptyNode>) {
         let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
+        let voters: BTreeSet<u64> = self.group.voters().iter().map(|voter| voter.0).collect();
+        let next = voters_after(voters.clone(), &change);
+        let mut _writes_wait = None;
+        if !next.is_superset(&voters) {
+            // Asked first while writes go on, so that they do not wait for a voter that is far behind.
+            if !self.majority_holds_everything(&next).await {
+                return tracing::info!("the remaining voters lack checkpoints");
+            }
+            _writes_wait = tokio::time::timeout(timeout, self.voters_stay.write()).await.ok();
+            if _writes_wait.is_none() || !self.majority_holds_everything(&next).await {
+                return tracing::info!("the remaining voters lack the newest checkpoints");
+            }
+        }
         match tokio::time::timeout(timeout, self.raft.change_membership(change, false)).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => tracing::info!(%error, "the membership was not changed"),

@@ -183,6 +183,7 @@ impl RaftStore {
             changing: Mutex::default(),
             leaving_voters: std::sync::Mutex::default(),
             leaving: AtomicBool::new(false),
+            voters_stay: tokio::sync::RwLock::default(),
         });
         let lease = Arc::new(Lease::new(raft.clone()));
         let contact = lease.contact();
@@ -509,6 +510,30 @@ impl CheckpointStore for RaftStore {
             self.proposer.leaving.store(false, Ordering::Relaxed);
         }
         left
+    }
+
+    async fn remove(&self, node: NodeId) -> Result<(), StoreError> {
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        while Instant::now() < deadline {
+            let current = self.current();
+            if current.is_none_or(|epoch| epoch.node != self.local()) {
+                return Err(StoreError::NotAggregator { current });
+            }
+            if node == self.local() {
+                self.proposer.may_leave().await?;
+                return Err(StoreError::NotAggregator { current: Some(self.step_down(None).await?) });
+            }
+            match self.proposer.advance(node, joining::Request::Leave).await {
+                Ok(joining::Answer::Done(_)) => return Ok(()),
+                Ok(joining::Answer::TooFew { left, needed }) => {
+                    return Err(StoreError::TooFewWouldBeLeft { left, needed });
+                }
+                Ok(_) => tokio::time::sleep(Duration::from_millis(self.proposer.config.heartbeat_ms)).await,
+                Err(refusal) => return Err(StoreError::Unavailable { reason: refusal.0 }),
+            }
+        }
+        let reason = "too few of the remaining voters have all retained checkpoints yet".into();
+        Err(StoreError::Unavailable { reason })
     }
 
     fn guarantees(&self) -> Guarantees {

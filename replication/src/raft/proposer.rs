@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use tokio::sync::watch;
@@ -47,6 +48,9 @@ pub(crate) struct Proposer {
     pub(super) leaving_voters: Mutex<BTreeSet<NodeId>>,
     /// Whether this node is leaving or has left.
     pub(super) leaving: AtomicBool,
+    /// Held for reading by a write from when a majority has its bytes until it is committed, and for writing while voters are
+    /// removed. So no write is acknowledged on the strength of holders that no longer vote.
+    pub(super) voters_stay: tokio::sync::RwLock<()>,
 }
 
 impl Proposer {
@@ -129,14 +133,21 @@ impl Proposer {
             }
             Payload::Digest => None,
         };
-        let mut holders = None;
+        let (mut holders, mut _voters_stay) = (None, None);
         if parameters.is_none() {
             checkpoint.blob().stage(Some(checkpoint.id()));
             let flushed = self.transfers.blobs().flush();
-            let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
-            let (voters, enough) = (self.group.voters(), |holders: &_| self.group.is_majority(holders));
-            holders = Some(self.distribution.distribute(&checkpoint, carrier, known, &voters, enough).await?);
+            let mut reached = self.distribute(&checkpoint, carrier).await?;
             flushed.await?;
+            loop {
+                let guard = self.voters_stay.read().await;
+                if self.group.is_majority(&reached.iter().copied().collect()) {
+                    (holders, _voters_stay) = (Some(reached), Some(guard));
+                    break;
+                }
+                drop(guard);
+                reached = self.distribute(&checkpoint, Carrier::Store).await?;
+            }
         }
         let (record, _pinned) = checkpoint.into_parts();
         let (id, digest) = (record.id, record.digest);
@@ -159,6 +170,33 @@ impl Proposer {
         };
         let of = self.voters();
         Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, holders })
+    }
+
+    /// Sends the bytes to the voters, until a majority has them. Returns the holders.
+    async fn distribute(
+        &self,
+        checkpoint: &Checkpoint<PinnedBlob>,
+        carrier: Carrier,
+    ) -> Result<Vec<NodeId>, StoreError> {
+        loop {
+            let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
+            let (voters, mut metrics) = (self.group.voters(), self.raft.server_metrics());
+            // The old voters may not include a majority of the new ones.
+            let voters_changed = async {
+                while metrics.changed().await.is_ok() {
+                    if self.group.voters() != voters {
+                        return;
+                    }
+                }
+                std::future::pending().await
+            };
+            let enough = |holders: &_| self.group.is_majority(holders);
+            tokio::select! {
+                biased;
+                holders = self.distribution.distribute(checkpoint, carrier, known, &voters, enough) => return holders,
+                () = voters_changed => {}
+            }
+        }
     }
 
     pub(super) fn background(&self) -> MutexGuard<'_, JoinSet<()>> {
@@ -235,6 +273,7 @@ impl Proposer {
         metrics.borrow_watched().last_applied.map(|applied| applied.index)
     }
 
+    /// The voter with the longest log among those that answer heartbeats.
     pub(super) fn most_caught_up(&self) -> Option<NodeId> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -242,6 +281,13 @@ impl Proposer {
         let voters = self.group.voters();
         let successor = |node: NodeId| node != local && voters.contains(&node);
         let peers = metrics.replication.iter().flatten().filter(|(node, _)| successor(NodeId(**node)));
-        peers.max_by_key(|(_, matched)| matched.map(|matched| matched.index)).map(|(node, _)| NodeId(*node))
+        let acknowledged = |node: &u64| *metrics.heartbeat.as_ref()?.get(node)?;
+        let is_alive = |node| {
+            acknowledged(node).is_some_and(|at| at.elapsed() < self.timers.reply_timeout(self.config.lease()))
+        };
+        let best = peers.max_by_key(|(node, matched)| {
+            (is_alive(node), matched.map(|matched| matched.index), acknowledged(node))
+        });
+        best.map(|(node, _)| NodeId(*node))
     }
 }

@@ -11,10 +11,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use openraft::RaftLogReader;
+use openraft::{EmptyNode, Membership, RaftLogReader};
 use tokio::sync::mpsc;
 
-use super::log::{PURGED, RaftLog, STATE, VOTE};
+use super::log::{ENTRIES, PURGED, RaftLog, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS, Machine};
 use super::types::{LogId, StoredMembership, Vote};
 use crate::archive::copy_blobs;
@@ -129,17 +129,32 @@ impl Survivor {
             return Err(storage.damaged("it should be empty, and holds a group's state".into()));
         }
         copy_blobs(self.bytes.values(), storage).await?;
+        storage.write(self.rows(node, &self.membership));
+        storage.flush().await
+    }
+
+    /// The changes that turn the survivor's own `storage` into that of a group with `node` as its only voter.
+    pub(crate) fn alone(&self, storage: &Storage, node: NodeId) -> Result<Batch, StorageError> {
+        let mut batch = Batch::default();
+        for table in [ENTRIES, CHECKPOINTS] {
+            storage.load(table)?.into_iter().for_each(|(key, _)| batch.remove(table, key));
+        }
+        let voters = Membership::<u64, EmptyNode>::new_with_defaults(vec![[node.0].into()], []);
+        batch.append(self.rows(node, &StoredMembership::new(Some(self.applied), voters)));
+        Ok(batch)
+    }
+
+    fn rows(&self, node: NodeId, membership: &StoredMembership) -> Batch {
         let mut batch = Batch::default();
         for (slot, records) in &self.slots {
             batch.put(CHECKPOINTS, Storage::encode(slot), Storage::encode(records));
         }
-        let applied = Storage::encode(&(Some(self.applied), &self.membership, self.inline));
+        let applied = Storage::encode(&(Some(self.applied), membership, self.inline));
         batch.put(APPLIED, APPLIED.as_bytes(), applied);
         batch.put(STATE, PURGED, Storage::encode(&self.applied));
         // As if the node had been an unsuccessful candidate in this term: every new leader gets a later term
         // than all leaders of the old group.
         batch.put(STATE, VOTE, Storage::encode(&Vote::new(self.term, node.0)));
-        storage.write(batch);
-        storage.flush().await
+        batch
     }
 }

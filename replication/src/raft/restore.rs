@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 
-use super::config::RaftConfig;
+use super::config::{Electorate, RaftConfig};
 use super::log::RaftLog;
 use super::machine::Machine;
 use crate::blobs::Blobs;
@@ -22,8 +22,14 @@ pub(super) async fn restore(
 ) -> Result<(RaftLog, Machine), StorageError> {
     let machine = Machine::new(config.retained, blobs.clone(), observer, missing);
     let Some(storage) = storage else { return Ok((RaftLog::default(), machine)) };
-    let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
-    storage.claim(local, &format!("the Raft group of nodes {}", nodes.join(", "))).await?;
+    // A group with a name keeps its identity when its nodes change.
+    let group = if config.electorate == Electorate::Everyone && storage.has_cluster_name()? {
+        "a Raft group of all nodes".into()
+    } else {
+        let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
+        format!("the Raft group of nodes {}", nodes.join(", "))
+    };
+    storage.claim(local, &group).await?;
     let log = RaftLog::open(storage.clone(), blobs.clone()).await?;
     let machine = machine.resume(storage, config.retained)?;
     machine.request_missing();

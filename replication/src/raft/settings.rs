@@ -28,6 +28,8 @@ pub const EVERYONE: Description = Description {
     has_log: true,
     ranks_nodes: false,
     replaces_voters: false,
+    removes_members: true,
+    stores_signatures: false,
 };
 
 /// Raft among the most suitable nodes.
@@ -52,6 +54,7 @@ pub const SUBSET: Description = Description {
     ],
     ranks_nodes: true,
     replaces_voters: true,
+    removes_members: false,
     ..EVERYONE
 };
 

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::error::StorageError;
 
 /// Disk space that chunks leave to the database, in bytes. Deleting a checkpoint takes a commit too.
-const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
+pub const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug)]
 enum Backing {
@@ -50,6 +50,13 @@ fn explain(file: &str, error: &io::Error) -> StorageError {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::Full { file: file.into() },
         _ => StorageError::Io { file: file.into(), reason: error.to_string() },
     }
+}
+
+fn require_reserve(file: &File) -> io::Result<()> {
+    let space = fstatvfs(file)?;
+    // Some file systems report no sizes at all.
+    let is_full = space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES;
+    if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
 
 impl ChunkFile {
@@ -100,9 +107,18 @@ impl ChunkFile {
         *locked(&self.length)
     }
 
-    /// Whether the last write found no space.
+    /// Whether the last write found no space, and there has been none since.
     pub(super) fn is_full(&self) -> bool {
         self.full.load(Ordering::Relaxed)
+            && (matches!(self.backing, Backing::Simulated(_)) || self.require_space().is_err())
+    }
+
+    /// Fails if the disk has only its reserve left.
+    pub(crate) fn require_space(&self) -> Result<(), StorageError> {
+        let Backing::File(file) = &self.backing else { return Ok(()) };
+        let space = require_reserve(file).map_err(|error| explain(&self.name, &error));
+        self.full.store(matches!(space, Err(StorageError::Full { .. })), Ordering::Relaxed);
+        space
     }
 
     /// When the oldest running change began.
@@ -127,11 +143,7 @@ impl ChunkFile {
         let end = offset + bytes.len() as u64;
         let written = self.change(|| match &self.backing {
             Backing::File(file) => {
-                let space = fstatvfs(file)?;
-                // Some file systems report no sizes at all.
-                if space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES {
-                    return Err(ErrorKind::StorageFull.into());
-                }
+                require_reserve(file)?;
                 file.write_all_at(bytes, offset)?;
                 let mut length = locked(&self.length);
                 *length = end.max(*length);

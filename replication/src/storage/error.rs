@@ -20,12 +20,12 @@ pub enum StorageError {
     OtherFormat { file: String, found: String, expected: u32 },
     /// The store is from before the chunk store. It was not changed, and can still be [inspected](super::Storage::inspect).
     #[error(
-        "{file} was written by an earlier version: save its checkpoints with `harness export {file} FILE --raw`, then \
+        "{file} was written by an earlier version: save its checkpoints with `harness export {file} FILE --raw --job NAME`, then \
          move it away"
     )]
     OldFormat { file: String },
     #[error(
-        "{file} belongs to node {found} of {found_cluster}, not to node {node} of {cluster}: correct its options, or give this node its own file"
+        "{file} belongs to node {found} of {found_cluster}, not to node {node} of {cluster}: correct its options, or move this store away to start with an empty one"
     )]
     OtherOwner {
         file: String,

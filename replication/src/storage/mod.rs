@@ -36,6 +36,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub(crate) use self::chunks::ChunkFile;
+pub use self::chunks::RESERVED_BYTES;
 pub(crate) use self::database::Tables;
 use self::database::{Database, META};
 pub use self::error::StorageError;
@@ -299,6 +300,12 @@ impl Storage {
     /// Whether a backend has [claimed](Self::claim) the file.
     pub(crate) fn is_claimed(&self) -> Result<bool, StorageError> {
         Ok(self.writer().database()?.get(META, OWNER_KEY)?.is_some())
+    }
+
+    /// Whether the file is [bound](Self::identify) to a cluster that has a name.
+    pub(crate) fn has_cluster_name(&self) -> Result<bool, StorageError> {
+        let owner = self.writer().database()?.get(META, CLUSTER_KEY)?;
+        owner.map_or(Ok(false), |owner| Ok(!self.decode::<(NodeId, String)>(&owner)?.1.is_empty()))
     }
 
     /// How often this node's store was refilled from its peers, in this file or an earlier one.

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use super::codec::{self, Encoding};
 use super::{MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, locked, stall_timeout};
+use crate::blobs::Root;
 use crate::blobs::{Incoming, PinnedBlob, offload};
 use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, Manifest, NodeId};
 use crate::storage::StorageError;
@@ -257,6 +258,11 @@ impl Transfers {
         }
         if write.is_some_and(|write| self.blobs.is_obsolete(write, digest)) {
             return Ok(response(&Holding::Nothing));
+        }
+        if let Root::Plain(blob) = &root
+            && !self.blobs.holds(digest)
+        {
+            self.blobs.require_space(blob.bytes().len() as u64).map_err(|_| refusal(DISK_FULL))?;
         }
         self.blobs.room().await;
         let incoming = self.blobs.receive(root).await;

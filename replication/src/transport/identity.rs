@@ -227,6 +227,13 @@ impl Identity {
         Self { public_keys, ..self }
     }
 
+    /// The same identity, which also accepts the certificates of `other`. For changing the authority without downtime.
+    #[must_use]
+    pub fn also_trusting(mut self, other: &Authority) -> Self {
+        self.authority_pem.push_str(&other.issuer.pem());
+        self
+    }
+
     /// What signs for this node, and checks what others signed.
     ///
     /// # Errors
@@ -307,10 +314,14 @@ impl Identity {
     }
 
     fn roots(&self) -> Result<rustls::RootCertStore, IdentityError> {
-        let authority = CertificateDer::from_pem_slice(self.authority_pem.as_bytes())
-            .map_err(|error| self.bad_pem("authority", error))?;
         let mut roots = rustls::RootCertStore::empty();
-        roots.add(authority).map_err(|error| self.unusable(error))?;
+        for authority in CertificateDer::pem_slice_iter(self.authority_pem.as_bytes()) {
+            let authority = authority.map_err(|error| self.bad_pem("authority", error))?;
+            roots.add(authority).map_err(|error| self.unusable(error))?;
+        }
+        if roots.is_empty() {
+            return Err(self.bad_pem("authority", rustls::pki_types::pem::Error::NoItemsFound));
+        }
         Ok(roots)
     }
 

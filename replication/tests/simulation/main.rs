@@ -89,7 +89,7 @@ impl Drop for Replay {
         if std::thread::panicking() {
             let Self { test, seed } = self;
             eprintln!(
-                "repeat with: SIM_SEED={seed} cargo test -p replication --test simulation {test} -- --nocapture"
+                "repeat with: SIM_SEED={seed} cargo test -p checkpoint-store-replication --test simulation {test} -- --nocapture"
             );
         }
     }

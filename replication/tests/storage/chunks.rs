@@ -105,6 +105,22 @@ async fn the_chunk_file_holds_common_chunks_once_and_does_not_grow_with_the_roun
 }
 
 #[tokio::test(start_paused = true)]
+async fn small_files_of_a_folder_share_pages() {
+    let (group, leader) = written(&local(), 1).await;
+    let files: Vec<Bytes> =
+        (0..3000).map(|file| parameters(file, if file % 1000 == 500 { 300_000 } else { 100 })).collect();
+    let before = group.disks[&leader].chunks().len();
+    let mut upload = group.members[&leader].blobs().upload_folder();
+    for (name, bytes) in files.iter().enumerate() {
+        upload.next_file(&name.to_string()).await.unwrap();
+        upload.write(bytes).await.unwrap();
+    }
+    let folder = upload.finish().await.unwrap();
+    assert!(read(&folder).await.unwrap() == files.concat());
+    assert!(group.disks[&leader].chunks().len() - before < folder.size() as usize * 12 / 10);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
     for backend in replicated() {
         let (group, leader) = written(&backend, 1).await;

@@ -255,7 +255,7 @@ async fn a_disk_of_another_node_or_cluster_is_refused() {
             matches!(&error, ConfigError::Storage(StorageError::OtherOwner { found: NodeId(1), .. })),
             "{error}"
         );
-        assert!(error.to_string().contains("give this node its own file"), "{error}");
+        assert!(error.to_string().contains("move this store away"), "{error}");
     }
 }
 

@@ -117,6 +117,43 @@ async fn attempts_to_connect_to_nobody_are_counted() {
     assert_eq!((sent.sent_datagrams, sent.sent_bytes), arrived);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
+    use replication::transport::identity::Authority;
+    use replication::transport::quic::{ConnectFailure, QuicConfig};
+
+    let [ours, theirs] = [1, 2].map(|byte| Authority::shared("test", &[byte; 32]).unwrap());
+    let bind = |authority: &Authority, node, plane| {
+        QuicTransport::bind(QuicConfig::new(authority.issue(NodeId(node)).unwrap(), plane, localhost()))
+            .unwrap()
+    };
+    // The wire version and the plane are both part of the application protocol.
+    let (own, stranger, other_plane) = (
+        bind(&ours, 1, Plane::Replication),
+        bind(&theirs, 2, Plane::Replication),
+        bind(&ours, 3, Plane::Learning),
+    );
+    let peers = [(NodeId(2), stranger.local_addr()), (NodeId(3), other_plane.local_addr())];
+    own.set_peers(peers.into()).unwrap();
+    let failures = async {
+        while [2, 3].map(|node| own.failure(NodeId(node)))
+            != [Some(ConnectFailure::Certificate), Some(ConnectFailure::Protocol)]
+        {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    within("both reasons", failures).await;
+    own.reconfigure(ours.issue(NodeId(1)).unwrap().also_trusting(&theirs), peers.into()).unwrap();
+    stranger
+        .reconfigure(
+            theirs.issue(NodeId(2)).unwrap().also_trusting(&ours),
+            [(NodeId(1), own.local_addr())].into(),
+        )
+        .unwrap();
+    within("a connection", own.ready(&[NodeId(2)])).await;
+    assert_eq!(own.failure(NodeId(2)), None);
+}
+
 #[derive(Debug)]
 struct NoCertificate;
 

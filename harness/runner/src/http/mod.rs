@@ -1,6 +1,3 @@
-//! HTTP/1.1 over TCP, both ends: a bounded server for any router, and one request over a connection of its own.
-//!
-//! Deliberately knows no route: the leaderboard and the metrics have theirs.
+//! An HTTP/1.1 client. The server is that of the daemon: [`checkpoint_store::http::server`].
 
 pub mod client;
-pub mod service;

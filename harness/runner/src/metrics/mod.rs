@@ -36,7 +36,7 @@ use schema::plan::{Plan, metrics_at};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
-use crate::http::service::{REQUEST_TIMEOUT, accept};
+use checkpoint_store::http::server::{Listener, REQUEST_TIMEOUT};
 
 /// What every name begins with that is not a standard one.
 pub const PREFIX: &str = "harness";
@@ -98,7 +98,8 @@ pub fn serve(at: SocketAddr, shown: Shown, runtime: &Handle) -> anyhow::Result<S
     listener.set_nonblocking(true).context("cannot serve metrics")?;
     let _entered = runtime.enter();
     let listener = tokio::net::TcpListener::from_std(listener).context("cannot serve metrics")?;
-    let task = runtime.spawn(accept(listener, router(shown), MAX_CONNECTIONS, REQUEST_TIMEOUT));
+    let task =
+        runtime.spawn(Listener::Tcp(listener).serve_limited(router(shown), MAX_CONNECTIONS, REQUEST_TIMEOUT));
     Ok(Serving(task.abort_handle()))
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use replication::NodeId;
 use replication::lies::falsify;
-use replication::node::{Faults, Network, QuicNetwork};
+use replication::node::{Addresses, Faults, Network, QuicNetwork};
 use schema::plan::Plan;
 
 use super::simulated::Simulation;
@@ -28,10 +28,15 @@ pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
     let faults = Faults { link: plan.link.impairment().unwrap_or_default(), ..Faults::default() };
     let network = QuicNetwork {
         identity: start.identity.decode()?,
-        hosts: plan.members.iter().map(|member| (member.node, member.ip.into())).collect(),
+        hosts: plan
+            .members
+            .iter()
+            .map(|member| {
+                (member.node, Addresses::new(member.ip.into(), plan.learning_port, plan.replication_port))
+            })
+            .collect(),
         peers: start.peers.iter().copied().collect(),
-        learning_port: plan.learning_port,
-        replication_port: plan.replication_port,
+        guests: Default::default(),
         learning: plan.workload.settings().learning_plane(),
         // Keeps a connection that every round needs from being made anew for each.
         bulk_unused_after: plan.job().map(|job| Duration::from_millis(job.round_deadline_ms)),

@@ -315,7 +315,7 @@ impl Node {
 
     /// The newest checkpoint on this node: of a built-in workload, or else of a job that runs beside the node.
     pub(crate) fn held(&self) -> Option<replication::Held> {
-        self.store.held().or_else(|| workloads::jobs::held(&*self.store))
+        self.store.held().or_else(|| checkpoint_store::jobs::held(&*self.store))
     }
 
     pub(crate) fn status(&self, request_id: u64) -> Status {

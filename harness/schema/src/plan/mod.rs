@@ -7,7 +7,7 @@ mod file;
 pub mod metrics_at;
 pub mod options;
 mod trial;
-pub(crate) mod validate;
+mod validate;
 pub mod workload;
 
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -20,6 +20,7 @@ use replication::settings::{Description, Medium, Membership, Shortfall, Why};
 use replication::{Exchange, NodeId, Settings};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
+pub use validate::validate_suitability;
 use workload::kv::{KvPlan, Peer};
 pub use workload::{WorkloadPlan, WorkloadSettings, elections, kv};
 use workloads::federated::{Config, Profile};

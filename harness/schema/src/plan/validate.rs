@@ -73,7 +73,11 @@ impl Plan {
     }
 }
 
-pub(crate) fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<(), Usage> {
+/// Checks that each of `overrides` names one of `devices`, once.
+///
+/// # Errors
+/// The first that does not.
+pub fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<(), Usage> {
     for (index, given) in overrides.iter().enumerate() {
         if !devices.contains(&given.node) {
             let remedy = format!("nodes are 1 to {}", devices.len());
@@ -88,7 +92,7 @@ pub(crate) fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -
     Ok(())
 }
 
-pub(crate) fn validate_ports(learning_port: u16, replication_port: u16) -> Result<(), Usage> {
+fn validate_ports(learning_port: u16, replication_port: u16) -> Result<(), Usage> {
     for (option, port) in [("--learning-port", learning_port), ("--replication-port", replication_port)] {
         if port == 0 {
             return Err(Usage::option(option, 0, "not a port that peers can know", "use 1 to 65535"));
@@ -101,7 +105,7 @@ pub(crate) fn validate_ports(learning_port: u16, replication_port: u16) -> Resul
     Ok(())
 }
 
-pub(crate) fn is_of_host(ip: &Ipv4Addr) -> bool {
+fn is_of_host(ip: &Ipv4Addr) -> bool {
     !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast()
 }
 

@@ -30,11 +30,11 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Shared;
 use super::demand::Usage;
-use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry};
+use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry, lock};
 use super::socket::{CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
+use super::{ConnectFailure, Shared};
 use crate::checkpoint::NodeId;
 use crate::transport::identity::CLIENT;
 use crate::transport::{Lane, frame};
@@ -70,6 +70,9 @@ pub const RETIREMENT: Duration = Duration::from_secs(1);
 
 /// Most handshakes that are accepted at once. Further ones are refused, and their diallers try again.
 pub const MAX_HANDSHAKES: usize = 256;
+
+/// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
+const NO_APPLICATION_PROTOCOL: u8 = 120;
 
 /// Error codes of closed connections.
 pub(super) mod code {
@@ -140,6 +143,12 @@ enum Failure {
     /// This node refused it.
     Refused(String),
     RefusedByPeer(String),
+    /// The TLS handshake failed with this alert.
+    Tls {
+        alert: u8,
+        by_peer: bool,
+        reason: String,
+    },
     /// Another connection is kept.
     Duplicate,
     /// The peer did not respond, or stopped responding.
@@ -160,7 +169,10 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(reason) | Self::RefusedByPeer(reason) | Self::Lost(reason) => f.write_str(reason),
+            Self::Refused(reason)
+            | Self::RefusedByPeer(reason)
+            | Self::Tls { reason, .. }
+            | Self::Lost(reason) => f.write_str(reason),
             Self::Duplicate => f.write_str("another connection is kept"),
         }
     }
@@ -168,7 +180,15 @@ impl fmt::Display for Failure {
 
 impl From<ConnectionError> for Failure {
     fn from(error: ConnectionError) -> Self {
+        // QUIC carries TLS alerts as error codes from 0x100 on (RFC 9001, section 4.8).
+        let tls = |code: u64, by_peer| {
+            let alert = u8::try_from(code.checked_sub(0x100)?).ok()?;
+            Some(Self::Tls { alert, by_peer, reason: error.to_string() })
+        };
         match &error {
+            ConnectionError::TransportError(own) if let Some(failure) = tls(own.code.into(), false) => {
+                failure
+            }
             ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
                 Self::Refused(error.to_string())
             }
@@ -178,11 +198,10 @@ impl From<ConnectionError> for Failure {
             ConnectionError::ApplicationClosed(close) if close.error_code == code::REFUSED => {
                 Self::RefusedByPeer(String::from_utf8_lossy(&close.reason).into_owned())
             }
-            // TLS alerts: wrong certificate, no common protocol.
             ConnectionError::ConnectionClosed(close)
-                if (0x100..0x200).contains(&u64::from(close.error_code)) =>
+                if let Some(failure) = tls(close.error_code.into(), true) =>
             {
-                Self::RefusedByPeer(error.to_string())
+                failure
             }
             _ => Self::Lost(error.to_string()),
         }
@@ -331,8 +350,12 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
                         Admitted::Client(link, counting) => serve_client(shared, link, counting).await,
                     }
                 }
-                Err(Failure::Refused(reason)) => shared.refused_connection(addr, &reason),
-                Err(Failure::RefusedByPeer(reason)) => shared.refused_by_peer(addr, &reason),
+                Err(Failure::Refused(reason) | Failure::Tls { by_peer: false, reason, .. }) => {
+                    shared.refused_connection(addr, &reason)
+                }
+                Err(Failure::RefusedByPeer(reason) | Failure::Tls { reason, .. }) => {
+                    shared.refused_by_peer(addr, &reason)
+                }
                 Err(failure) => tracing::debug!(%addr, %failure, "incoming connection not established"),
             }
         });
@@ -413,6 +436,7 @@ fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), 
 /// Handles the requests of the peer until the connection ends.
 async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let link = &entry.link;
+    lock(&shared.failures).remove(&link.peer);
     tracing::debug!(peer = %link.peer, lane = ?link.lane, dialled_by = %link.origin.dialled_by, "connected");
     let mut handlers = JoinSet::new();
     let mut retired = replaced.is_none();
@@ -491,9 +515,23 @@ impl Shared {
     }
 
     fn failed(&self, peer: NodeId, lane: Lane, failure: &Failure) {
+        let cause = match failure {
+            Failure::Tls { alert: NO_APPLICATION_PROTOCOL, .. } => Some(ConnectFailure::Protocol),
+            Failure::Tls { .. } => Some(ConnectFailure::Certificate),
+            Failure::Refused(reason) | Failure::RefusedByPeer(reason) => {
+                Some(ConnectFailure::Refused(reason.clone()))
+            }
+            Failure::Lost(_) => Some(ConnectFailure::NoAnswer),
+            Failure::Duplicate => None,
+        };
+        lock(&self.failures).extend(cause.filter(|_| lane == Lane::Control).map(|cause| (peer, cause)));
         match failure {
-            Failure::Refused(reason) => self.refused_connection(peer, reason),
-            Failure::RefusedByPeer(reason) => self.refused_by_peer(peer, reason),
+            Failure::Refused(reason) | Failure::Tls { by_peer: false, reason, .. } => {
+                self.refused_connection(peer, reason)
+            }
+            Failure::RefusedByPeer(reason) | Failure::Tls { reason, .. } => {
+                self.refused_by_peer(peer, reason)
+            }
             failure => tracing::debug!(%peer, ?lane, %failure, "not connected"),
         }
     }

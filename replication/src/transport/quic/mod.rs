@@ -37,7 +37,7 @@ mod release;
 mod socket;
 mod stream;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -187,6 +187,22 @@ pub struct Refusals {
     pub last: Option<String>,
 }
 
+/// Why the last attempt to connect to a peer failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ConnectFailure {
+    /// The peer is down, or packets do not get through.
+    NoAnswer,
+    /// One of the two nodes does not trust the other's certificate.
+    Certificate,
+    /// The peer speaks another version of the protocol, or belongs to the other plane.
+    Protocol,
+    /// The peer is authentic, but one node refused the other for this reason.
+    Refused(String),
+}
+
+/// Most refusals that are remembered, so as to log each only once.
+const MAX_LOGGED_REFUSALS: usize = 256;
+
 /// The state that the transport's tasks share.
 struct Shared {
     local: NodeId,
@@ -206,11 +222,15 @@ struct Shared {
     probes: Semaphore,
     handler: watch::Sender<Option<Arc<dyn Handler>>>,
     refusals: watch::Sender<Refusals>,
+    logged_refusals: Mutex<BTreeSet<String>>,
+    failures: Mutex<BTreeMap<NodeId, ConnectFailure>>,
     closed: AtomicBool,
 }
 
 /// Addresses of the peers, and the configurations to dial them.
 struct Routes {
+    /// Replaces that of the configuration.
+    identity: Identity,
     peers: BTreeMap<NodeId, SocketAddr>,
     control: ClientConfig,
     bulk: ClientConfig,
@@ -244,13 +264,25 @@ impl Shared {
         if self.closed.load(Ordering::Acquire) { TransportError::Closed } else { error }
     }
 
+    fn is_news(&self, who: &impl fmt::Display, reason: &str) -> bool {
+        let mut logged = lock(&self.logged_refusals);
+        if logged.len() >= MAX_LOGGED_REFUSALS {
+            logged.clear();
+        }
+        logged.insert(format!("{who}: {reason}"))
+    }
+
     fn refused_connection(&self, who: impl fmt::Display, reason: &str) {
-        tracing::warn!(%who, reason, "connection refused");
+        if self.is_news(&who, reason) {
+            tracing::warn!(%who, reason, "connection refused");
+        }
         self.note(format!("{who}: {reason}"), |refusals| refusals.connections += 1);
     }
 
     fn refused_by_peer(&self, who: impl fmt::Display, reason: &str) {
-        tracing::warn!(%who, reason, "the peer refused this node's connection");
+        if self.is_news(&who, reason) {
+            tracing::warn!(%who, reason, "the peer refused this node's connection");
+        }
         self.note(format!("by {who}: {reason}"), |refusals| refusals.by_peers += 1);
     }
 
@@ -333,7 +365,12 @@ impl QuicTransport {
             incarnation: u64::from_be_bytes(incarnation),
             granted_buffer,
             attempts: AtomicU64::new(0),
-            routes: Mutex::new(Routes { peers: BTreeMap::new(), control, bulk }),
+            routes: Mutex::new(Routes {
+                identity: config.identity.clone(),
+                peers: BTreeMap::new(),
+                control,
+                bulk,
+            }),
             pool: Arc::new(Pool::new()),
             bulk_needs: watch::Sender::default(),
             frames: FrameCounters::default(),
@@ -341,6 +378,8 @@ impl QuicTransport {
             probes: Semaphore::new(probe::MAX_PROBES),
             handler: watch::Sender::new(None),
             refusals: watch::Sender::new(Refusals::default()),
+            logged_refusals: Mutex::default(),
+            failures: Mutex::default(),
             closed: AtomicBool::new(false),
             signer: Arc::new(config.identity.keyring()?),
             config,
@@ -367,25 +406,40 @@ impl QuicTransport {
     }
 
     /// Replaces the peers. Connections to removed peers are closed, and a new address is used from the next
-    /// attempt on. This node itself is ignored. Has no effect on a closed transport.
+    /// attempt on. A peer with port 0 is accepted, but not dialled. This node itself is ignored. Has no effect on a closed
+    /// transport.
     ///
     /// # Errors
     /// [`BindError::Identity`] or [`BindError::Crypto`], as when opening.
-    pub fn set_peers(&self, mut peers: BTreeMap<NodeId, SocketAddr>) -> Result<(), BindError> {
+    pub fn set_peers(&self, peers: BTreeMap<NodeId, SocketAddr>) -> Result<(), BindError> {
+        let identity = lock(&self.shared.routes).identity.clone();
+        self.reconfigure(identity, peers)
+    }
+
+    /// Like [`set_peers`](Self::set_peers), and authenticates new connections with `identity`, which must be of the same node.
+    ///
+    /// # Errors
+    /// As [`set_peers`](Self::set_peers).
+    pub fn reconfigure(
+        &self,
+        identity: Identity,
+        mut peers: BTreeMap<NodeId, SocketAddr>,
+    ) -> Result<(), BindError> {
         let shared = &self.shared;
         peers.remove(&shared.local);
-        let (server, control, bulk) = connection_configs(&shared.config, shared.granted_buffer, peers.len())?;
+        let config = QuicConfig { identity, ..shared.config.clone() };
+        let (server, control, bulk) = connection_configs(&config, shared.granted_buffer, peers.len())?;
         let mut running = lock(&self.running);
         let Some(running) = running.as_mut() else { return Ok(()) };
         if !shared.is_client() {
             running.accept(server);
         }
-        *lock(&shared.routes) = Routes { peers: peers.clone(), control, bulk };
+        *lock(&shared.routes) = Routes { identity: config.identity, peers: peers.clone(), control, bulk };
         running.keeping.retain(|id, _| peers.contains_key(id));
         for link in shared.pool.remove_unless(|id| peers.contains_key(&id)) {
             link.connection.close(link::code::REFUSED, b"no longer a peer");
         }
-        for id in peers.into_keys() {
+        for id in peers.into_iter().filter(|(_, addr)| addr.port() != 0).map(|(id, _)| id) {
             running.keeping.entry(id).or_insert_with(|| {
                 let keep = |lane| {
                     let bound = &running.bound;
@@ -408,6 +462,13 @@ impl QuicTransport {
     #[must_use]
     pub fn refusals(&self) -> watch::Receiver<Refusals> {
         self.shared.refusals.subscribe()
+    }
+
+    /// Why `peer` is not connected; `None` if it is, or if no attempt has failed since.
+    #[must_use]
+    pub fn failure(&self, peer: NodeId) -> Option<ConnectFailure> {
+        let failure = lock(&self.shared.failures).get(&peer).cloned();
+        failure.filter(|_| !self.is_live(peer, Lane::Control))
     }
 
     #[must_use]

@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
+use checkpoint_store::jobs::{JobName, Use};
 use replication::{Digest, Epoch, Held, NodeId};
 use tokio::time::Instant;
 use workloads::federated::Event;
-use workloads::jobs::{JobName, Use};
 
 use crate::control::UNASKED;
 use crate::control::node_end::Outbox;

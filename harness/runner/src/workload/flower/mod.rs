@@ -1,4 +1,4 @@
-//! Jobs of other frameworks, above all Flower's: beside its store every node serves the HTTP interface of [`workloads::jobs`], and
+//! Jobs of other frameworks, above all Flower's: beside its store every node serves the HTTP interface of [`checkpoint_store::jobs`], and
 //! runs what a Flower app needs to survive its server.
 //!
 //! ```text
@@ -15,18 +15,17 @@
 //! The controller sees a federated job like any other.
 //!
 //! ```text
-//!   service    what a host serves and starts          relay      requests of SuperNodes, to whoever leads
+//!   service    what a host runs for the app            relay      requests of SuperNodes, to whoever leads
 //!   processes  the programs of Flower                 course     what happens, as events of a federated job
-//!   node       the service under a controller; `harness serve` runs it without one
+//!   node       jobs and the app under a controller; `harness serve` runs the app beside a daemon
 //! ```
 
 mod course;
 pub(super) mod node;
 mod processes;
 pub mod relay;
-pub(crate) mod service;
+pub mod service;
 
-use replication::AdmissionState;
 use schema::plan::workload::flower::Flower;
 use tokio::sync::mpsc;
 
@@ -52,37 +51,4 @@ pub(super) async fn run(
     let processes = Processes::of_this_program()?.with("TMPDIR", scratch.path().into());
     let run = prepare(setup, processes, progress, stops).await?;
     Box::pin(run::carry_out(run, Federated::new(flower.job))).await
-}
-
-/// Describes `state` to an operator of `harness serve`, with what to do about it.
-pub(crate) fn with_remedy(state: &AdmissionState) -> String {
-    let remedy = match state {
-        AdmissionState::Empty { .. } => {
-            "A new cluster starts once all hosts run; to start it with a majority, restart one host \
-             with --bootstrap (except with raft-subset)"
-                .into()
-        }
-        AdmissionState::NoQuorum { intact, unreachable } => {
-            let host =
-                intact.first().map_or("the host with the newest store".into(), |node| format!("node {node}"));
-            let first = if unreachable.is_empty() {
-                "To"
-            } else {
-                "Start the unreachable hosts. If they are lost, to"
-            };
-            format!(
-                "Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
-                 keep the empty hosts running and restart {host} once with `harness serve --recover` and its usual options"
-            )
-        }
-        AdmissionState::OtherCluster { recovered: true, .. } => {
-            "To rejoin, stop this host, move its store away and start it again".into()
-        }
-        AdmissionState::OtherCluster { .. } => {
-            "Stop the hosts whose checkpoints you do not want, move their stores away and restart them".into()
-        }
-        AdmissionState::OtherBackend { .. } => "Give all hosts the same --backend".into(),
-        _ => return state.to_string(),
-    };
-    format!("{state}. {remedy}")
 }

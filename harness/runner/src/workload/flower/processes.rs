@@ -103,7 +103,7 @@ impl Programs {
         Ok(Self {
             home,
             path,
-            http: format!("http://{}", at(host.http_port)),
+            http: host.jobs.to_string(),
             own: at(SUPERNODE_PORT).ip().to_string(),
             superlink,
             fleet,

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use workloads::keyvalue::Server;
 use workloads::leaderboard::{VoteService, router};
 
-use crate::http::service::{REQUEST_TIMEOUT, accept};
+use checkpoint_store::http::server::{Listener, REQUEST_TIMEOUT};
 
 /// Connections that are served at once; others wait.
 const MAX_CONNECTIONS: usize = 1024;
@@ -28,6 +28,6 @@ pub(in crate::workload::kv) async fn serve(
     let listener = TcpListener::bind(at).await.with_context(|| format!("cannot serve HTTP at {at}"))?;
     let service = router(Arc::new(VoteService::new(server, transport, nonce)));
     let mut task = JoinSet::new();
-    task.spawn(accept(listener, service, MAX_CONNECTIONS, REQUEST_TIMEOUT));
+    task.spawn(Listener::Tcp(listener).serve_limited(service, MAX_CONNECTIONS, REQUEST_TIMEOUT));
     Ok(task)
 }

@@ -1,0 +1,78 @@
+//! The memory allocator and its settings, the same for every node process however it was started.
+//!
+//! mimalloc, because a small operation makes dozens of allocations: with glibc's allocator they take a fifth of the processor
+//! time of a key-value run. Its `MIMALLOC_*` environment variables override the options that are set here.
+
+use std::alloc::{GlobalAlloc, Layout};
+use std::ffi::{c_int, c_long};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mimalloc::MiMalloc;
+
+// From `mi_option_e` in mimalloc.h, which keeps its numbers stable. The crate exports neither.
+const ARENA_EAGER_COMMIT: c_int = 4;
+const PURGE_DELAY: c_int = 15;
+
+/// How long freed memory is kept for reuse. Without a delay every buffer of a stream is faulted in anew, and small operations
+/// cost a fifth more processor time.
+const PURGE_DELAY_MS: c_long = 100;
+/// Larger blocks are returned at once. mimalloc purges only while it is being used, so a node would keep a dead copy of a model.
+const LARGE_BYTES: usize = 2 << 20;
+/// A multiple of every page size in use.
+const PAGE_BYTES: usize = 64 << 10;
+
+static IS_NODE: AtomicBool = AtomicBool::new(false);
+
+unsafe extern "C" {
+    fn mi_option_set_default(option: c_int, value: c_long);
+}
+
+/// The global allocator of the `checkpoint-store` and `harness` programs.
+#[derive(Debug)]
+pub struct Allocator;
+
+/// Has memory committed on demand, which saves an idle node 20 to 30 MB of huge pages. Only effective before the first
+/// allocation, so it belongs in `.init_array`.
+pub extern "C" fn before_main() {
+    // SAFETY: this only stores a number, and no other thread exists yet.
+    unsafe { mi_option_set_default(ARENA_EAGER_COMMIT, 0) };
+}
+
+/// Makes this process return freed memory to the system promptly.
+///
+/// # Safety
+/// No other thread may be running: mimalloc's options are not synchronised.
+pub unsafe fn configure_for_node() {
+    // SAFETY: this only stores a number, and the caller rules out concurrent readers.
+    unsafe { mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MS) };
+    IS_NODE.store(true, Ordering::Relaxed);
+}
+
+// SAFETY: all calls are forwarded to mimalloc unchanged.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.realloc(block, layout, new_size) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        if layout.size() > LARGE_BYTES && IS_NODE.load(Ordering::Relaxed) {
+            let skipped = block.addr().next_multiple_of(PAGE_BYTES) - block.addr();
+            let length = (layout.size() - skipped) / PAGE_BYTES * PAGE_BYTES;
+            // SAFETY: these whole pages lie within the block, which is still ours and whose content is no longer needed.
+            unsafe { libc::madvise(block.add(skipped).cast(), length, libc::MADV_DONTNEED) };
+        }
+        // SAFETY: the caller's contract is the same.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+}

@@ -1,0 +1,232 @@
+//! `ls`, `get`, `put`, `rollback`, `pin`, `unpin`, `retain` and `rm`.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, bail};
+use axum::http::Method;
+use clap::Args;
+use serde_json::json;
+
+use super::{Connection, PATIENCE, progress_bar, say, say_json, say_table, stop_signal};
+use crate::BadInput;
+use crate::client::{Client, Put, patiently};
+use crate::cluster::{Role, Status};
+use crate::http::{CheckpointInfo, size};
+use crate::jobs::{JobName, MAX_RETAINED, MAX_ROUND, Mode, Retention};
+
+/// The variables in which `run` tells its command the job and the token of its lease.
+pub(super) const JOB_VARIABLE: &str = "CHECKPOINT_STORE_JOB";
+pub(super) const LEASE_VARIABLE: &str = "CHECKPOINT_STORE_LEASE";
+
+#[derive(Debug, Args)]
+pub(super) struct JobArgs {
+    /// The name of the job.
+    #[arg(long, value_name = "NAME", env = JOB_VARIABLE)]
+    pub(super) job: JobName,
+    #[command(flatten)]
+    pub(super) connection: Connection,
+}
+
+impl JobArgs {
+    async fn call<T: serde::de::DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl serde::Serialize,
+    ) -> anyhow::Result<T> {
+        let (client, path) = (self.connection.client(), format!("/v1/jobs/{}{path}", self.job));
+        patiently(PATIENCE, async || client.call(method.clone(), &path, body).await).await
+    }
+
+    /// The lease under which this command runs, if `run` has started it for this job.
+    fn lease(&self) -> Option<u64> {
+        let is_own = std::env::var(JOB_VARIABLE).is_ok_and(|job| job == self.job.to_string());
+        std::env::var(LEASE_VARIABLE).ok().filter(|_| is_own)?.parse().ok()
+    }
+
+    pub(super) async fn delete(self) -> anyhow::Result<()> {
+        let listed: Vec<CheckpointInfo> = self.call(Method::GET, "/checkpoints", &()).await?;
+        // A job without checkpoints may still be leased or finished.
+        self.call::<()>(Method::DELETE, "", &()).await?;
+        say(format_args!("job {}: deleted {} checkpoints", self.job, listed.len()));
+        Ok(())
+    }
+}
+
+async fn warn_if_stale(client: &Client) {
+    let status = client.get::<Status>("/v1/status").await;
+    if status.is_ok_and(|status| !status.hosts.iter().any(|host| host.role == Role::Leader && host.reachable))
+    {
+        eprintln!("warning: this host reaches no leader, so there may be newer checkpoints");
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct LsArgs {
+    /// List all retained checkpoints of this job, instead of the newest of every job.
+    #[arg(long, value_name = "NAME")]
+    job: Option<JobName>,
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl LsArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let path = self.job.map_or("/v1/jobs".into(), |job| format!("/v1/jobs/{job}/checkpoints"));
+        let listed: Vec<CheckpointInfo> =
+            patiently(PATIENCE, async || self.connection.client().get(&path).await).await?;
+        warn_if_stale(&self.connection.client()).await;
+        if self.json {
+            return say_json(&listed);
+        } else if listed.is_empty() {
+            say("no checkpoints");
+            return Ok(());
+        }
+        let row = |info: CheckpointInfo| {
+            [
+                info.job.to_string(),
+                info.round.to_string(),
+                size(info.bytes),
+                if info.folder { "folder" } else { "file" }.into(),
+                info.metric.map_or("-".into(), |metric| (metric as f32).to_string()),
+                if info.pinned { "yes" } else { "-" }.into(),
+                info.digest.chars().take(16).collect(),
+            ]
+        };
+        say_table(
+            ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST"],
+            listed.into_iter().map(row),
+        );
+        Ok(())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct GetArgs {
+    /// Where to write the file or folder. It must not exist, or be an empty folder.
+    path: PathBuf,
+    #[command(flatten)]
+    job: JobArgs,
+    /// The round [default: the newest].
+    #[arg(long, value_name = "N")]
+    round: Option<u64>,
+}
+
+impl GetArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (client, job, path) =
+            (self.job.connection.client(), &self.job.job, std::path::absolute(&self.path)?);
+        let (parent, shown) = (path.parent().unwrap_or(Path::new("/")), self.path.display());
+        let is_empty_folder = path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+        if path.symlink_metadata().is_ok() && !is_empty_folder {
+            bail!(BadInput(format!("{shown} exists; name a new path, or remove it")));
+        } else if !parent.is_dir() {
+            bail!(BadInput(format!("{} is not a folder; create it first", parent.display())));
+        }
+        let download =
+            patiently(PATIENCE, async || client.open(job, self.round, self.job.lease()).await).await?;
+        if is_empty_folder && !download.is_folder {
+            bail!(BadInput(format!("the checkpoint is a file, and {shown} is a folder; name a new file")));
+        }
+        warn_if_stale(&client).await;
+        let (round, bar) = (download.round, progress_bar());
+        let (_staging, staged) = tokio::select! {
+            staged = download.stage_in(parent, &bar) => staged?,
+            _ = stop_signal()? => bail!("interrupted"),
+        };
+        bar.finish_and_clear();
+        std::fs::rename(staged, &path).with_context(|| format!("cannot write {shown}"))?;
+        say(format_args!("wrote round {round} of job {job} to {shown}"));
+        Ok(())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PutArgs {
+    /// The file or folder. It must not change until the command returns.
+    path: PathBuf,
+    #[command(flatten)]
+    job: JobArgs,
+    /// The round. Rounds only grow [default: the one after the newest, unless that has the same bytes].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=MAX_ROUND))]
+    round: Option<u64>,
+    /// A number that `retain --best` ranks the checkpoint by, such as its loss.
+    #[arg(long, value_name = "X", allow_negative_numbers = true)]
+    metric: Option<f64>,
+}
+
+impl PutArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (client, job, bar) = (self.job.connection.client(), &self.job.job, progress_bar());
+        let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
+        // Under `run`, this process is stopped if the lease is lost.
+        let patience = if put.lease.is_some() { std::time::Duration::MAX } else { PATIENCE };
+        let CheckpointInfo { round, bytes, holders, .. } =
+            patiently(patience, async || client.put(job, &self.path, put, &bar).await).await?;
+        bar.finish_and_clear();
+        let hosts = if holders.len() == 1 { "1 host".into() } else { format!("{} hosts", holders.len()) };
+        say(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
+        Ok(())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RoundArgs {
+    /// A retained round; see `ls --job NAME`.
+    round: u64,
+    #[command(flatten)]
+    job: JobArgs,
+}
+
+impl RoundArgs {
+    pub(super) async fn rollback(self) -> anyhow::Result<()> {
+        self.job
+            .call::<Vec<CheckpointInfo>>(Method::POST, "/rollback", &json!({ "round": self.round }))
+            .await?;
+        say(format_args!("job {} resumes from round {}", self.job.job, self.round));
+        Ok(())
+    }
+
+    pub(super) async fn pin(self, pinned: bool) -> anyhow::Result<()> {
+        let (method, done) = if pinned { (Method::PUT, "pinned") } else { (Method::DELETE, "unpinned") };
+        self.job.call::<()>(method, &format!("/checkpoints/{}/pin", self.round), &()).await?;
+        say(format_args!("{done} round {} of job {}", self.round, self.job.job));
+        Ok(())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RetainArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    /// Keep this many of the newest checkpoints. A new job keeps 2.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=MAX_RETAINED as i64))]
+    last: Option<u8>,
+    /// Also keep this many with the best metric. A new job keeps none.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=MAX_RETAINED as i64))]
+    best: Option<u8>,
+    /// Which metric is the best.
+    #[arg(long, value_enum)]
+    mode: Option<Mode>,
+}
+
+impl RetainArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let old: Retention = self.job.call(Method::GET, "/retention", &()).await?;
+        let new @ Retention { last, best, mode } = Retention {
+            last: self.last.map_or(old.last, usize::from),
+            best: self.best.map_or(old.best, usize::from),
+            mode: self.mode.unwrap_or(old.mode),
+        };
+        if new != old {
+            self.job.call::<Retention>(Method::PUT, "/retention", &new).await?;
+        }
+        let order = if mode == Mode::Min { "lowest" } else { "highest" };
+        let best = if best > 0 { format!(", the {best} with the {order} metric,") } else { String::new() };
+        say(format_args!("job {} keeps its last {last}{best} and its pinned checkpoints", self.job.job));
+        Ok(())
+    }
+}

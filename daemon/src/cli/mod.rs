@@ -1,0 +1,179 @@
+//! The command line of `checkpoint-store`.
+
+mod checkpoints;
+mod operate;
+mod recover;
+mod run;
+mod serve;
+
+use std::io::Write as _;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::{Args, Parser, Subcommand};
+use comfy_table::{ContentArrangement, Table, presets};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use tokio::signal::unix::{SignalKind, signal};
+
+pub use self::serve::{ClusterArgs, Prepared, ServeArgs};
+use crate::BadInput;
+use crate::client::{Client, NoAnswer, code_of};
+use crate::http::{Code, Endpoint};
+
+/// How long a command waits for a cluster that is starting or electing a leader.
+const PATIENCE: Duration = Duration::from_secs(15);
+
+const EXIT_FAILED: u8 = 1;
+const EXIT_BAD_INPUT: u8 = 2;
+const EXIT_UNAVAILABLE: u8 = 3;
+
+const AFTER_HELP: &str = "\
+Examples:
+  checkpoint-store serve                   a single local node, to begin with
+  checkpoint-store run --job plates --dir ckpt -- python train.py
+  checkpoint-store member add 10.0.0.2     grow the cluster while the job runs
+
+Exit codes: 0 done, 1 failed, 2 bad input, 3 the cluster is unavailable.";
+
+/// Replicates training checkpoints, so that a job survives the loss of a host.
+#[derive(Debug, Parser)]
+#[command(name = "checkpoint-store", version, after_help = AFTER_HELP, max_term_width = 100)]
+pub struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run the daemon of this host.
+    Serve(ServeArgs),
+    /// Write the cluster file of a new cluster.
+    Cluster(ClusterArgs),
+    /// Run a command on one host at a time, from the newest checkpoint.
+    Run(run::RunArgs),
+    /// Show every host, and whether the cluster is healthy.
+    #[command(after_help = "Exit codes: 0 healthy, 1 degraded, 3 unavailable.")]
+    Status(operate::StatusArgs),
+    /// List the jobs, or the checkpoints of one.
+    Ls(checkpoints::LsArgs),
+    /// Download a checkpoint.
+    Get(checkpoints::GetArgs),
+    /// Store a file or a folder as a checkpoint.
+    Put(checkpoints::PutArgs),
+    /// Drop the checkpoints after a round, and resume the job from it.
+    Rollback(checkpoints::RoundArgs),
+    /// Keep a checkpoint regardless of the job's retention.
+    Pin(checkpoints::RoundArgs),
+    /// Remove a pin.
+    Unpin(checkpoints::RoundArgs),
+    /// Show or set which checkpoints a job keeps.
+    Retain(checkpoints::RetainArgs),
+    /// Delete a job with all its checkpoints.
+    Rm(checkpoints::JobArgs),
+    /// List, add, remove or replace hosts.
+    #[command(subcommand)]
+    Member(operate::MemberCommand),
+    /// Replace the cluster's secret on all hosts.
+    RotateSecret(Connection),
+    /// Continue from this host alone, after a majority is lost for good.
+    Recover(recover::RecoverArgs),
+}
+
+#[derive(Debug, Args)]
+struct Connection {
+    /// The daemon of this host: http://IP:PORT or unix:PATH.
+    #[arg(long, env = "CHECKPOINT_STORE_URL", default_value = "http://127.0.0.1:9465", display_order = 100)]
+    url: Endpoint,
+}
+
+impl Connection {
+    fn client(&self) -> Client {
+        Client(self.url.clone())
+    }
+}
+
+impl Cli {
+    /// Runs the command, and prints its error if it fails.
+    #[must_use]
+    pub fn run(self) -> ExitCode {
+        ExitCode::from(self.command.run().unwrap_or_else(|error| {
+            let _ = writeln!(std::io::stderr(), "error: {error:#}");
+            match code_of(&error) {
+                Some(Code::BadRequest) => EXIT_BAD_INPUT,
+                Some(Code::Unavailable | Code::NotReady) => EXIT_UNAVAILABLE,
+                _ if error.is::<BadInput>() => EXIT_BAD_INPUT,
+                _ if error.is::<NoAnswer>() => EXIT_UNAVAILABLE,
+                _ => EXIT_FAILED,
+            }
+        }))
+    }
+}
+
+impl Command {
+    fn run(self) -> anyhow::Result<u8> {
+        match self {
+            Self::Status(args) => return block_on(args.run()),
+            Self::Run(args) => return block_on(args.run()),
+            Self::Serve(args) => args.prepare()?.run(async |_| std::future::pending().await),
+            Self::Cluster(args) => args.run("checkpoint-store"),
+            Self::Ls(args) => block_on(args.run()),
+            Self::Get(args) => block_on(args.run()),
+            Self::Put(args) => block_on(args.run()),
+            Self::Rollback(args) => block_on(args.rollback()),
+            Self::Pin(args) => block_on(args.pin(true)),
+            Self::Unpin(args) => block_on(args.pin(false)),
+            Self::Retain(args) => block_on(args.run()),
+            Self::Rm(args) => block_on(args.delete()),
+            Self::Member(command) => block_on(command.run()),
+            Self::RotateSecret(connection) => block_on(operate::rotate_secret(connection.client())),
+            Self::Recover(args) => block_on(args.run()),
+        }
+        .map(|()| 0)
+    }
+}
+
+/// Runs a command on the main thread. It does not wait for threads that still read or write a file.
+fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("cannot start the runtime")?;
+    let outcome = runtime.block_on(command);
+    runtime.shutdown_background();
+    outcome
+}
+
+/// Completes at SIGINT or SIGTERM, with the exit code that a shell would report.
+fn stop_signal() -> anyhow::Result<impl Future<Output = u8>> {
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => 130,
+            _ = terminate.recv() => 143,
+        }
+    })
+}
+
+/// Prints a line. A closed standard output is no reason to stop.
+fn say(line: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+fn say_json(value: &impl serde::Serialize) -> anyhow::Result<()> {
+    say(serde_json::to_string_pretty(value)?);
+    Ok(())
+}
+
+fn say_table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [String; N]>) {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
+    table.set_header(header).add_rows(rows);
+    table.column_iter_mut().for_each(|column| _ = column.set_padding((0, 2)));
+    say(table.trim_fmt());
+}
+
+/// A bar on standard error, if that is a terminal.
+fn progress_bar() -> ProgressBar {
+    let template = "{wide_bar} {decimal_bytes}/{decimal_total_bytes} {decimal_bytes_per_sec}";
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear)
+}

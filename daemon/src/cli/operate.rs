@@ -1,0 +1,180 @@
+//! `status`, `member` and `rotate-secret`.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, PATIENCE, say, say_json, say_table};
+use crate::client::{Client, RETRY_INTERVAL, patiently};
+use crate::cluster::{Address, Health, Host, HostStatus, Status};
+use crate::http::{NewMember, size};
+
+/// How long `status` waits for a daemon that accepts the connection but hangs.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Args)]
+pub(super) struct StatusArgs {
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    json: bool,
+    /// First wait this long for the cluster to be healthy, with no host still joining or catching up.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    wait: u32,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The newest round of a host's only job, or how many of the jobs it has the newest round of.
+fn rounds(host: &HostStatus, status: &Status) -> String {
+    let mut newest = std::collections::BTreeMap::new();
+    for (job, round) in status.hosts.iter().flat_map(|host| &host.rounds) {
+        newest.entry(job).and_modify(|newest| *newest = round.max(*newest)).or_insert(round);
+    }
+    match host.rounds.values().next() {
+        None => "-".into(),
+        Some(round) if newest.len() == 1 => round.to_string(),
+        Some(_) => {
+            let current = host.rounds.iter().filter(|(job, round)| newest.get(job) == Some(round)).count();
+            format!("{current}/{} jobs", newest.len())
+        }
+    }
+}
+
+impl StatusArgs {
+    pub(super) async fn run(self) -> anyhow::Result<u8> {
+        let client = self.connection.client();
+        let deadline = Instant::now() + Duration::from_secs(self.wait.into());
+        let status = loop {
+            let asked = timeout(STATUS_TIMEOUT, client.get::<Status>("/v1/status")).await;
+            let status = asked.unwrap_or_else(|late| Err(client.broke_off(late).into()));
+            if status.as_ref().is_ok_and(Status::is_settled) || Instant::now() >= deadline {
+                break status?;
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+        if self.json {
+            say_json(&status)?;
+        } else {
+            let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
+            let row = |host: &HostStatus| {
+                let state = match (&host.problem, host.reachable) {
+                    (None, _) if host.missing_bytes > Some(0) => "catching up",
+                    (None, _) => "ok",
+                    (Some(_), true) => "not ready",
+                    (Some(_), false) => "unreachable",
+                };
+                [
+                    format!("{}{}", host.node, if host.node == status.node { "*" } else { "" }),
+                    host.address.to_string(),
+                    host.role.to_string(),
+                    state.into(),
+                    or_dash(host.round_trip_us.map(|us| format!("{:.1} ms", us as f64 / 1000.0))),
+                    or_dash(host.version.clone()),
+                    rounds(host, &status),
+                    or_dash(host.free_disk_bytes.map(size)),
+                ]
+            };
+            say_table(
+                ["NODE", "ADDRESS", "ROLE", "STATE", "RTT", "VERSION", "ROUND", "FREE"],
+                status.hosts.iter().map(row),
+            );
+            say("");
+            for HostStatus { node, problem, warning, .. } in &status.hosts {
+                problem
+                    .as_ref()
+                    .or(warning.as_ref())
+                    .inspect(|trouble| say(format_args!("node {node}: {trouble}")));
+            }
+            say(&status.verdict);
+        }
+        Ok(match status.health {
+            Health::Healthy if self.wait == 0 || status.is_settled() => 0,
+            Health::Healthy | Health::Degraded => EXIT_FAILED,
+            Health::Unavailable => EXIT_UNAVAILABLE,
+        })
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum MemberCommand {
+    /// List the hosts.
+    List(Connection),
+    /// Add a host. It votes once it runs and has caught up.
+    Add {
+        /// Its name or IP address, optionally with a port.
+        address: Address,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Remove a host, running or not, unless the others would have no quorum.
+    Remove {
+        /// Its node id.
+        node: u64,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Add a host, and remove an old one once the new one votes.
+    Replace {
+        /// The node id of the old host.
+        node: u64,
+        /// The new host's name or IP address, optionally with a port. It may be that of the old host, if that is down.
+        address: Address,
+        #[command(flatten)]
+        connection: Connection,
+    },
+}
+
+impl MemberCommand {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        match self {
+            Self::List(connection) => {
+                let row = |Host { node, address, joining, replaces }| {
+                    let state = if joining { "joining" } else { "member" };
+                    let replaces = replaces.map(|old| format!(", replaces node {old}")).unwrap_or_default();
+                    [node.to_string(), address.to_string(), format!("{state}{replaces}")]
+                };
+                say_table(
+                    ["NODE", "ADDRESS", "STATE"],
+                    connection.client().get::<Vec<Host>>("/v1/members").await?.into_iter().map(row),
+                );
+                Ok(())
+            }
+            Self::Add { address, connection } => {
+                add(connection.client(), NewMember { address, replaces: None }).await
+            }
+            Self::Replace { node, address, connection } => {
+                add(connection.client(), NewMember { address, replaces: Some(node) }).await
+            }
+            Self::Remove { node, connection } => {
+                let (client, path) = (connection.client(), format!("/v1/members/{node}"));
+                patiently(PATIENCE, async || client.call::<Vec<Host>>(Method::DELETE, &path, &()).await)
+                    .await?;
+                say(format_args!(
+                    "removed node {node}; it still knows the secret until `checkpoint-store rotate-secret`"
+                ));
+                Ok(())
+            }
+        }
+    }
+}
+
+async fn add(client: Client, new: NewMember) -> anyhow::Result<()> {
+    let hosts: Vec<Host> =
+        patiently(PATIENCE, async || client.call(Method::POST, "/v1/members", &new).await).await?;
+    if let Some(Host { node, address, .. }) = hosts.iter().rfind(|host| host.address == new.address) {
+        say(format_args!("added node {node} ({address}): copy this host's cluster file to it, and start it"));
+        new.replaces
+            .inspect(|old| say(format_args!("Node {old} is removed once node {node} has caught up.")));
+    }
+    Ok(())
+}
+
+pub(super) async fn rotate_secret(client: Client) -> anyhow::Result<()> {
+    patiently(PATIENCE, async || client.call::<()>(Method::POST, "/v1/secret/rotate", &json!({})).await)
+        .await?;
+    say("every host has the new secret in its cluster file; older copies no longer work");
+    Ok(())
+}

@@ -1,0 +1,93 @@
+//! `recover`: a cluster of one host, from the store of a survivor.
+
+use anyhow::{Context as _, bail};
+use clap::Args;
+use replication::{Storage, StorageError, Survivor};
+
+use super::serve::HostArgs;
+use super::{say, say_table};
+use crate::BadInput;
+use crate::cluster::ClusterFile;
+use crate::cluster::network::running_peers;
+use crate::daemon::store_file;
+use crate::http::size;
+use crate::jobs::Catalog;
+
+#[derive(Debug, Args)]
+pub(super) struct RecoverArgs {
+    #[command(flatten)]
+    host: HostArgs,
+    /// Carry the recovery out. Checkpoints that this host lacks are lost. Without it, only show what the host has.
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+impl RecoverArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let file_path = self.host.file_path();
+        let mut file = ClusterFile::read(&file_path)?;
+        let node = self.host.own_host(&file.roster)?.node;
+        let (path, settings) = (
+            store_file(&self.host.store_dir(), node),
+            file.store.settings(file.roster.hosts.len()).map_err(BadInput)?,
+        );
+        let other_backend = "only raft can continue with fewer hosts; start new hosts at the lost addresses, then restart this one \
+                             once with `serve --recover`";
+        if !settings.description().removes_members {
+            bail!(BadInput(other_backend.into()));
+        } else if !path.exists() {
+            bail!(BadInput(format!(
+                "{} does not exist; run this on a host whose store is intact",
+                path.display()
+            )));
+        }
+        let stopped = |opened| match opened {
+            Err(StorageError::InUse { .. }) => {
+                Err(BadInput("this host's daemon is running; stop it first".into()).into())
+            }
+            opened => anyhow::Ok(opened?),
+        };
+        let storage = stopped(if self.accept_loss { Storage::open(&path) } else { Storage::inspect(&path) })?;
+        let running: Vec<String> =
+            running_peers(&file, node).await?.iter().map(ToString::to_string).collect();
+        if 2 * (running.len() + 1) > file.roster.hosts.iter().filter(|host| !host.joining).count()
+            && !running.is_empty()
+        {
+            bail!(BadInput(format!(
+                "other hosts run (nodes: {}), and are a majority with this one; start this host again. If they have lost their \
+                 stores, use `serve --recover`",
+                running.join(", ")
+            )));
+        }
+        if self.accept_loss {
+            storage.identify(node, &file.id).await?;
+            // Fails before the store is changed, if the file cannot be.
+            file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
+            if !Survivor::continue_alone(&storage, node).await? {
+                bail!(BadInput(format!("{} has no Raft log; {other_backend}", path.display())));
+            }
+            storage.close().await;
+            file.roster = file.roster.recovered(node);
+            file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
+        }
+        let storage = if self.accept_loss { Storage::inspect(&path)? } else { storage };
+        let survivor = Survivor::read(&storage)
+            .await?
+            .with_context(|| format!("{} is empty; use another host", path.display()))?;
+        let row = |catalog: Catalog| {
+            let newest = catalog.newest()?;
+            Some([catalog.job.to_string(), newest.round.to_string(), size(newest.content.bytes)])
+        };
+        let (term, index) = survivor.position();
+        say(format_args!("node {node} has the log up to term {term}, index {index}"));
+        say_table(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row));
+        say(if self.accept_loss {
+            "This host is now a cluster of its own, and the other hosts are fenced.\n\
+             Start it with `checkpoint-store serve`, then add hosts with `member add`."
+        } else {
+            "Nothing was changed. If the other hosts are lost for good, repeat this with\n\
+             --accept-loss on the survivor with the highest rounds."
+        });
+        Ok(())
+    }
+}

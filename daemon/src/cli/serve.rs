@@ -1,0 +1,291 @@
+//! `serve` and `cluster`, which `harness` offers too.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use futures_util::FutureExt as _;
+use replication::suitability::Resources;
+use replication::{Bootstrap, NodeId};
+use tracing_subscriber::EnvFilter;
+
+use super::{say, stop_signal};
+use crate::BadInput;
+use crate::cluster::network::{is_local, resolve};
+use crate::cluster::{Address, ClusterFile, Host, Roster, StoreOptions};
+use crate::daemon::{Daemon, REJOIN, Running, store_file};
+use crate::http::{DEFAULT_PORT, Endpoint};
+
+const CLUSTER_FILE: &str = "cluster.toml";
+/// What is logged unless `RUST_LOG` says otherwise. The daemon reports refused connections itself, once and with a remedy.
+const DEFAULT_LOG: &str = "warn,openraft=off,quinn_udp=off,arc_malachitebft=error,replication::transport::quic=error,checkpoint_store=info";
+const IO_THREADS: usize = 2;
+
+/// Options of `cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct ClusterArgs {
+    /// Each host's name or IP address, optionally with a port: node 1, node 2, and so on.
+    #[arg(value_name = "ADDRESS", required = true)]
+    pub hosts: Vec<Address>,
+    /// How checkpoints are replicated. Only raft can change its hosts later [default: raft].
+    #[arg(long, value_parser = PossibleValuesParser::new(StoreOptions::backends()))]
+    pub backend: Option<String>,
+    /// The file to write. It must not exist.
+    #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE)]
+    pub out: PathBuf,
+}
+
+impl ClusterArgs {
+    /// Writes the file, and says how to go on with `program`.
+    ///
+    /// # Errors
+    /// [`BadInput`].
+    pub fn run(&self, program: &str) -> anyhow::Result<()> {
+        let file = ClusterFile::new(
+            self.hosts.clone(),
+            StoreOptions { backend: self.backend.clone(), ..StoreOptions::default() },
+        )?;
+        let out = self.out.display();
+        file.write(&self.out, false).map_err(|error| {
+            BadInput(format!("--out {out}: cannot be written ({error}); name another file"))
+        })?;
+        say(format_args!(
+            "{out}: copy it to every host, then start `{program} serve --cluster {out}` on each"
+        ));
+        Ok(())
+    }
+}
+
+/// Where a host keeps its files, and which node it is.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct HostArgs {
+    /// The cluster file, which the daemon keeps up to date [default: cluster.toml].
+    #[arg(long, value_name = "FILE")]
+    cluster: Option<PathBuf>,
+    /// The folder of this host's checkpoints [default: store, beside the cluster file].
+    #[arg(long, value_name = "DIR")]
+    store: Option<PathBuf>,
+    /// Which node this host is [default: that of the store, or the one with an address of this host].
+    #[arg(long, value_name = "N")]
+    node: Option<u64>,
+}
+
+impl HostArgs {
+    pub(super) fn file_path(&self) -> PathBuf {
+        self.cluster.clone().unwrap_or_else(|| CLUSTER_FILE.into())
+    }
+
+    pub(super) fn store_dir(&self) -> PathBuf {
+        self.store.clone().unwrap_or_else(|| self.file_path().with_file_name("store"))
+    }
+
+    /// The nodes that have a store in the folder.
+    fn stored_nodes(&self) -> Vec<NodeId> {
+        let node = |name: &str| name.strip_prefix("node-")?.strip_suffix(".redb")?.parse().ok().map(NodeId);
+        let entries = self.store_dir().read_dir().into_iter().flatten().flatten();
+        entries.filter_map(|entry| node(entry.file_name().to_str()?)).collect()
+    }
+
+    pub(super) fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
+        let (path, stored) = (self.file_path(), self.stored_nodes());
+        let path = path.display();
+        if let Some(node) = self.node.map(NodeId).or(stored.first().copied().filter(|_| stored.len() == 1)) {
+            return roster.host(node).filter(|host| !roster.is_displaced(host)).ok_or_else(|| {
+                let nodes: Vec<String> = roster.hosts.iter().map(|host| host.node.to_string()).collect();
+                BadInput(if roster.removed.contains(&node) || roster.host(node).is_some() {
+                    format!("node {node} was removed from the cluster. {REJOIN}")
+                } else {
+                    format!("{path} has no node {node}, only {}; correct --node, or copy the current file from a member", nodes.join(", "))
+                })
+            });
+        }
+        let is_here = |host: &&Host| {
+            !roster.is_displaced(host) && resolve(host.address.host()).into_iter().any(is_local)
+        };
+        match roster.hosts.iter().filter(is_here).collect::<Vec<_>>()[..] {
+            [own] => Ok(own),
+            [] => Err(BadInput(format!(
+                "no address in {path} is this host's; run `checkpoint-store member add ADDRESS` on a member and copy its file, or add --node N"
+            ))),
+            _ => Err(BadInput(format!("several addresses in {path} are this host's; add --node N"))),
+        }
+    }
+}
+
+/// Options of `serve`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct ServeArgs {
+    #[command(flatten)]
+    host: HostArgs,
+    /// Where the jobs of this host reach the daemon: a loopback IP:PORT, open to all its users, or unix:PATH, for this user
+    /// only [default: 127.0.0.1:9465].
+    #[arg(long, value_name = "ADDRESS")]
+    listen: Option<Endpoint>,
+    /// The port of the default for --listen.
+    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT, conflicts_with = "listen", hide = true)]
+    http_port: u16,
+    /// Also serve the status page, /v1/status, /health and /metrics here, to anyone.
+    #[arg(long, value_name = "IP:PORT")]
+    monitor: Option<SocketAddr>,
+    /// The address to bind, if other hosts reach this one through NAT or a forwarded port.
+    #[arg(long, value_name = "IP[:PORT]")]
+    bind: Option<Address>,
+    /// For a cluster of one host: change the address at which later hosts will reach it.
+    #[arg(long, value_name = "ADDRESS")]
+    advertise: Option<Address>,
+    /// Start a new cluster with a majority of its hosts instead of all. Give it once, on one host, and only if the missing
+    /// hosts have no checkpoints.
+    #[arg(long)]
+    bootstrap: bool,
+    /// Continue from the intact stores after too many disks were lost. Give it once, on a host with an intact store.
+    /// Checkpoints that none of them has are lost.
+    #[arg(long, conflicts_with = "bootstrap")]
+    recover: bool,
+}
+
+/// A daemon whose options are valid. Nothing has been written yet.
+#[derive(Debug)]
+pub struct Prepared {
+    /// Its configuration.
+    pub daemon: Daemon,
+    /// Whether the cluster file is new or has changed.
+    writes_file: bool,
+}
+
+impl ServeArgs {
+    /// Reads the cluster file, and checks the options against it. Without a file, the host becomes a cluster of its own.
+    ///
+    /// # Errors
+    /// [`BadInput`].
+    pub fn prepare(&self) -> anyhow::Result<Prepared> {
+        let (file_path, store_dir) = (self.host.file_path(), self.host.store_dir());
+        // Any sign that a file was expected makes its absence an error: a host must not split off by accident.
+        let is_new = self.host.cluster.is_none()
+            && !file_path.exists()
+            && self.host.node.is_none_or(|node| node == 1)
+            && self.host.stored_nodes().is_empty();
+        let mut file = if is_new {
+            ClusterFile::new(
+                vec![Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?],
+                StoreOptions::default(),
+            )?
+        } else {
+            ClusterFile::read(&file_path)?
+        };
+        let moves = self.advertise(&mut file.roster)?;
+        let own = self.host.own_host(&file.roster)?;
+        let (node, loopback) = (own.node, own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback()));
+        // Nodes that share a machine each use their own loopback address.
+        let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), self.http_port);
+        let daemon = Daemon {
+            settings: file.store.settings(file.roster.hosts.len()).map_err(BadInput)?,
+            bootstrap: match (self.recover, self.bootstrap) {
+                (true, _) => Bootstrap::Recover,
+                (_, true) => Bootstrap::Majority,
+                _ => Bootstrap::Unanimous,
+            },
+            bind: self.bind.clone(),
+            resources: Resources::default(),
+            listen: self.listen.clone().unwrap_or(Endpoint::Tcp(default)),
+            monitor: self.monitor,
+            file,
+            file_path,
+            node,
+            store_dir,
+        };
+        Ok(Prepared { daemon, writes_file: is_new || moves })
+    }
+
+    /// Applies `--advertise`. Returns whether that has changed the roster.
+    fn advertise(&self, roster: &mut Roster) -> Result<bool, BadInput> {
+        let Some(address) = &self.advertise else { return Ok(false) };
+        if roster.hosts.iter().any(|host| host.address == *address) {
+            return Ok(false);
+        }
+        let [only] = &mut roster.hosts[..] else {
+            let remedy = "leave it out; to move a host, use `checkpoint-store member replace`";
+            return Err(BadInput(format!("--advertise {address}: the cluster has several hosts; {remedy}")));
+        };
+        only.address = address.clone();
+        roster.version += 1;
+        roster.check().map_err(|wrong| BadInput(format!("--advertise: {wrong}")))?;
+        Ok(true)
+    }
+}
+
+fn check(daemon: &Daemon) -> Result<(), BadInput> {
+    let Daemon { settings, store_dir, bootstrap, .. } = daemon;
+    let wrong = match (&daemon.listen, &daemon.bind) {
+        (Endpoint::Tcp(address), _) if !address.ip().is_loopback() => {
+            format!(
+                "--listen {address}: anyone on the network could replace checkpoints; use a loopback address, and --monitor for the status"
+            )
+        }
+        (_, Some(bind)) if !bind.ip().is_some_and(is_local) => {
+            format!("--bind {bind}: not an IP address of this host; use one, or 0.0.0.0 or ::")
+        }
+        _ if *bootstrap == Bootstrap::Majority && settings.description().replaces_voters => {
+            format!(
+                "--bootstrap: {} chooses its first voters among all hosts; start all hosts without it",
+                settings.name()
+            )
+        }
+        _ if *bootstrap == Bootstrap::Recover && !store_file(store_dir, daemon.node).exists() => {
+            format!(
+                "--recover: there is no store in {}; use it on a host with an intact store",
+                store_dir.display()
+            )
+        }
+        _ => return Ok(()),
+    };
+    Err(BadInput(wrong))
+}
+
+fn create_private_dir(dir: &Path) -> std::io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
+impl Prepared {
+    /// Runs the daemon until SIGINT or SIGTERM; see [`Daemon::run`].
+    ///
+    /// # Errors
+    /// [`BadInput`], or as [`Daemon::run`].
+    pub fn run(self, application: impl AsyncFnOnce(Running) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let Self { daemon, writes_file } = self;
+        check(&daemon)?;
+        let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
+        tracing_subscriber::fmt()
+            .with_env_filter(filter)
+            .with_ansi(false)
+            .with_target(false)
+            .without_time()
+            .with_writer(std::io::stderr)
+            .init();
+        create_private_dir(&daemon.store_dir).map_err(|error| {
+            BadInput(format!(
+                "--store {}: cannot be created ({error}); name a folder that can be written",
+                daemon.store_dir.display()
+            ))
+        })?;
+        if writes_file {
+            let path = daemon.file_path.display();
+            daemon.file.write(&daemon.file_path, true).map_err(|error| {
+                BadInput(format!("{path} cannot be written ({error}); start in a folder that can"))
+            })?;
+            say(format_args!(
+                "wrote {path}: a cluster of this host alone; `checkpoint-store member add` grows it"
+            ));
+        }
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
+        let runtime = runtime.context("cannot start the runtime")?;
+        let outcome =
+            runtime.block_on(async { daemon.run(stop_signal()?.map(drop), say, application).await });
+        // A name lookup may still be running.
+        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+        outcome
+    }
+}

@@ -1,0 +1,369 @@
+//! The HTTP client of the subcommands.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use axum::body::Body;
+use axum::http::{Method, Request, Response, header};
+use bytes::{Buf as _, Bytes};
+use futures_util::{Stream, StreamExt as _, stream};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use indicatif::ProgressBar;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::BadInput;
+use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR};
+use crate::jobs::{JobName, LeaseState};
+
+/// Pause before a request is repeated.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The daemon repeats a lease's state every 5 s. After three missing lines it is taken to hang.
+const LEASE_SILENCE: Duration = Duration::from_secs(15);
+/// Size of the pieces in which files are read and written.
+const PIECE_BYTES: usize = 256 * 1024;
+/// The prefix of the files in a folder that `run` uses itself. They are not part of a checkpoint.
+pub(crate) const OWN_FILES: &str = ".checkpoint-";
+
+/// The daemon did not answer.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NoAnswer(String);
+
+/// The kind of `error`, if the daemon refused a request.
+pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
+    error.downcast_ref::<Problem>().map(|problem| problem.error)
+}
+
+/// Repeats `attempt` while the cluster is unavailable, until `patience` has passed since the first failure.
+pub(crate) async fn patiently<T>(
+    patience: Duration,
+    attempt: impl AsyncFn() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let mut failed_at = None;
+    loop {
+        match attempt().await {
+            Err(error)
+                if matches!(code_of(&error), Some(Code::Unavailable | Code::NotReady))
+                    && failed_at.get_or_insert_with(Instant::now).elapsed() < patience =>
+            {
+                sleep(RETRY_INTERVAL).await
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Client(pub(crate) Endpoint);
+
+/// What a put says beside the bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Put {
+    /// By default the one after the newest.
+    pub(crate) round: Option<u64>,
+    pub(crate) lease: Option<u64>,
+    pub(crate) metric: Option<f64>,
+}
+
+impl Client {
+    pub(crate) fn broke_off(&self, error: impl std::fmt::Display) -> NoAnswer {
+        NoAnswer(format!("the daemon at {} stopped answering ({error}); see its log", self.0))
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: Body,
+    ) -> anyhow::Result<Response<Incoming>> {
+        let socket = self.0.connect().await.map_err(|error| {
+            let remedy = match error.kind() {
+                io::ErrorKind::PermissionDenied => "run this as the daemon's user, or as root",
+                _ => "start `checkpoint-store serve` on this host, or set --url",
+            };
+            NoAnswer(format!("no daemon answers at {} ({error}); {remedy}", self.0))
+        })?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
+        // Ends when the response is dropped.
+        tokio::spawn(connection);
+        let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
+        let response =
+            sender.send_request(request.header(header::CONTENT_TYPE, content_type).body(body)?).await;
+        let response = response.map_err(|error| self.broke_off(error))?;
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        Err(self.parse::<Problem>(response).await?.into())
+    }
+
+    async fn parse<T: DeserializeOwned>(&self, response: Response<Incoming>) -> anyhow::Result<T> {
+        let body = response.into_body().collect().await.map_err(|error| self.broke_off(error))?.to_bytes();
+        serde_json::from_slice(if body.is_empty() { b"null" } else { &body }).with_context(|| {
+            format!("{} does not answer like a checkpoint-store of this version; check --url", self.0)
+        })
+    }
+
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> anyhow::Result<T> {
+        self.parse(self.send(method, path, JSON, serde_json::to_vec(body)?.into()).await?).await
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+        self.parse(self.send(Method::GET, path, JSON, Body::empty()).await?).await
+    }
+
+    /// Claims the lease of `job`, until the result is dropped.
+    pub(crate) async fn claim(
+        &self,
+        job: &JobName,
+        progress_timeout: Option<Duration>,
+    ) -> anyhow::Result<Claim> {
+        let request =
+            serde_json::json!({ "progress_timeout_s": progress_timeout.map(|limit| limit.as_secs_f64()) });
+        let response = self
+            .send(Method::POST, &format!("/v1/jobs/{job}/lease"), JSON, request.to_string().into())
+            .await?;
+        Ok(Claim { body: response.into_body(), buffer: Vec::new() })
+    }
+
+    /// Stores the file or folder at `path`.
+    pub(crate) async fn put(
+        &self,
+        job: &JobName,
+        path: &Path,
+        put: Put,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<CheckpointInfo> {
+        let source = Source::scan(path)?;
+        bar.reset();
+        bar.set_length(source.files.iter().map(|(_, bytes)| bytes).sum());
+        let round = put.round.map_or("next".into(), |round| round.to_string());
+        let query = [
+            put.lease.map(|token| format!("lease={token}")),
+            put.metric.map(|metric| format!("metric={metric:e}")),
+        ];
+        let url = format!(
+            "/v1/jobs/{job}/checkpoints/{round}?{}",
+            query.into_iter().flatten().collect::<Vec<_>>().join("&")
+        );
+        let content_type = if source.is_folder { TAR } else { "application/octet-stream" };
+        let ((pieces, queue), bar) = (mpsc::channel(4), bar.clone());
+        let reading = tokio::task::spawn_blocking(move || {
+            source.write(BufWriter::with_capacity(PIECE_BYTES, Pipe(pieces)), &bar)
+        });
+        // The body ends with the outcome of reading, so that the daemon never takes a part for the whole.
+        let (failed, mut failure) = mpsc::channel(1);
+        let end = stream::once(reading).filter_map(move |outcome| {
+            let error = outcome.unwrap_or_else(|error| Err(error.into())).err();
+            std::future::ready(
+                error.map(|error| failed.try_send(error)).map(|_| Err(io::Error::other("reading failed"))),
+            )
+        });
+        let pieces =
+            stream::unfold(queue, async |mut queue| queue.recv().await.map(|piece| (Ok(piece), queue)));
+        let response = self.send(Method::PUT, &url, content_type, Body::from_stream(pieces.chain(end))).await;
+        match failure.try_recv() {
+            Ok(error) => Err(error),
+            Err(_) => self.parse(response?).await,
+        }
+    }
+
+    /// Begins to read the checkpoint of `round`, or the newest one.
+    pub(crate) async fn open(
+        &self,
+        job: &JobName,
+        round: Option<u64>,
+        lease: Option<u64>,
+    ) -> anyhow::Result<Download> {
+        let round = round.map_or("latest".into(), |round| round.to_string());
+        let query = lease.map(|token| format!("?lease={token}")).unwrap_or_default();
+        let response = self
+            .send(Method::GET, &format!("/v1/jobs/{job}/checkpoints/{round}{query}"), JSON, Body::empty())
+            .await?;
+        let text =
+            |name| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        Ok(Download {
+            round: text("checkpoint-round").parse().context("the response names no round")?,
+            bytes: text("content-length").parse().unwrap_or(0),
+            is_folder: text("content-type") == TAR,
+            body: response.into_body(),
+        })
+    }
+}
+
+/// An open claim to a lease.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    body: Incoming,
+    buffer: Vec<u8>,
+}
+
+impl Claim {
+    /// The next state that the daemon reports. A daemon that ends or hangs counts as a lost lease. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> LeaseState {
+        loop {
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let state = serde_json::from_slice(&self.buffer.drain(..=end).collect::<Vec<u8>>());
+                return state.unwrap_or_else(|error| LeaseState::Lost { reason: error.to_string() });
+            }
+            match timeout(LEASE_SILENCE, self.body.frame()).await {
+                Ok(Some(Ok(frame))) => self.buffer.extend(frame.into_data().unwrap_or_default()),
+                _ => return LeaseState::Lost { reason: "this host's daemon has stopped".into() },
+            }
+        }
+    }
+}
+
+/// A file or a folder to upload.
+struct Source {
+    root: PathBuf,
+    is_folder: bool,
+    /// Paths with sizes in bytes. They are sorted, so that equal folders have equal digests.
+    files: Vec<(PathBuf, u64)>,
+}
+
+impl Source {
+    fn scan(root: &Path) -> Result<Self, BadInput> {
+        let unreadable =
+            |path: &Path, error: io::Error| BadInput(format!("{} cannot be read: {error}", path.display()));
+        let is_folder = root.metadata().map_err(|error| unreadable(root, error))?.is_dir();
+        let (mut files, mut pending) = (Vec::new(), vec![root.to_owned()]);
+        while let Some(path) = pending.pop() {
+            let metadata = if path == root { path.metadata() } else { path.symlink_metadata() };
+            let metadata = metadata.map_err(|error| unreadable(&path, error))?;
+            if metadata.is_dir() {
+                for entry in path.read_dir().map_err(|error| unreadable(&path, error))? {
+                    let entry = entry.map_err(|error| unreadable(&path, error))?;
+                    let is_own = path == root && entry.file_name().to_string_lossy().starts_with(OWN_FILES);
+                    pending.extend((!is_own).then(|| entry.path()));
+                }
+            } else if metadata.is_file() {
+                files.push((path, metadata.len()));
+            } else {
+                return Err(BadInput(format!(
+                    "{} is not a regular file; replace links by their targets",
+                    path.display()
+                )));
+            }
+        }
+        files.sort();
+        Ok(Self { root: root.to_owned(), is_folder, files })
+    }
+
+    /// Blocks.
+    fn write(&self, to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
+        let mut to = if self.is_folder { Ok(tar::Builder::new(to)) } else { Err(to) };
+        for (path, bytes) in &self.files {
+            let context = || format!("cannot read {}", path.display());
+            let file = File::open(path).with_context(context)?;
+            let modified = file.metadata()?.modified()?;
+            let mut content = bar.wrap_read((&file).take(*bytes));
+            match &mut to {
+                Ok(archive) => {
+                    let mut header = tar::Header::new_gnu();
+                    header.set_size(*bytes);
+                    archive.append_data(&mut header, path.strip_prefix(&self.root)?, content)
+                }
+                Err(plain) => io::copy(&mut content, plain).map(drop),
+            }
+            .with_context(context)?;
+            if file.metadata().and_then(|now| Ok((now.len(), now.modified()?)))? != (*bytes, modified) {
+                bail!(
+                    "{} changed while it was read; store a checkpoint only when it is complete",
+                    path.display()
+                );
+            }
+        }
+        Ok(to.map_or_else(Ok, tar::Builder::into_inner)?.flush()?)
+    }
+}
+
+/// Passes what a thread writes to a task.
+struct Pipe(mpsc::Sender<Bytes>);
+
+impl Write for Pipe {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.blocking_send(Bytes::copy_from_slice(bytes)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A stream as a blocking reader.
+struct Blocking<S> {
+    runtime: Handle,
+    pieces: S,
+    current: Bytes,
+}
+
+impl<S: Stream<Item = hyper::Result<Bytes>> + Unpin> Read for Blocking<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.current.is_empty() {
+            let Some(piece) = self.runtime.block_on(self.pieces.next()) else { return Ok(0) };
+            self.current =
+                piece.map_err(|_| io::Error::other("the download broke off; see the daemon's log"))?;
+        }
+        let length = buffer.len().min(self.current.len());
+        self.current.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}
+
+/// A checkpoint whose bytes have not been read yet.
+pub(crate) struct Download {
+    pub(crate) round: u64,
+    pub(crate) is_folder: bool,
+    bytes: u64,
+    body: Incoming,
+}
+
+impl Download {
+    /// Writes the checkpoint into a temporary folder in `parent`, as its entry `checkpoint`. The caller renames what it needs.
+    pub(crate) async fn stage_in(
+        self,
+        parent: &Path,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
+        let context = || format!("cannot write the checkpoint to {}", parent.display());
+        let staging = tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(parent).with_context(context)?;
+        bar.reset();
+        bar.set_length(self.bytes);
+        let body = Blocking {
+            runtime: Handle::current(),
+            pieces: self.body.into_data_stream(),
+            current: Bytes::new(),
+        };
+        let (mut body, path) = (bar.wrap_read(body), staging.path().join("checkpoint"));
+        let write = move || {
+            if self.is_folder {
+                std::fs::create_dir(&path)?;
+                let mut archive = tar::Archive::new(body);
+                archive.set_preserve_mtime(false);
+                archive.unpack(&path)?;
+            } else {
+                let mut file = BufWriter::with_capacity(PIECE_BYTES, File::create(&path)?);
+                io::copy(&mut body, &mut file)?;
+                file.into_inner()?.sync_all()?;
+            }
+            io::Result::Ok((staging, path))
+        };
+        tokio::task::spawn_blocking(write).await?.with_context(context)
+    }
+}

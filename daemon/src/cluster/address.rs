@@ -1,0 +1,136 @@
+//! Where a host is reached.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// A host name or an IP address, optionally with a port: `pi-1`, `10.0.0.1:7000`, `[fd00::1]:7000`. A host with port P uses
+/// the UDP ports P and P + 1.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Address {
+    host: String,
+    port: Option<u16>,
+}
+
+/// The two UDP ports of a host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ports {
+    /// For elections and checkpoints.
+    pub replication: u16,
+    /// For requests between daemons.
+    pub learning: u16,
+}
+
+impl Default for Ports {
+    fn default() -> Self {
+        Self { replication: 5000, learning: 8080 }
+    }
+}
+
+impl Address {
+    /// The name, or the IP address as text.
+    #[must_use]
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
+    /// The IP address, unless this is a name.
+    #[must_use]
+    pub fn ip(&self) -> Option<IpAddr> {
+        self.host.parse().ok()
+    }
+
+    /// Its ports, or `default` if it names none.
+    #[must_use]
+    pub fn ports(&self, default: Ports) -> Ports {
+        self.port.map_or(default, |port| Ports { replication: port, learning: port + 1 })
+    }
+
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.host == "localhost" || self.ip().is_some_and(|ip| ip.is_loopback())
+    }
+
+    pub(crate) fn shares_a_port_with(&self, other: &Self, default: Ports) -> bool {
+        let [own, others] = [self, other]
+            .map(|address| address.ports(default))
+            .map(|ports| [ports.replication, ports.learning]);
+        self.host == other.host && own.iter().any(|port| others.contains(port))
+    }
+}
+
+impl FromStr for Address {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if text.parse::<Ipv6Addr>().is_err() && !text.ends_with(']') => {
+                (host, Some(port))
+            }
+            _ => (text, None),
+        };
+        let port = port.map(|port| port.parse().ok().filter(|port| (1..u16::MAX).contains(port)));
+        let port = port.map(|port| port.ok_or("the port must be from 1 to 65534")).transpose()?;
+        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let is_label = |label: &str| {
+            (1..64).contains(&label.len())
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        // A mistyped IPv4 address is no name.
+        let is_name = host.len() < 254
+            && host.split('.').all(is_label)
+            && host.contains(|c: char| c.is_ascii_alphabetic());
+        match host.parse::<IpAddr>() {
+            Ok(ip) => Ok(Self { host: ip.to_canonical().to_string(), port }),
+            Err(_) if is_name => Ok(Self { host: host.to_ascii_lowercase(), port }),
+            Err(_) => {
+                Err("expected a host name or an IP address, such as pi-1, 10.0.0.1:7000 or [fd00::1]:7000"
+                    .into())
+            }
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.port {
+            Some(port) if self.host.contains(':') => write!(f, "[{}]:{port}", self.host),
+            Some(port) => write!(f, "{}:{port}", self.host),
+            None => f.write_str(&self.host),
+        }
+    }
+}
+
+impl TryFrom<String> for Address {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse().map_err(|wrong| format!("{text:?}: {wrong}"))
+    }
+}
+
+impl From<Address> for String {
+    fn from(address: Address) -> Self {
+        address.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_both_address_families_are_read_with_and_without_a_port() {
+        for text in
+            ["pi-1", "pi-1.example.org:7000", "10.0.0.1", "10.0.0.1:7000", "fd00::1", "[fd00::1]:7000"]
+        {
+            assert_eq!(text.parse::<Address>().unwrap().to_string(), text);
+        }
+        assert_eq!("[FD00:0::1]".parse::<Address>(), "fd00::1".parse());
+        for text in ["", "10.0.0.256", "a b", "pi:0", "pi:65535", "pi:x", "http://pi", "pi\"", ":7000"] {
+            assert!(text.parse::<Address>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,204 @@
+//! Adds and removes hosts, and rotates the secret. The leader does it, one operation at a time.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::transport::identity;
+use replication::{Checkpoint, CheckpointId, Epoch, Metadata, Node, NodeId, Slot};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::{Address, Cluster, Host, REQUEST_TAG, Request, Roster, Secret, Secrets};
+use crate::Error;
+use crate::rpc::{self, reply};
+
+/// The name of the roster's slot. No job can have it.
+const ROSTER_SLOT: &str = "/roster";
+/// How often the leader looks whether a joining host votes.
+const JOIN_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a host may take to store a new secret.
+const ROTATION_STEP_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Add { address: Address, replaces: Option<NodeId> },
+    Remove(NodeId),
+    RotateSecret,
+}
+
+impl Cluster {
+    /// Has the leader carry out `operation`. Returns the new roster, which is then in this host's cluster file.
+    pub(crate) async fn operate(&self, operation: Operation) -> Result<Roster, Error> {
+        let backend = self.local.settings.description();
+        let unsupported = match operation {
+            Operation::RotateSecret => backend
+                .stores_signatures
+                .then_some("rotate its secret, because its history is signed with it"),
+            _ => (!backend.removes_members).then_some("change its hosts; only raft can"),
+        };
+        if let Some(what) = unsupported {
+            let remedy = "To move the jobs, `get` their checkpoints and `put` them into a new cluster";
+            return Err(Error::Refused(format!(
+                "a cluster with the backend {} cannot {what}. {remedy}",
+                backend.name
+            )));
+        }
+        let request = rpc::encode(REQUEST_TAG, &Request::Operate(operation.clone()));
+        let local = || Box::pin(async { reply(self.operate_as_leader(operation.clone()).await?) });
+        let roster: Roster = rpc::typed(rpc::call_leader(&self.node()?, request, local).await)?;
+        self.adopt(roster.clone()).await.map(|()| roster)
+    }
+
+    pub(super) async fn operate_as_leader(&self, operation: Operation) -> Result<Roster, Error> {
+        let _operating = self.operating.lock().await;
+        let (node, epoch) = self.as_leader()?;
+        let version = self.load_roster(&node).await?;
+        let roster = self.roster();
+        let next = match operation {
+            Operation::Add { address, replaces } => {
+                let next = roster.with(address, replaces)?;
+                if let Some(old) =
+                    replaces.and_then(|old| next.host(old)).filter(|old| next.is_displaced(old))
+                    && self.ask(old.node).await.is_some()
+                {
+                    return Err(Error::Refused(format!(
+                        "node {} still runs at {}; stop it first, or use another address",
+                        old.node, old.address
+                    )));
+                }
+                next
+            }
+            Operation::Remove(old) => {
+                let next = roster.without(old)?;
+                node.store.remove(old).await?;
+                next
+            }
+            Operation::RotateSecret => return self.rotate_secret().await.map(|()| roster),
+        };
+        self.commit_roster(&node, epoch, version, next).await?;
+        Ok(self.roster())
+    }
+
+    fn as_leader(&self) -> Result<(Node, Epoch), Error> {
+        let jobs = self.jobs()?;
+        let epoch = jobs.own_epoch().map_err(|_| Error::NotLeader { current: jobs.leader() })?;
+        Ok((jobs.node().clone(), epoch))
+    }
+
+    /// Adopts the roster in the store, which an earlier leader may not have announced. Returns the highest version in use.
+    async fn load_roster(&self, node: &Node) -> Result<u64, Error> {
+        let Some(stored) = node.store.newest(Slot::named(ROSTER_SLOT)).await? else {
+            return Ok(self.roster().version);
+        };
+        let roster = serde_json::from_slice(stored.blob().bytes());
+        self.adopt(
+            roster
+                .map_err(|error| Error::Refused(format!("the stored roster is not understood: {error}")))?,
+        )
+        .await?;
+        Ok(stored.id().round.max(self.roster().version))
+    }
+
+    async fn commit_roster(
+        &self,
+        node: &Node,
+        epoch: Epoch,
+        version: u64,
+        next: Roster,
+    ) -> Result<(), Error> {
+        let old = self.roster();
+        if next == old {
+            return Ok(());
+        }
+        let next = Roster { version: version + 1, ..next };
+        let id =
+            CheckpointId { slot: Slot::named(ROSTER_SLOT), ..CheckpointId::of_round(next.version, epoch) };
+        node.store
+            .put(Checkpoint::new(id, reply(&next)?.to_string().into_bytes().into(), Metadata::new()))
+            .await?;
+        self.adopt(next.clone()).await?;
+        // Those that do not answer get it with their next survey.
+        join_all(old.hosts.iter().map(|host| self.ask(host.node))).await;
+        for Host { node: removed, .. } in
+            old.hosts.iter().filter(|host| host.joining && next.host(host.node).is_none())
+        {
+            // It may have asked to join again until it was disconnected.
+            node.store.remove(*removed).await?;
+        }
+        Ok(())
+    }
+
+    /// While this host leads: records that a joining host votes, and removes the host that it replaces.
+    pub(crate) async fn complete_joins(&self, node: &Node) -> Infallible {
+        let (mut epochs, mut file) = (node.store.aggregator(), self.file.subscribe());
+        loop {
+            epochs.mark_unchanged();
+            file.mark_unchanged();
+            let is_pending = self.local.settings.description().removes_members
+                && self.as_leader().is_ok()
+                && Box::pin(self.complete_join()).await != Ok(false);
+            tokio::select! {
+                Ok(()) = epochs.changed() => {}
+                Ok(()) = file.changed() => {}
+                () = sleep(JOIN_INTERVAL), if is_pending => {}
+            }
+        }
+    }
+
+    /// Returns whether a host was joining.
+    async fn complete_join(&self) -> Result<bool, Error> {
+        let _operating = self.operating.lock().await;
+        let (node, epoch) = self.as_leader()?;
+        let version = self.load_roster(&node).await?;
+        let mut next = self.roster();
+        let votes = |host: &Host| host.node == node.id() || node.store.candidates().contains(&host.node);
+        let Some(host) = next.hosts.iter_mut().find(|host| host.joining && votes(host)) else {
+            return Ok(next.hosts.iter().any(|host| host.joining));
+        };
+        host.joining = false;
+        if let Some(old) = host.replaces {
+            next = next.without(old)?;
+            node.store.remove(old).await?;
+        }
+        self.commit_roster(&node, epoch, version, next).await.map(|()| true)
+    }
+
+    /// Every step reaches all hosts before the next begins, and hosts in adjacent steps accept each other. So a rotation may be
+    /// interrupted at any point; the first two steps end an earlier one.
+    async fn rotate_secret(&self) -> Result<(), Error> {
+        let current = self.file.borrow().secrets;
+        let (old, new) =
+            (current.own, Secret(identity::secret().map_err(|error| Error::Refused(error.to_string()))?));
+        let secrets = |own, accepted| Secrets { own, accepted };
+        for step in [
+            current,
+            secrets(old, None),
+            secrets(old, Some(new)),
+            secrets(new, Some(old)),
+            secrets(new, None),
+        ] {
+            let hosts = self.roster().hosts;
+            join_all(hosts.iter().map(|host| self.send_secrets(host.node, step)))
+                .await
+                .into_iter()
+                .collect::<Result<(), _>>()?;
+        }
+        (self.local.log)("the secret was rotated".into());
+        Ok(())
+    }
+
+    async fn send_secrets(&self, host: NodeId, secrets: Secrets) -> Result<(), Error> {
+        if host == self.local.node {
+            return self.save(|file| file.secrets = secrets).await;
+        }
+        let sent =
+            rpc::send(&*self.planes.learning, host, rpc::encode(REQUEST_TAG, &Request::Secrets(secrets)));
+        match timeout(ROTATION_STEP_TIMEOUT, sent).await {
+            Ok(Ok(reply)) => reply.map(drop),
+            _ => Err(Error::Refused(format!(
+                "node {host} is unreachable, and would be locked out; start or remove it, and try again"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! The cluster file: the secret, the hosts and the shared options. Every daemon keeps its copy up to date.
+
+use std::fmt::{self, Write as _};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use replication::transport::identity::{self, Authority, Identity, IdentityError};
+use replication::{Digest, NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::{Address, Host, Ports, Roster, StoreOptions};
+use crate::BadInput;
+
+/// The name of the authority in certificates. Clusters are told apart by their secrets.
+const AUTHORITY: &str = "cluster";
+
+/// 32 random bytes, written as 64 hexadecimal digits. Its `Debug` says nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Secret(pub [u8; 32]);
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(redacted)")
+    }
+}
+
+impl From<Secret> for String {
+    fn from(secret: Secret) -> Self {
+        secret.0.iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}
+
+impl TryFrom<String> for Secret {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let wrong = "the secret has to have 64 hexadecimal digits";
+        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(wrong);
+        }
+        let mut bytes = [0; 32];
+        for (place, byte) in bytes.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(&text[2 * place..2 * place + 2], 16).map_err(|_| wrong)?;
+        }
+        Ok(Self(bytes))
+    }
+}
+
+/// The secrets of a host. Anyone who has one can act as any host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secrets {
+    /// The one with which this host authenticates itself.
+    pub own: Secret,
+    /// During a rotation, a second one that other hosts may use.
+    pub accepted: Option<Secret>,
+}
+
+impl Secrets {
+    pub(crate) fn identity(&self, node: NodeId, roster: &Roster) -> Result<Identity, IdentityError> {
+        let nodes: Vec<NodeId> = roster.hosts.iter().map(|host| host.node).collect();
+        let authority = Authority::shared(AUTHORITY, &self.own.0)?;
+        let identity = authority.issue(node)?.with_public_keys(authority.public_keys(&nodes)?);
+        Ok(match self.accepted {
+            Some(accepted) => identity.also_trusting(&Authority::shared(AUTHORITY, &accepted.0)?),
+            None => identity,
+        })
+    }
+}
+
+/// What all hosts of a cluster share.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ClusterFile {
+    /// Tells the stores of different clusters apart. It never changes, and is not secret.
+    pub id: String,
+    /// How the hosts authenticate each other.
+    pub secrets: Secrets,
+    /// The hosts.
+    pub roster: Roster,
+    /// The backend and its options.
+    pub store: StoreOptions,
+}
+
+/// The file's TOML.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Written {
+    id: Option<String>,
+    secret: Secret,
+    accepted_secret: Option<Secret>,
+    #[serde(default)]
+    version: u64,
+    #[serde(default)]
+    recoveries: u32,
+    #[serde(default)]
+    removed: Vec<NodeId>,
+    replication_port: Option<u16>,
+    learning_port: Option<u16>,
+    #[serde(default)]
+    store: StoreOptions,
+    #[serde(default)]
+    host: Vec<Host>,
+    /// Earlier versions listed only the addresses, from node 1 on.
+    #[serde(default)]
+    nodes: Vec<Address>,
+}
+
+/// The id of a cluster whose first secret was `secret`.
+fn id_of(secret: Secret) -> String {
+    Digest::of(&secret.0).to_string()
+}
+
+impl ClusterFile {
+    /// A new cluster, with a random secret.
+    ///
+    /// # Errors
+    /// [`BadInput`] for addresses or options that contradict each other; no random numbers.
+    pub fn new(addresses: Vec<Address>, store: StoreOptions) -> anyhow::Result<Self> {
+        let (own, roster) = (Secret(identity::secret()?), Roster::new(addresses));
+        roster.check().map_err(BadInput)?;
+        store.settings(roster.hosts.len()).map_err(BadInput)?;
+        Ok(Self { id: id_of(own), secrets: Secrets { own, accepted: None }, roster, store })
+    }
+
+    /// Reads the file at `path`.
+    ///
+    /// # Errors
+    /// What is wrong with it. No message contains the secret.
+    pub fn read(path: &Path) -> Result<Self, BadInput> {
+        let text = std::fs::read_to_string(path).map_err(|error| {
+            let remedy =
+                "copy it from another host. For a new cluster, run `checkpoint-store cluster ADDRESS...`, and start without old stores";
+            BadInput(format!("{} cannot be read ({error}); {remedy}", path.display()))
+        })?;
+        Self::parse(&text).map_err(|wrong| BadInput(format!("{}: {wrong}", path.display())))
+    }
+
+    /// Parses the text of a file.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        // The parser's own rendering quotes the line, which may be the secret.
+        let written: Written = toml::from_str(text).map_err(|error| {
+            let line = error
+                .span()
+                .and_then(|span| text.get(..span.start))
+                .map_or(0, |before| before.matches('\n').count());
+            format!("line {}: {}", line + 1, error.message().trim_end())
+        })?;
+        let Written { secret, version, recoveries, removed, store, .. } = written;
+        let ports = Ports {
+            replication: written.replication_port.unwrap_or(Ports::default().replication),
+            learning: written.learning_port.unwrap_or(Ports::default().learning),
+        };
+        let hosts = [Roster::new(written.nodes).hosts, written.host].concat();
+        let roster = Roster { recoveries, version, ports, hosts, removed };
+        roster.check()?;
+        store.settings(roster.hosts.len())?;
+        let secrets = Secrets { own: secret, accepted: written.accepted_secret };
+        Ok(Self { id: written.id.unwrap_or_else(|| id_of(secret)), secrets, roster, store })
+    }
+
+    /// The file's text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let Self { id, secrets, roster: Roster { recoveries, version, ports, hosts, removed }, store } = self;
+        let accepted =
+            secrets.accepted.map(|secret| format!("accepted_secret = \"{}\"\n", String::from(secret)));
+        let mut text = format!(
+            "# A cluster of checkpoint-store. Keep this file secret: anyone who has it can act as any host.\n\
+             # The daemon rewrites it when hosts or the secret change, so edit it only while the daemon is stopped.\n\
+             id = {}\nsecret = \"{}\"\n{}\n\
+             # Maintained by `checkpoint-store member` and `checkpoint-store recover`.\n\
+             version = {version}\nrecoveries = {recoveries}\nremoved = {:?}\n\n\
+             # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
+             replication_port = {}\nlearning_port = {}\n\n\
+             # The same on every host: backend, election_timeout_ms, heartbeat_ms, compression, fast_failover.\n\
+             [store]\n{}",
+            toml::Value::from(id.as_str()),
+            String::from(secrets.own),
+            accepted.unwrap_or_default(),
+            removed.iter().map(|node| node.0).collect::<Vec<_>>(),
+            ports.replication,
+            ports.learning,
+            toml::to_string(store).unwrap_or_default(),
+        );
+        for Host { node, address, joining, replaces } in hosts {
+            let joining = if *joining { "joining = true\n" } else { "" };
+            let replaces = replaces.map(|old| format!("replaces = {old}\n")).unwrap_or_default();
+            let _ = write!(text, "\n[[host]]\nnode = {node}\naddress = \"{address}\"\n{joining}{replaces}");
+        }
+        text
+    }
+
+    /// Writes the file durably and atomically, for its owner only. Blocks.
+    ///
+    /// # Errors
+    /// Its folder cannot be written, or the file exists and `replace` is false.
+    pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
+        // A link stays a link.
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let folder = path.parent().unwrap_or(Path::new("/"));
+        let mut file = tempfile::NamedTempFile::new_in(folder)?;
+        file.write_all(self.text().as_bytes())?;
+        file.as_file().sync_all()?;
+        if replace { file.persist(&path) } else { file.persist_noclobber(&path) }?;
+        std::fs::File::open(folder)?.sync_all()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_back_as_written_and_no_error_shows_its_secret() {
+        let store = toml::from_str("backend = \"gossip\"\nholders = 2\nphi = 4.5").unwrap();
+        let mut file = ClusterFile::new(
+            ["10.0.0.1", "pi-2", "[fd00::3]:7000"].map(|text| text.parse().unwrap()).into(),
+            store,
+        )
+        .unwrap();
+        file.secrets = Secrets { own: Secret([0xab; 32]), accepted: Some(Secret([0xcd; 32])) };
+        file.roster =
+            file.roster.without(NodeId(2)).unwrap().with("pi-2".parse().unwrap(), Some(NodeId(1))).unwrap();
+        assert_eq!(ClusterFile::parse(&file.text()), Ok(file.clone()));
+        assert!(!format!("{:?}", file.secrets).contains("171"));
+        for (was, is, wrong) in [
+            ("pi-2", "[fd00::3]:7001", "uses a port of node 3"),
+            ("abababab", "abababxx", "line 4: the secret has to have 64 hexadecimal digits"),
+            ("abababab", "ababab\"ab", "line 4"),
+            ("learning_port", "learning_prot", "unknown field"),
+            ("holders = 2", "holders = 9", "holders 9: there are only 3 nodes"),
+            ("holders", "voters", "gossip has no option voters"),
+            ("\"gossip\"", "\"paxos\"", "use one of raft,"),
+        ] {
+            let message = ClusterFile::parse(&file.text().replacen(was, is, 1)).unwrap_err();
+            assert!(message.contains(wrong) && !message.contains("abab"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_file_of_the_previous_version_keeps_its_id() {
+        let text = format!(
+            "secret = \"{}\"\nnodes = [\"10.0.0.1\", \"10.0.0.2\"]\nlearning_port = 9000",
+            "ab".repeat(32)
+        );
+        let file = ClusterFile::parse(&text).unwrap();
+        assert_eq!(file.id, Digest::of(&[0xab; 32]).to_hex()[..16]);
+        assert_eq!((file.roster.hosts[1].node, file.roster.ports.learning), (NodeId(2), 9000));
+    }
+}

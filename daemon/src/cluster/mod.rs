@@ -1,0 +1,193 @@
+//! The cluster around one daemon: its hosts, its secret and its health.
+//!
+//! ```text
+//!   file      the cluster file              roster, address, options   its parts (pure)
+//!   changes   adds and removes hosts, and rotates the secret, on the leader
+//!   survey    asks all hosts how they are   health   the verdict (pure)
+//!   network   resolves names, and tells the transports who the peers are
+//! ```
+//!
+//! The leader orders changes of the roster by writing them to the store. Hosts need the roster before their store is open,
+//! so each keeps it in its cluster file, and any two that talk adopt the newer of their rosters.
+
+mod address;
+mod changes;
+mod file;
+mod health;
+pub(crate) mod network;
+mod options;
+mod roster;
+mod survey;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use async_trait::async_trait;
+use replication::node::{Addresses, Planes};
+use replication::transport::{Frame, Handler, Refusal};
+use replication::{Node, NodeId, Settings};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+pub use self::address::{Address, Ports};
+pub(crate) use self::changes::Operation;
+pub use self::file::{ClusterFile, Secret, Secrets};
+pub use self::health::{Health, HostStatus, Role, Status};
+pub use self::options::StoreOptions;
+pub use self::roster::{Host, MAX_HOSTS, Roster};
+use crate::Error;
+
+use crate::jobs::{self, Jobs, Readiness};
+use crate::rpc::{self, Reply, reply};
+
+/// The tag of the requests that [`Cluster`] answers itself, on the learning plane.
+const REQUEST_TAG: u8 = 0x73;
+
+/// Receives lines for the operator. It must not block.
+pub(crate) type Log = Arc<dyn Fn(String) + Send + Sync>;
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    /// Exchanges rosters, and asks for a report.
+    Survey(Roster),
+    /// From the leader, during a rotation.
+    Secrets(Secrets),
+    /// To the leader.
+    Operate(Operation),
+}
+
+/// What a daemon knows about itself before it has a network.
+pub(crate) struct Local {
+    pub(crate) node: NodeId,
+    pub(crate) settings: Settings,
+    pub(crate) file_path: PathBuf,
+    pub(crate) store_dir: PathBuf,
+    /// The addresses that it binds.
+    pub(crate) bind: Addresses,
+    pub(crate) jobs: Readiness,
+    /// What is wrong with its disk.
+    pub(crate) disk_trouble: Arc<Mutex<Option<String>>>,
+    pub(crate) log: Log,
+}
+
+/// One daemon's part in its cluster. It answers all requests on the learning plane.
+pub(crate) struct Cluster {
+    local: Local,
+    planes: Planes,
+    file: watch::Sender<ClusterFile>,
+    /// Held while the file is replaced.
+    saving: tokio::sync::Mutex<()>,
+    /// Held by the leader during an operation.
+    operating: tokio::sync::Mutex<()>,
+    /// The last result of resolving each host name.
+    resolved: Mutex<BTreeMap<String, Option<std::net::IpAddr>>>,
+    /// Handles the requests of an application that runs beside the daemon.
+    pub(crate) application: OnceLock<Arc<dyn Handler>>,
+}
+
+impl Cluster {
+    pub(crate) fn new(local: Local, file: ClusterFile, planes: Planes) -> Self {
+        let (saving, operating, resolved, application) = Default::default();
+        Self { local, planes, file: watch::Sender::new(file), saving, operating, resolved, application }
+    }
+
+    pub(crate) fn roster(&self) -> Roster {
+        self.file.borrow().roster.clone()
+    }
+
+    pub(crate) fn jobs(&self) -> Result<Arc<Jobs>, Error> {
+        self.local.jobs.get()
+    }
+
+    fn node(&self) -> Result<Node, Error> {
+        Ok(self.jobs()?.node().clone())
+    }
+
+    /// Waits until this host is no longer a member. Returns whether that is because of a recovery without it.
+    pub(crate) async fn removed(&self) -> bool {
+        let (mut file, recoveries) = (self.file.subscribe(), self.roster().recoveries);
+        let removed = file.wait_for(|file| file.roster.host(self.local.node).is_none()).await;
+        removed.is_ok_and(|file| file.roster.recoveries > recoveries)
+    }
+
+    /// Writes the file after `change`, and then puts it into effect.
+    async fn save(&self, change: impl FnOnce(&mut ClusterFile)) -> Result<(), Error> {
+        let _saving = self.saving.lock().await;
+        let old = self.file.borrow().clone();
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old {
+            return Ok(());
+        }
+        let (path, written) = (self.local.file_path.clone(), new.clone());
+        let saved = tokio::task::spawn_blocking(move || written.write(&path, true)).await;
+        if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
+            let (node, path) = (self.local.node, self.local.file_path.display());
+            let problem = format!("node {node} cannot update {path} ({error}); make its folder writable");
+            // A host that restarts with an old roster gets the current one from its peers. With an old secret it cannot.
+            if new.secrets != old.secrets {
+                return Err(Error::Refused(problem));
+            }
+            (self.local.log)(problem);
+        }
+        self.log_changes(&old.roster, &new.roster);
+        self.file.send_replace(new);
+        self.connect()
+    }
+
+    fn log_changes(&self, old: &Roster, new: &Roster) {
+        for host @ Host { node, address, joining, .. } in &new.hosts {
+            if old.host(*node).is_none_or(|before| before.joining != host.joining) {
+                let state = if *joining { "is joining" } else { "has joined" };
+                (self.local.log)(format!("node {node} ({address}) {state}"));
+            }
+        }
+        for Host { node, address, .. } in old.hosts.iter().filter(|host| new.host(host.node).is_none()) {
+            (self.local.log)(format!("node {node} ({address}) was removed"));
+        }
+    }
+
+    /// Adopts `roster` if it is newer.
+    async fn adopt(&self, roster: Roster) -> Result<(), Error> {
+        roster.check().map_err(Error::Invalid)?;
+        self.save(|file| {
+            if roster.position() > file.roster.position() {
+                file.roster = roster;
+            }
+        })
+        .await
+    }
+
+    async fn answer(&self, from: NodeId, request: Request) -> Reply {
+        let is_member = self.file.borrow().roster.host(from).is_some();
+        match request {
+            Request::Survey(roster) => {
+                if !self.file.borrow().roster.removed.contains(&from) {
+                    self.adopt(roster).await?;
+                }
+                reply(self.report())
+            }
+            _ if !is_member => Err(Error::Refused(format!("node {from} is not a member"))),
+            Request::Secrets(secrets) => reply(self.save(|file| file.secrets = secrets).await?),
+            Request::Operate(operation) => reply(Box::pin(self.operate_as_leader(operation)).await?),
+        }
+    }
+}
+
+#[async_trait]
+impl Handler for Cluster {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        let is_member = self.file.borrow().roster.host(from).is_some();
+        match (request.tag, self.jobs(), self.application.get()) {
+            (REQUEST_TAG, ..) => {
+                Ok(rpc::encode(REQUEST_TAG, &self.answer(from, rpc::decode(request)?).await))
+            }
+            _ if !is_member => Err(Refusal(format!("node {from} is not a member"))),
+            (jobs::REQUEST_TAG, Ok(jobs), _) => jobs.handle(from, request).await,
+            (_, Err(error), _) => Err(Refusal(error.to_string())),
+            (_, _, Some(application)) => application.handle(from, request).await,
+            (tag, ..) => Err(Refusal(format!("this node runs nothing that handles request {tag:#x}"))),
+        }
+    }
+}

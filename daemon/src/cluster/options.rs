@@ -1,0 +1,105 @@
+//! The options of the store that all hosts must share: the table `[store]` of the cluster file.
+
+use std::collections::BTreeMap;
+
+use replication::settings::{Conditions, Given, Kind, Setting, Shared};
+use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
+use serde::{Deserialize, Serialize};
+
+const NS_PER_MS: u64 = 1_000_000;
+
+/// Options that are left out have the backend's defaults.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct StoreOptions {
+    /// The name of the backend; `raft` by default.
+    pub backend: Option<String>,
+    /// The range of the election timeout. By default it is 1 to 2 s, and grows with the measured round trips.
+    pub election_timeout_ms: Option<[u64; 2]>,
+    /// The interval between heartbeats, or between rounds of gossip.
+    pub heartbeat_ms: Option<u64>,
+    /// When changed chunks are sent as compressed differences; `auto` by default.
+    pub compression: Option<Compression>,
+    /// Whether TCP connections to the leader report its crash before the election timeout.
+    pub fast_failover: Option<bool>,
+    /// The options that only this backend has, such as `holders`.
+    #[serde(flatten)]
+    pub of_backend: BTreeMap<String, toml::Value>,
+}
+
+fn key(setting: &Setting) -> String {
+    setting.name.replace('-', "_") + if setting.kind == Kind::Duration { "_ms" } else { "" }
+}
+
+fn number(kind: Kind, value: &toml::Value) -> Option<u64> {
+    let integer = value.as_integer().and_then(|integer| u32::try_from(integer).ok());
+    match kind {
+        Kind::Count => integer.map(u64::from),
+        Kind::Duration => integer.map(|ms| u64::from(ms) * NS_PER_MS),
+        Kind::Thousandths => {
+            value.as_float().or(integer.map(f64::from)).map(|float| (float * 1000.0).round().max(0.0) as u64)
+        }
+        Kind::Word(words) => {
+            (0..).zip(words).find(|(_, word)| value.as_str() == Some(word)).map(|(place, _)| place)
+        }
+    }
+}
+
+impl StoreOptions {
+    /// The names of the backends that a cluster can use.
+    pub fn backends() -> impl Iterator<Item = &'static str> {
+        BACKENDS.iter().filter(|choice| choice.description.elects).map(|choice| choice.description.name)
+    }
+
+    /// The settings of a cluster of `hosts` hosts.
+    ///
+    /// # Errors
+    /// The first invalid option, with its remedy.
+    pub fn settings(&self, hosts: usize) -> Result<Settings, String> {
+        let name = self.backend.as_deref().unwrap_or("raft");
+        let choice =
+            BACKENDS.iter().find(|choice| choice.description.name == name && choice.description.elects);
+        let choice = choice.ok_or_else(|| {
+            format!("backend = {name:?}: use one of {}", Self::backends().collect::<Vec<_>>().join(", "))
+        })?;
+        let mut given = Given::default();
+        for (option, value) in &self.of_backend {
+            let settings = choice.description.options;
+            let setting = settings.iter().find(|setting| key(setting) == *option).ok_or_else(|| {
+                let own: String = settings.iter().map(|setting| format!(", {}", key(setting))).collect();
+                format!("{name} has no option {option}; it has election_timeout_ms, heartbeat_ms, compression, fast_failover{own}")
+            })?;
+            let number = number(setting.kind, value)
+                .ok_or_else(|| format!("{option} = {value} is invalid. {}", setting.about))?;
+            given.0.insert(setting.name, number);
+        }
+        let conditions = Conditions { nodes: hosts as u64, losses: 1, answer_ns: 0 };
+        let defaults = Shared::of(choice.description, &conditions);
+        let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
+        let window = self.election_timeout_ms.map(|window| window.map(ns));
+        let [window_lo_ns, window_hi_ns] = window.unwrap_or([defaults.window_lo_ns, defaults.window_hi_ns]);
+        let shared = Shared {
+            payload: Payload::Digest,
+            exchange: Exchange::Swarm,
+            compression: self.compression.unwrap_or(Compression::Auto),
+            window_lo_ns,
+            window_hi_ns,
+            heartbeat_ns: self.heartbeat_ms.map_or(defaults.heartbeat_ns, ns),
+            fast_failover: self.fast_failover.unwrap_or(false),
+            adaptive: window.is_none() && !given.0.contains_key("phi"),
+        };
+        let settings = Settings { scheme: (choice.with)(&given, &shared, &conditions), shared };
+        // The library names the options as the benchmark's command line does.
+        let renamed = |refusal: replication::settings::Refusal| {
+            let names = [
+                ("--window", "election_timeout_ms"),
+                ("--heartbeat", "heartbeat_ms"),
+                ("--fan-out", "fan_out"),
+                ("--voter-grace", "voter_grace_ms"),
+                ("--", ""),
+            ];
+            names.iter().fold(refusal.to_string(), |text, (option, key)| text.replace(option, key))
+        };
+        settings.check(hosts as u64).map_err(renamed)?;
+        Ok(settings)
+    }
+}

@@ -1,0 +1,231 @@
+//! The hosts of a cluster, and the rules for changing them. Pure.
+
+use replication::NodeId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::{Address, Ports};
+use crate::Error;
+
+/// Limit on the hosts of a cluster.
+pub const MAX_HOSTS: usize = 100;
+/// How many of the most recently removed hosts are still told so when they connect.
+const MAX_REMOVED: usize = 32;
+
+/// One host of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Host {
+    /// Its node id, which is never used for another host.
+    #[schema(value_type = u64)]
+    pub node: NodeId,
+    /// Where the other hosts reach it.
+    #[schema(value_type = String)]
+    pub address: Address,
+    /// Whether it was added, but does not vote yet.
+    #[serde(default)]
+    pub joining: bool,
+    /// The host that is removed once this one votes.
+    #[serde(default)]
+    #[schema(value_type = Option<u64>)]
+    pub replaces: Option<NodeId>,
+}
+
+/// The hosts of a cluster. Of two rosters, the one with the greater [`position`](Self::position) is current.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// Number of recoveries from a single survivor.
+    pub recoveries: u32,
+    /// Grows with every change.
+    pub version: u64,
+    /// The ports of hosts whose address has none.
+    pub ports: Ports,
+    /// In ascending order of ids.
+    pub hosts: Vec<Host>,
+    /// Former hosts, in ascending order. The highest id is always kept.
+    pub removed: Vec<NodeId>,
+}
+
+impl Roster {
+    /// The roster of a new cluster, with node ids from 1.
+    #[must_use]
+    pub fn new(addresses: Vec<Address>) -> Self {
+        let host = |(node, address)| Host { node: NodeId(node), address, joining: false, replaces: None };
+        Self {
+            recoveries: 0,
+            version: 0,
+            ports: Ports::default(),
+            hosts: (1..).zip(addresses).map(host).collect(),
+            removed: Vec::new(),
+        }
+    }
+
+    /// Orders rosters.
+    #[must_use]
+    pub fn position(&self) -> (u32, u64) {
+        (self.recoveries, self.version)
+    }
+
+    /// The host with id `node`, if it is a member.
+    #[must_use]
+    pub fn host(&self, node: NodeId) -> Option<&Host> {
+        self.hosts.iter().find(|host| host.node == node)
+    }
+
+    /// Whether a joining host has taken over the address of `host`.
+    pub(crate) fn is_displaced(&self, host: &Host) -> bool {
+        self.hosts.iter().any(|new| {
+            new.replaces == Some(host.node) && new.address.shares_a_port_with(&host.address, self.ports)
+        })
+    }
+
+    /// Returns the first contradiction.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        let Ports { replication, learning } = self.ports;
+        if !(1..=MAX_HOSTS).contains(&self.hosts.len()) {
+            return Err(format!("{} hosts; a cluster has 1 to {MAX_HOSTS}", self.hosts.len()));
+        } else if replication == learning || replication == 0 || learning == 0 {
+            return Err("learning_port and replication_port must be two different ports".into());
+        }
+        let mut previous = NodeId(0);
+        for (index, Host { node, address, replaces, .. }) in self.hosts.iter().enumerate() {
+            let conflicts = |other: &&Host| {
+                Some(other.node) != *replaces && other.address.shares_a_port_with(address, self.ports)
+            };
+            if *node <= std::mem::replace(&mut previous, *node)
+                || node.0 > u32::MAX.into()
+                || self.removed.contains(node)
+            {
+                return Err(format!(
+                    "node {node} is out of order or was removed; list hosts by ascending id, from 1"
+                ));
+            } else if address.ip().is_some_and(|ip| {
+                ip.is_unspecified() || ip.is_multicast() || ip == std::net::Ipv4Addr::BROADCAST
+            }) {
+                return Err(format!("{address} is not the address of a host"));
+            } else if let Some(other) = self.hosts[..index].iter().find(conflicts) {
+                let remedy = "hosts on one machine need ports that are at least 2 apart";
+                return Err(format!(
+                    "{address} uses a port of node {} ({}); {remedy}",
+                    other.node, other.address
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn next_node(&self) -> NodeId {
+        let highest = self.hosts.iter().map(|host| host.node).chain(self.removed.iter().copied()).max();
+        NodeId(highest.unwrap_or_default().0.saturating_add(1))
+    }
+
+    /// The nodes that may connect only to exchange rosters: removed ones, and those that a newer roster may have.
+    pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
+        let later = (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId);
+        self.removed.iter().copied().chain(later)
+    }
+
+    fn member(&self, node: NodeId) -> Result<&Host, Error> {
+        self.host(node).ok_or_else(|| {
+            Error::Invalid(format!("node {node} is not a member; see `checkpoint-store member list`"))
+        })
+    }
+
+    /// The roster with a joining host at `address`. It is unchanged if that host is joining already.
+    pub(super) fn with(&self, address: Address, replaces: Option<NodeId>) -> Result<Self, Error> {
+        if self.hosts.iter().any(|host| host.joining && host.address == address && host.replaces == replaces)
+        {
+            return Ok(self.clone());
+        }
+        replaces.map(|old| self.member(old)).transpose()?;
+        if let Some(first) = self.hosts.iter().find(|host| replaces.is_some() && host.replaces == replaces) {
+            let node = first.node;
+            return Err(Error::Refused(format!(
+                "node {node} is replacing that host already; to cancel that, remove node {node}"
+            )));
+        } else if address.is_loopback() && !self.hosts.iter().all(|host| host.address.is_loopback()) {
+            return Err(Error::Invalid(format!(
+                "the other hosts cannot reach {address}; use an address of their network"
+            )));
+        }
+        if let Some(local) =
+            self.hosts.iter().find(|host| host.address.is_loopback() && !address.is_loopback())
+        {
+            return Err(Error::Refused(format!(
+                "another machine cannot reach node {} at {}; if that is the only host, restart it once with \
+                 `checkpoint-store serve --advertise ADDRESS`",
+                local.node, local.address
+            )));
+        }
+
+        let mut next = self.clone();
+        next.hosts.push(Host { node: self.next_node(), address, joining: true, replaces });
+        next.check().map_err(Error::Invalid)?;
+        Ok(next)
+    }
+
+    /// The roster without `node`. It is unchanged if `node` was removed before.
+    pub(crate) fn without(&self, node: NodeId) -> Result<Self, Error> {
+        if self.removed.contains(&node) {
+            return Ok(self.clone());
+        } else if !self.member(node)?.joining && self.hosts.iter().filter(|host| !host.joining).count() == 1 {
+            return Err(Error::Refused(format!(
+                "node {node} is the only host that votes; add another one first"
+            )));
+        }
+        Ok(self.retaining(|host| host.node != node))
+    }
+
+    /// The roster after a recovery from `survivor` alone.
+    pub(crate) fn recovered(&self, survivor: NodeId) -> Self {
+        let mut next =
+            Self { recoveries: self.recoveries + 1, ..self.retaining(|host| host.node == survivor) };
+        next.hosts.iter_mut().for_each(|host| host.joining = false);
+        next
+    }
+
+    fn retaining(&self, stays: impl Fn(&Host) -> bool) -> Self {
+        let mut next = self.clone();
+        next.removed.extend(next.hosts.extract_if(.., |host| !stays(host)).map(|host| host.node));
+        for host in &mut next.hosts {
+            host.replaces.take_if(|old| next.removed.contains(old));
+        }
+        next.removed.sort();
+        next.removed.drain(..next.removed.len().saturating_sub(MAX_REMOVED));
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn roster(addresses: &[&str]) -> Roster {
+        Roster::new(addresses.iter().map(|address| address.parse().unwrap()).collect())
+    }
+
+    #[test]
+    fn ids_are_never_reused_and_an_address_only_by_a_replacement() {
+        let add = |roster: &Roster, address: &str, replaces: Option<u64>| {
+            roster.with(address.parse().unwrap(), replaces.map(NodeId))
+        };
+        let two = roster(&["a", "b:7000", "c"]).without(NodeId(3)).unwrap();
+        let three = add(&two, "c", None).unwrap();
+        assert_eq!((three.hosts[2].node, add(&three, "c", None)), (NodeId(4), Ok(three.clone())));
+        for taken in ["a", "a:8079", "b:7001"] {
+            assert!(matches!(add(&two, taken, None), Err(Error::Invalid(_))), "{taken}");
+        }
+        let replacing = add(&two, "a", Some(1)).unwrap();
+        assert!(replacing.is_displaced(&replacing.hosts[0]));
+        assert_eq!(replacing.without(NodeId(1)).unwrap().check(), Ok(()));
+    }
+
+    #[test]
+    fn a_single_local_node_neither_leaves_nor_gains_a_remote_peer() {
+        let single = roster(&["127.0.0.1"]);
+        assert!(matches!(single.without(NodeId(1)), Err(Error::Refused(_))));
+        assert!(
+            single.with("10.0.0.2".parse().unwrap(), None).unwrap_err().to_string().contains("--advertise")
+        );
+    }
+}

@@ -1,0 +1,325 @@
+//! Asks all hosts how they are, and tells the operator what has changed.
+
+use std::collections::BTreeMap;
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::admission::ClusterId;
+use replication::storage::RESERVED_BYTES;
+use replication::transport::identity::Plane;
+use replication::transport::quic::ConnectFailure;
+use replication::{MAX_CHUNK_BYTES, NodeId, Settings, Timers};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::health::Quorum;
+use super::{Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status};
+use crate::jobs::Catalog;
+use crate::{lock, rpc};
+
+/// How long a connected host may take to answer. Long round trips extend it.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause between surveys of a healthy cluster. A lost connection or leader ends it early.
+const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause between surveys right after a change. While the cluster is not healthy, it grows to [`UNHEALTHY_INTERVAL`].
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a problem must last to be logged. Hosts that start together, and elections, take a moment.
+const LOG_AFTER: Duration = Duration::from_secs(2);
+
+/// Least time between two attempts of an unfit leader to transfer leadership. Its successor may be no better.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
+
+const OTHER_CLUSTER: &str = "its store belongs to another cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
+
+/// What a host says about itself.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Report {
+    roster: Roster,
+    version: String,
+    settings: Settings,
+    cluster: Option<ClusterId>,
+    problem: Option<String>,
+    rounds: BTreeMap<String, u64>,
+    missing_bytes: u64,
+    free_disk_bytes: Option<u64>,
+}
+
+impl Cluster {
+    pub(super) fn report(&self) -> Report {
+        let jobs = self.jobs();
+        let (mut rounds, mut missing_bytes) = (BTreeMap::new(), 0);
+        if let Ok(store) = jobs.as_ref().map(|jobs| jobs.store()) {
+            let held = |catalog: Catalog| {
+                let newest = catalog.checkpoints.iter().find(|stored| store.holds(stored.content.digest))?;
+                Some((catalog.job.to_string(), newest.round))
+            };
+            let catalogs = Catalog::all(&store.known());
+            // Without a log, a replica does not fetch older checkpoints that it has missed.
+            let fetched = if self.local.settings.description().has_log { usize::MAX } else { 1 };
+            let contents = catalogs
+                .iter()
+                .flat_map(|catalog| catalog.checkpoints.iter().take(fetched))
+                .map(|stored| stored.content);
+            missing_bytes =
+                contents.filter(|content| !store.holds(content.digest)).map(|content| content.bytes).sum();
+            rounds.extend(catalogs.into_iter().filter_map(held));
+        }
+        // Some file systems report no sizes at all.
+        let space = rustix::fs::statvfs(&self.local.store_dir).ok().filter(|space| space.f_blocks > 0);
+        let free_disk_bytes = space.map(|space| space.f_bavail.saturating_mul(space.f_frsize));
+        let is_full = free_disk_bytes.is_some_and(|free| free < RESERVED_BYTES + MAX_CHUNK_BYTES as u64);
+        let full = is_full
+            .then(|| format!("the disk of {} is full: free some space", self.local.store_dir.display()));
+        Report {
+            roster: self.roster(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            settings: self.local.settings.clone(),
+            cluster: self.cluster_id(),
+            problem: jobs
+                .err()
+                .map(|error| error.to_string())
+                .or(full)
+                .or_else(|| lock(&self.local.disk_trouble).clone()),
+            rounds,
+            missing_bytes,
+            free_disk_bytes,
+        }
+    }
+
+    fn cluster_id(&self) -> Option<ClusterId> {
+        self.jobs().ok()?.node().cluster_id
+    }
+
+    /// Exchanges rosters with `peer`, and returns its report.
+    pub(super) async fn ask(&self, peer: NodeId) -> Option<Report> {
+        if peer == self.local.node {
+            return Some(self.report());
+        }
+        let transport = &self.planes.learning;
+        let sent = rpc::send(&**transport, peer, rpc::encode(REQUEST_TAG, &Request::Survey(self.roster())));
+        let reply = Timers::new(transport.clone()).reply(REPLY_TIMEOUT, sent).await.ok()?.ok()?;
+        let report: Report = rpc::typed(reply).ok()?;
+        self.adopt(report.roster.clone()).await.ok().map(|()| report)
+    }
+
+    /// Why `host` does not answer on `plane`.
+    fn silence(&self, host: &Host, plane: Plane) -> String {
+        let ports = host.address.ports(self.roster().ports);
+        let port = if plane == Plane::Learning { ports.learning } else { ports.replication };
+        let failure = self.planes.failure(plane, host.node).unwrap_or(ConnectFailure::NoAnswer);
+        self.address_problem(host).unwrap_or_else(|| match failure {
+            ConnectFailure::NoAnswer => {
+                format!("no answer; check that it runs, and that UDP port {port} is open")
+            }
+            ConnectFailure::Certificate => {
+                "it has another secret or node id; give both hosts the same cluster file".into()
+            }
+            ConnectFailure::Protocol => {
+                "it runs an incompatible version; install the same version on all hosts".into()
+            }
+            ConnectFailure::Refused(reason) => {
+                format!("the connection was refused ({reason}); give both hosts the current cluster file")
+            }
+        })
+    }
+
+    fn problem(&self, host: &Host, report: Option<&Report>) -> Option<String> {
+        let (Some(report), own) = (report, &self.local.settings) else {
+            return Some(self.silence(host, Plane::Learning));
+        };
+        if report.settings.name() != own.name() {
+            return Some(format!(
+                "it runs another backend ({}); give both hosts the same [store] options",
+                report.settings.name()
+            ));
+        }
+        if report.cluster.zip(self.cluster_id()).is_some_and(|(theirs, own)| theirs != own) {
+            return Some(OTHER_CLUSTER.into());
+        }
+        let is_connected =
+            host.node == self.local.node || self.planes.replication.connected().borrow().contains(&host.node);
+        if is_connected { report.problem.clone() } else { Some(self.silence(host, Plane::Replication)) }
+    }
+
+    /// Asks every host. Takes up to a few seconds if one has just failed.
+    pub(crate) async fn status(&self) -> Status {
+        let (local, hosts) = (self.local.node, self.roster().hosts);
+        let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
+        let jobs = self.jobs().ok();
+        let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
+        // Where only some hosts vote, a host that knows as many other voters as there are is not one itself.
+        let chosen =
+            jobs.as_ref().filter(|_| self.local.settings.description().replaces_voters).map(|jobs| {
+                let mut voters = jobs.store().candidates();
+                voters.extend(
+                    (voters.len() < jobs.quorum() + jobs.store().guarantees().tolerated_losses as usize)
+                        .then_some(local),
+                );
+                voters
+            });
+        let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
+        let describe = |(host, report): (Host, Option<Report>)| HostStatus {
+            node: host.node,
+            role: match &chosen {
+                _ if leader == Some(host.node) => Role::Leader,
+                _ if host.joining => Role::Joining,
+                Some(voters) if !voters.contains(&host.node) => Role::Standby,
+                _ => Role::Follower,
+            },
+            reachable: report.is_some(),
+            problem: self.problem(&host, report.as_ref()),
+            warning: report.as_ref().filter(|report| report.settings != self.local.settings).map(|report| {
+                format!(
+                    "it has other options ({}); give both hosts the same [store] options",
+                    report.settings.describe()
+                )
+            }),
+            round_trip_us: report
+                .as_ref()
+                .and(round_trips.get(&host.node))
+                .map(|time| time.as_micros() as u64),
+            free_disk_bytes: report.as_ref().and_then(|report| report.free_disk_bytes),
+            missing_bytes: report.as_ref().map(|report| report.missing_bytes),
+            version: report.as_ref().map(|report| report.version.clone()),
+            rounds: report.map(|report| report.rounds).unwrap_or_default(),
+            address: host.address,
+        };
+        let hosts = hosts.into_iter().zip(reports).map(describe).collect();
+        let quorum = jobs.map(|jobs| Quorum {
+            needed: jobs.quorum(),
+            tolerated_losses: jobs.store().guarantees().tolerated_losses as usize,
+        });
+        Status::new(local, self.local.settings.name(), hosts, quorum)
+    }
+
+    /// A leader whose disk is full, or which daemons cannot reach, still sends heartbeats, so no election would replace it.
+    /// Returns whether this host has tried to transfer leadership.
+    async fn step_down_if_unfit(&self, status: &Status) -> bool {
+        let Some(jobs) =
+            self.jobs().ok().filter(|jobs| jobs.own_epoch().is_ok() && status.health == Health::Unavailable)
+        else {
+            return false;
+        };
+        let connected = self.planes.replication.connected().borrow().clone();
+        let may_work = |host: &&HostStatus| {
+            host.role == Role::Follower
+                && (host.problem.is_none() || (!host.reachable && connected.contains(&host.node)))
+        };
+        let successors: Vec<&HostStatus> = status.hosts.iter().filter(may_work).collect();
+        let Some(successor) =
+            successors.iter().max_by_key(|host| host.reachable).filter(|_| successors.len() >= jobs.quorum())
+        else {
+            return false;
+        };
+        if jobs.step_down(Some(successor.node)).await.is_ok() {
+            (self.local.log)(format!(
+                "transferred leadership, because this host cannot store checkpoints: {}",
+                status.obstacle().unwrap_or_default()
+            ));
+        }
+        true
+    }
+
+    /// Logs when this host is ready, when redundancy is lost or restored, and why a host does not work. Returns only if
+    /// this host has to stop, with the reason.
+    pub(crate) async fn monitor(&self) -> String {
+        let (mut learning, mut replication) =
+            (self.planes.learning.connected(), self.planes.replication.connected());
+        let (mut file, mut readiness) = (self.file.subscribe(), self.local.jobs.subscribe());
+        let (mut journal, mut changed_at, mut transferred_at) = (Journal::default(), Instant::now(), None);
+        loop {
+            let mut epochs = self.jobs().ok().map(|jobs| jobs.store().aggregator());
+            epochs.iter_mut().for_each(|epochs| epochs.mark_unchanged());
+            let status = self.status().await;
+            journal.update(&status, Instant::now()).into_iter().for_each(&*self.local.log);
+            // A host that lost its store, and had a cluster file from when it was alone, has formed a cluster of its own.
+            let strangers =
+                status.hosts.iter().filter(|host| host.problem.as_deref() == Some(OTHER_CLUSTER)).count();
+            if 2 * strangers > status.hosts.len() {
+                return "this host's store belongs to another cluster than those of most hosts; move it away and start again".into();
+            }
+            if transferred_at.is_none_or(|at: Instant| at.elapsed() > TRANSFER_INTERVAL)
+                && journal.is_lasting(Instant::now())
+                && self.step_down_if_unfit(&status).await
+            {
+                transferred_at = Some(Instant::now());
+            }
+            let is_settled = status.is_settled();
+            let pause = if is_settled {
+                HEALTHY_INTERVAL
+            } else {
+                (changed_at.elapsed() / 4).min(UNHEALTHY_INTERVAL)
+            };
+            // At least this long, so that a burst of changes causes one survey.
+            sleep(MIN_INTERVAL).await;
+            tokio::select! {
+                () = sleep(pause) => {
+                    if is_settled {
+                        changed_at = Instant::now();
+                    }
+                    continue;
+                }
+                Ok(()) = learning.changed() => {}
+                Ok(()) = replication.changed() => {}
+                Ok(()) = file.changed() => {}
+                Ok(()) = readiness.changed() => {}
+                Some(()) = async { epochs.as_mut()?.changed().await.ok() } => {}
+            }
+            changed_at = Instant::now();
+        }
+    }
+}
+
+/// What the operator has been told.
+#[derive(Default)]
+struct Journal {
+    is_ready: bool,
+    /// The last verdict that was logged, with its health.
+    verdict: Option<(Health, String)>,
+    unhealthy_since: Option<Instant>,
+    /// Since when each host has had a problem, and the one that was logged.
+    problems: BTreeMap<NodeId, (Instant, Option<String>)>,
+}
+
+impl Journal {
+    /// Whether the cluster is healthy, or has been unhealthy for more than a moment.
+    fn is_lasting(&self, now: Instant) -> bool {
+        self.unhealthy_since.is_none_or(|since| now - since >= LOG_AFTER)
+    }
+
+    /// The lines to log for `status`.
+    fn update(&mut self, status: &Status, now: Instant) -> Vec<String> {
+        let mut lines = Vec::new();
+        let peers = || status.hosts.iter().filter(|host| host.node != status.node);
+        let trouble = |host: &HostStatus| host.problem.clone().or_else(|| host.warning.clone());
+        self.problems.retain(|node, _| peers().any(|host| host.node == *node && trouble(host).is_some()));
+        for (host, trouble) in peers().filter_map(|host| Some((host, trouble(host)?))) {
+            let (since, logged) = self.problems.entry(host.node).or_insert((now, None));
+            if now - *since >= LOG_AFTER && logged.replace(trouble.clone()).as_ref() != Some(&trouble) {
+                lines.push(format!("node {} ({}): {trouble}", host.node, host.address));
+            }
+        }
+        let is_joining =
+            status.hosts.iter().any(|host| host.node == status.node && host.role == Role::Joining);
+        if !self.is_ready && status.obstacle().is_none() && !is_joining {
+            self.is_ready = true;
+            lines.push("ready for jobs".into());
+        }
+        self.unhealthy_since =
+            (status.health != Health::Healthy).then(|| self.unhealthy_since.unwrap_or(now));
+
+        let verdict = (status.health, status.verdict.clone());
+        if self.is_ready && self.is_lasting(now) && self.verdict.as_ref() != Some(&verdict) {
+            let was_healthy = self.verdict.replace(verdict).map(|(health, _)| health == Health::Healthy);
+            let event = match (was_healthy, status.health) {
+                (Some(true), Health::Degraded | Health::Unavailable) => "redundancy lost, ",
+                (Some(false), Health::Healthy) => "redundancy restored, ",
+                _ => "",
+            };
+            lines.push(format!("{event}{}", status.verdict));
+        }
+        lines
+    }
+}

@@ -1,0 +1,319 @@
+//! One host of a cluster, from start to stop.
+
+use std::future::pending;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::anyhow;
+use futures_util::FutureExt as _;
+use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
+use replication::suitability::Resources;
+use replication::transport::{Handler, identity};
+use replication::{
+    AdmissionState, Bootstrap, Node, NodeConfig, NodeId, Observer, Settings, StoreConfig, StoreEvent,
+};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::cluster::network::bind_addresses;
+use crate::cluster::{Address, Cluster, ClusterFile, Local, Log};
+use crate::http::{self, Endpoint};
+use crate::jobs::{self, Jobs, Readiness};
+use crate::lock;
+
+/// What daemons need of the learning plane. The largest requests are those of Flower, which cuts arrays into pieces of 5 MiB.
+pub const LEARNING_PLANE: LearningPlane =
+    LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
+
+/// Rounds may be this far apart without a new handshake, in clusters that are too large for permanent bulk connections.
+const BULK_UNUSED_AFTER: Duration = Duration::from_secs(3600);
+/// How long a leader that is told to stop tries to transfer leadership.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a host that was removed keeps answering, so that the request that removed it gets its response.
+const REMOVAL_LINGER: Duration = Duration::from_millis(500);
+/// Lines that wait for a blocked standard output. Further ones are dropped.
+const QUEUED_LINES: usize = 1024;
+
+/// The configuration of one host.
+#[derive(Debug, Clone)]
+pub struct Daemon {
+    /// The cluster.
+    pub file: ClusterFile,
+    /// Where `file` is kept up to date.
+    pub file_path: PathBuf,
+    /// Which of its hosts this is.
+    pub node: NodeId,
+    /// The backend, the same on every host.
+    pub settings: Settings,
+    /// The folder of the store. It must exist.
+    pub store_dir: PathBuf,
+    /// When this host may form a new cluster.
+    pub bootstrap: Bootstrap,
+    /// The IP address and ports to bind, if they are not the advertised ones.
+    pub bind: Option<Address>,
+    /// What this host has to offer, for backends that rank nodes.
+    pub resources: Resources,
+    /// Where the jobs of this host reach the daemon.
+    pub listen: Endpoint,
+    /// Where the read-only status is also served, to anyone.
+    pub monitor: Option<SocketAddr>,
+}
+
+/// A running daemon, as an application beside it sees it.
+#[derive(Clone)]
+pub struct Running {
+    /// Its node.
+    pub node: Node,
+    cluster: Arc<Cluster>,
+}
+
+impl std::fmt::Debug for Running {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Running").field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+impl Running {
+    /// Passes the requests on the learning plane that are not the daemon's own to `handler`. Only the first call counts.
+    pub fn handle_requests(&self, handler: Arc<dyn Handler>) {
+        self.cluster.application.get_or_init(|| handler);
+    }
+}
+
+/// The database of `node` in the folder of a store.
+#[must_use]
+pub fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
+    store_dir.join(format!("node-{node}.redb"))
+}
+
+/// The jobs on `node`, with the lease timeout that follows from its `settings`.
+///
+/// # Errors
+/// The system provides no random numbers.
+pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> anyhow::Result<Arc<Jobs>> {
+    let (random, lease_timeout) = (identity::secret()?, Duration::from_nanos(settings.shared.window_hi_ns));
+    let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
+    Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, observer)))
+}
+
+impl Daemon {
+    /// Runs the host until `stop` completes or it is removed from its cluster. `application` runs once the store is open, and
+    /// ends the daemon if it returns. `print` receives the lines for the operator.
+    ///
+    /// # Errors
+    /// The node cannot start, its store fails or is fenced, or the application fails.
+    pub async fn run(
+        &self,
+        stop: impl Future<Output = ()>,
+        print: impl Fn(String),
+        application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        // A queue, so that a blocked standard output does not block the tasks of the store.
+        let (lines, mut queued) = mpsc::channel(QUEUED_LINES);
+        let log: Log = Arc::new(move |line| drop(lines.try_send(line)));
+        let mut serving = Box::pin(self.serve(stop, log, application));
+        loop {
+            tokio::select! {
+                biased;
+                Some(line) = queued.recv() => print(line),
+                ended = &mut serving => {
+                    std::iter::from_fn(|| queued.try_recv().ok()).for_each(&print);
+                    return ended;
+                }
+            }
+        }
+    }
+
+    async fn serve(
+        &self,
+        stop: impl Future<Output = ()>,
+        log: Log,
+        application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let listener = self.listen.bind().await?;
+        let (starting, cluster, readiness) = self.bind(log.clone()).await?;
+        let mut tasks = JoinSet::new();
+        if let Some(address) = self.monitor {
+            tasks.spawn(Endpoint::Tcp(address).bind().await?.serve(http::monitoring(cluster.clone())));
+        }
+        tasks.spawn(listener.serve(http::daemon(readiness.clone(), cluster.clone())));
+        let (resolver, surveyor, mut monitor) = (cluster.clone(), cluster.clone(), JoinSet::new());
+        tasks.spawn(async move { match resolver.resolve_names().await {} });
+        monitor.spawn(async move { surveyor.monitor().await });
+        log(format!(
+            "node {} in a cluster of {}: {}",
+            self.node,
+            self.file.roster.hosts.len(),
+            self.settings.describe()
+        ));
+        log(format!("jobs of this host use {}", self.listen));
+
+        let mut ending = Box::pin(async {
+            let is_fenced = tokio::select! {
+                            () = stop => return Ok(()),
+                            is_fenced = cluster.removed() => is_fenced,
+            Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
+                        };
+            if is_fenced {
+                return Err(anyhow!(
+                    "this host is fenced: the cluster was recovered without it. `harness export` can still read its store. {REJOIN}"
+                ));
+            }
+            log("this host was removed from the cluster; its store is no longer needed".into());
+            tokio::time::sleep(REMOVAL_LINGER).await;
+            Ok(())
+        });
+        let planes = starting.planes.clone();
+        let node = tokio::select! {
+            opened = starting.open_unless(pending().boxed()) => opened?,
+            ended = &mut ending => {
+                planes.close().await;
+                return ended;
+            }
+        };
+        let Some(node) = node else { return Ok(()) };
+        let jobs = jobs_on(&node, &self.settings, Arc::new(drop))?;
+        readiness.open(jobs.clone());
+
+        let running = Running { node: node.clone(), cluster: cluster.clone() };
+        let (leases, Running { node: own, cluster: joins }) = (jobs.clone(), running.clone());
+        tasks.spawn(
+            async move { match tokio::join!(leases.maintain_leases(), joins.complete_joins(&own)).0 {} },
+        );
+        let mut ended = tokio::select! {
+            biased;
+            ended = ending => ended,
+            reason = node.failure() => Err(anyhow!(reason)),
+            ended = application(running) => ended,
+        };
+        if ended.is_ok() && jobs.own_epoch().is_ok() && !node.store.candidates().is_empty() {
+            // If it fails, the others elect a leader after their timeout.
+            let _ = timeout(TRANSFER_TIMEOUT, jobs.step_down(None)).await;
+        } else if ended.is_err()
+            && let Err(cause) = node.check_disk().await
+        {
+            ended = Err(cause.into());
+        }
+        node.close().await;
+        ended
+    }
+
+    /// Binds the network, and starts to answer other daemons.
+    async fn bind(&self, log: Log) -> anyhow::Result<(Starting, Arc<Cluster>, Readiness)> {
+        let (node, roster) = (self.node, &self.file.roster);
+        let own = roster.host(node).ok_or(replication::NodeError::NoAddress(node))?;
+        let bind = bind_addresses(roster, own, self.bind.as_ref());
+        let mut network = QuicNetwork::new(self.file.secrets.identity(node, roster)?, [].into(), 0, 0);
+        // `Cluster::connect` adds the peers.
+        network.hosts = roster.hosts.iter().map(|host| (host.node, bind)).collect();
+        (network.learning, network.bulk_unused_after) = (LEARNING_PLANE, Some(BULK_UNUSED_AFTER));
+        let (readiness, disk_trouble) = (Readiness::default(), Arc::default());
+        let events = Events {
+            node,
+            log: log.clone(),
+            readiness: readiness.clone(),
+            disk_trouble: Arc::clone(&disk_trouble),
+        };
+        let members =
+            roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
+        // Jobs choose their own retention; this is that of the roster.
+        let store = StoreConfig::new(self.settings.clone(), members).retaining(2);
+        let starting = Node::bind(NodeConfig {
+            disk: Some(Disk::File(store_file(&self.store_dir, node))),
+            cluster: self.file.id.clone(),
+            bootstrap: self.bootstrap,
+            joins: own.joining,
+            resources: self.resources,
+            observer: Arc::new(events),
+            ..NodeConfig::new(store, Network::Quic(Box::new(network)))
+        })
+        .await?;
+        let local = Local {
+            node,
+            settings: self.settings.clone(),
+            file_path: self.file_path.clone(),
+            store_dir: self.store_dir.clone(),
+            bind,
+            jobs: readiness.clone(),
+            disk_trouble,
+            log,
+        };
+        let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
+        cluster.connect()?;
+        starting.planes.learning.serve(cluster.clone());
+        Ok((starting, cluster, readiness))
+    }
+}
+
+/// What to do with a host that is no longer a member.
+pub(crate) const REJOIN: &str = "To use it again, move its store away, run `checkpoint-store member add ADDRESS` on a \
+                                 member, and copy that member's cluster file here";
+
+/// Describes `state` to an operator, with what to do about it.
+#[must_use]
+pub fn with_remedy(state: &AdmissionState) -> String {
+    let remedy = match state {
+        AdmissionState::Empty { .. } => {
+            "A new cluster starts once all hosts run; to start it with a majority, restart one host \
+             with --bootstrap (except with raft-subset)"
+                .into()
+        }
+        AdmissionState::NoQuorum { intact, unreachable } => {
+            let host =
+                intact.first().map_or("the host with the newest store".into(), |node| format!("node {node}"));
+            let first = if unreachable.is_empty() {
+                "To"
+            } else {
+                "Start the unreachable hosts. If they are lost, to"
+            };
+            format!(
+                "Nothing was deleted. {first} continue from the remaining stores, which may lack the newest checkpoints, \
+                 keep the empty hosts running and restart {host} once with `serve --recover` and its usual options"
+            )
+        }
+        AdmissionState::OtherCluster { recovered: true, .. } => {
+            "To rejoin, stop this host, move its store away and start it again".into()
+        }
+        AdmissionState::OtherCluster { .. } => {
+            "Stop the hosts whose checkpoints you do not want, move their stores away and restart them".into()
+        }
+        AdmissionState::OtherBackend { .. } => "Give all hosts the same backend".into(),
+        _ => return state.to_string(),
+    };
+    format!("{state}. {remedy}")
+}
+
+/// Turns the store's events into log lines and status.
+struct Events {
+    node: NodeId,
+    log: Log,
+    readiness: Readiness,
+    disk_trouble: Arc<Mutex<Option<String>>>,
+}
+
+impl Observer for Events {
+    fn observe(&self, event: StoreEvent) {
+        (self.log)(match event {
+            StoreEvent::AggregatorChanged { epoch: Some(epoch) } if epoch.node == self.node => {
+                format!("this node leads (epoch {epoch})")
+            }
+            StoreEvent::AggregatorChanged { epoch: Some(epoch) } => {
+                format!("node {} leads (epoch {epoch})", epoch.node)
+            }
+            StoreEvent::AggregatorChanged { epoch: None } => "no node leads".into(),
+            StoreEvent::Admission { state } => {
+                self.readiness.wait_for(with_remedy(&state));
+                with_remedy(&state)
+            }
+            StoreEvent::Disk { trouble } => {
+                lock(&self.disk_trouble).clone_from(&trouble);
+                self.readiness.notify();
+                trouble.unwrap_or_else(|| "the disk works again".into())
+            }
+            _ => return,
+        });
+    }
+}

@@ -1,0 +1,88 @@
+//! Why a request or a command failed.
+
+use replication::{Epoch, NodeId, StorageError, StoreError, UploadError};
+use serde::{Deserialize, Serialize};
+
+/// Why a request failed. Unless stated otherwise, nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum Error {
+    /// This node does not lead, or not in the epoch that the request names.
+    #[error("this node does not lead in that epoch (current: {})", Epoch::describe(*.current))]
+    NotLeader {
+        /// The current epoch, as far as this node knows.
+        current: Option<Epoch>,
+    },
+    /// The request's lease has ended.
+    #[error("the lease has ended; acquire a new one and resume from the newest checkpoint")]
+    LeaseLost,
+    /// The request has no lease, and a trainer holds the job's.
+    #[error("a trainer on node {holder} holds the job's lease; stop it first")]
+    Leased {
+        /// The trainer's host.
+        holder: NodeId,
+    },
+    /// The job has a checkpoint of that round, or of a later one.
+    #[error("the job's newest checkpoint is of round {newest}; use a later round, or roll back first")]
+    OldRound {
+        /// Round of the newest checkpoint.
+        newest: u64,
+    },
+    /// The job has no such checkpoint.
+    #[error("{0}")]
+    NoCheckpoint(String),
+    /// The request is malformed, or exceeds a limit.
+    #[error("{0}")]
+    Invalid(String),
+    /// The backend does not support the request, or it would endanger the cluster.
+    #[error("{0}")]
+    Refused(String),
+    /// The checkpoint is larger than the store accepts.
+    #[error("a checkpoint has at most {limit} bytes")]
+    TooLarge {
+        /// The limit in bytes.
+        limit: u64,
+    },
+    /// A disk is full. The request may be repeated when there is room.
+    #[error("{0}")]
+    DiskFull(String),
+    /// The daemon has not joined its cluster yet.
+    #[error("{0}")]
+    NotReady(String),
+    /// The outcome is unknown. The same request may be repeated.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<UploadError> for Error {
+    fn from(error: UploadError) -> Self {
+        let reason = error.to_string();
+        match error {
+            UploadError::TooLarge { limit } => Self::TooLarge { limit },
+            UploadError::TooManyParts | UploadError::InvalidPath(_) => Self::Invalid(reason),
+            UploadError::Storage(StorageError::Full { .. }) => Self::DiskFull(reason),
+            UploadError::Storage(_) => Self::Unavailable(reason),
+        }
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::NotAggregator { current } | StoreError::Fenced { current, .. } => {
+                Self::NotLeader { current }
+            }
+            StoreError::TooLarge { limit, .. } => Self::TooLarge { limit },
+            StoreError::DiskFull { reason } => Self::DiskFull(reason),
+            StoreError::TooFewWouldBeLeft { left, needed } => Self::Refused(format!(
+                "only {left} running hosts would be left, and a quorum would need {needed}; start or remove the \
+                 unreachable hosts first"
+            )),
+            _ => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+/// An invalid option or file, with its remedy. Nothing was started or written, and the exit code is 2.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BadInput(pub String);

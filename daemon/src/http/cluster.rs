@@ -1,0 +1,171 @@
+//! The routes for operators and monitoring systems.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::{Html, IntoResponse};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use replication::NodeId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::extract::{Empty, Json, Path, Problem};
+use super::page;
+use crate::cluster::{Address, Cluster, Health, Host, HostStatus, Operation, Role, Status};
+use crate::jobs::Catalog;
+
+type Shared = State<Arc<Cluster>>;
+
+pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
+    OpenApiRouter::default()
+        .routes(routes!(status))
+        .routes(routes!(members))
+        .routes(routes!(health))
+        .routes(routes!(metrics))
+        .routes(routes!(status_page))
+}
+
+pub(super) fn changing_routes() -> OpenApiRouter<Arc<Cluster>> {
+    OpenApiRouter::default()
+        .routes(routes!(add_member))
+        .routes(routes!(remove_member))
+        .routes(routes!(rotate_secret))
+}
+
+/// The state of every host, and a verdict.
+#[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status)))]
+async fn status(State(cluster): Shared) -> Json<Status> {
+    Json(cluster.status().await)
+}
+
+/// Whether this host can store checkpoints now. The body says why not.
+#[utoipa::path(get, path = "/health", responses((status = 200, body = String), (status = 503, body = String)))]
+async fn health(State(cluster): Shared) -> (StatusCode, String) {
+    let status = cluster.status().await;
+    match status.obstacle() {
+        Some(obstacle) => (StatusCode::SERVICE_UNAVAILABLE, format!("{obstacle}\n")),
+        None => (StatusCode::OK, status.verdict + "\n"),
+    }
+}
+
+/// The hosts of the cluster.
+#[utoipa::path(get, path = "/v1/members", responses((status = 200, body = [Host])))]
+async fn members(State(cluster): Shared) -> Json<Vec<Host>> {
+    Json(cluster.roster().hosts)
+}
+
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewMember {
+    #[schema(value_type = String)]
+    pub(crate) address: Address,
+    /// The host that is removed once the new one votes.
+    pub(crate) replaces: Option<u64>,
+}
+
+/// Add a host. It votes once it runs and has caught up.
+#[utoipa::path(post, path = "/v1/members", request_body = NewMember, responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
+async fn add_member(
+    State(cluster): Shared,
+    Json(NewMember { address, replaces }): Json<NewMember>,
+) -> Result<Json<Vec<Host>>, Problem> {
+    Ok(Json(cluster.operate(Operation::Add { address, replaces: replaces.map(NodeId) }).await?.hosts))
+}
+
+/// Remove a host, unless the others would have no quorum.
+#[utoipa::path(delete, path = "/v1/members/{node}", params(("node" = u64, Path)), responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
+async fn remove_member(State(cluster): Shared, Path(node): Path<NodeId>) -> Result<Json<Vec<Host>>, Problem> {
+    Ok(Json(cluster.operate(Operation::Remove(node)).await?.hosts))
+}
+
+/// Replace the secret in the cluster files of all hosts, which must be reachable.
+#[utoipa::path(post, path = "/v1/secret/rotate", request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusCode, Problem> {
+    cluster.operate(Operation::RotateSecret).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// The status, and the jobs as far as they can be listed.
+async fn overview(cluster: &Cluster) -> (Status, Result<Vec<Catalog>, crate::Error>) {
+    tokio::join!(cluster.status(), async { cluster.jobs()?.list().await })
+}
+
+/// A read-only page with hosts, jobs and checkpoints.
+#[utoipa::path(get, path = "/", responses((status = 200, content(("text/html")))))]
+async fn status_page(State(cluster): Shared) -> impl IntoResponse {
+    let (status, jobs) = overview(&cluster).await;
+    let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
+    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &jobs)))
+}
+
+/// A label, and the value if it is known.
+type Sample = ([(&'static str, String); 1], Option<u64>);
+
+/// Metrics in the OpenMetrics text format.
+#[utoipa::path(get, path = "/metrics", responses((status = 200, content(("application/openmetrics-text")))))]
+async fn metrics(State(cluster): Shared) -> impl IntoResponse {
+    let (status, jobs) = overview(&cluster).await;
+    let jobs = jobs.unwrap_or_default();
+    let mut registry = Registry::with_prefix("checkpoint_store");
+    let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    for (name, help, value) in [
+        ("available", "Whether this host can store checkpoints", status.obstacle().is_none().into()),
+        ("healthy", "Whether every host works", (status.health == Health::Healthy).into()),
+        ("tolerated_failures", "How many more hosts may fail", status.tolerates as u64),
+    ] {
+        registry.register(name, help, prometheus_client::metrics::gauge::ConstGauge::new(gauge(value)));
+    }
+    let mut family = |name, help, values: Vec<Sample>| {
+        let family = Family::<_, Gauge>::default();
+        for (labels, value) in values {
+            value.inspect(|value| _ = family.get_or_create(&labels).set(gauge(*value)));
+        }
+        registry.register(name, help, family);
+    };
+    let per_host = |value: fn(&HostStatus) -> Option<u64>| {
+        status.hosts.iter().map(|host| ([("node", host.node.to_string())], value(host))).collect()
+    };
+    family(
+        "host_up",
+        "Whether the host is a working replica",
+        per_host(|host| Some(host.problem.is_none().into())),
+    );
+    family(
+        "host_leader",
+        "Whether the host leads",
+        per_host(|host| Some((host.role == Role::Leader).into())),
+    );
+    family(
+        "host_round_trip_microseconds",
+        "Round-trip time to the host",
+        per_host(|host| host.round_trip_us),
+    );
+    family(
+        "host_free_disk_bytes",
+        "Free space on the disk of its store",
+        per_host(|host| host.free_disk_bytes),
+    );
+    let per_job = |value: fn(&Catalog) -> Option<u64>| {
+        jobs.iter().map(|catalog| ([("name", catalog.job.to_string())], value(catalog))).collect()
+    };
+    family("job_round", "The job's newest round", per_job(|catalog| Some(catalog.newest()?.round)));
+    family(
+        "job_checkpoint_bytes",
+        "Size of the job's newest checkpoint",
+        per_job(|catalog| Some(catalog.newest()?.content.bytes)),
+    );
+    family(
+        "job_checkpoints",
+        "Number of retained checkpoints",
+        per_job(|catalog| Some(catalog.checkpoints.len() as u64)),
+    );
+    let mut text = String::new();
+    // Writing into a string does not fail.
+    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    ([(header::CONTENT_TYPE, "application/openmetrics-text; version=1.0.0; charset=utf-8")], text)
+}

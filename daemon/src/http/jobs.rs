@@ -1,0 +1,532 @@
+//! The routes for checkpoints, leases and leadership.
+
+use std::convert::Infallible;
+use std::ops::Range;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use futures_util::{Stream, StreamExt, stream};
+use replication::{Epoch, NodeId, PinnedBlob};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::extract::{Code, Empty, Json, LeaderInfo, Path, Problem, Query, Ready, has_content_type};
+use super::{Readiness, TAR, archive};
+use crate::Error;
+use crate::jobs::{
+    Activity, Catalog, Change, Fence, JobName, Jobs, LeaseClaim, LeaseState, Retention, Stored,
+};
+
+/// How often a stream repeats its last line, so that the client can tell a quiet daemon from a hung one.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+type Answer<T> = Result<Json<T>, Problem>;
+
+pub(super) fn routes() -> OpenApiRouter<Readiness> {
+    OpenApiRouter::default()
+        .routes(routes!(leader))
+        .routes(routes!(claim_leadership))
+        .routes(routes!(step_down))
+        .routes(routes!(transfer_progress))
+        .routes(routes!(list))
+        .routes(routes!(delete))
+        .routes(routes!(lease))
+        .routes(routes!(progress))
+        .routes(routes!(finish))
+        .routes(routes!(retention, set_retention))
+        .routes(routes!(rollback))
+        .routes(routes!(history))
+        .routes(routes!(download, upload))
+        .routes(routes!(pin, unpin))
+        .routes(routes!(files))
+        .routes(routes!(download_file))
+}
+
+/// A retained checkpoint.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct CheckpointInfo {
+    pub(crate) job: JobName,
+    pub(crate) round: u64,
+    /// The leader's epoch in which it was written.
+    pub(crate) epoch: String,
+    /// Up to 256 KiB, the BLAKE3 hash of the file. Otherwise the hash of the list of chunks.
+    pub(crate) digest: String,
+    /// Size of the file, or of all files of the folder.
+    pub(crate) bytes: u64,
+    pub(crate) folder: bool,
+    pub(crate) metric: Option<f64>,
+    pub(crate) pinned: bool,
+    /// In the response to a put, the nodes that are known to hold it.
+    pub(crate) holders: Vec<u64>,
+}
+
+impl CheckpointInfo {
+    fn new(job: &JobName, stored: &Stored) -> Self {
+        let Stored { round, epoch, content, metric, pinned, ref holders } = *stored;
+        Self {
+            job: job.clone(),
+            round,
+            epoch: epoch.to_string(),
+            digest: content.digest.to_hex(),
+            bytes: content.bytes,
+            folder: content.is_folder,
+            metric,
+            pinned,
+            holders: holders.iter().map(|node| node.0).collect(),
+        }
+    }
+
+    fn all(catalog: &Catalog) -> Vec<Self> {
+        catalog.checkpoints.iter().map(|stored| Self::new(&catalog.job, stored)).collect()
+    }
+}
+
+fn json_lines<T: Serialize>(lines: impl Stream<Item = T> + Send + 'static) -> Response {
+    let line = |value: T| Ok::<_, Infallible>(serde_json::to_string(&value).unwrap_or_default() + "\n");
+    ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines.map(line))).into_response()
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Follow {
+    /// Stream a line for every change, and at least every 5 s.
+    #[serde(default)]
+    follow: bool,
+}
+
+/// Which node leads.
+#[utoipa::path(get, path = "/v1/leader", params(Follow), responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
+async fn leader(Ready(jobs): Ready, Query(Follow { follow }): Query<Follow>) -> Response {
+    if !follow {
+        return Json(LeaderInfo::new(&jobs, jobs.leader())).into_response();
+    }
+    let (mut epochs, connected) = (jobs.store().aggregator(), jobs.connected());
+    epochs.mark_changed();
+    json_lines(stream::unfold((jobs, epochs, connected), |(jobs, mut epochs, mut connected)| async {
+        let changed = async {
+            tokio::select! {
+                changed = epochs.changed() => changed,
+                Ok(()) = connected.changed() => Ok(()),
+            }
+        };
+        // Ends with the store.
+        timeout(HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(())).ok()?;
+        Some((LeaderInfo::new(&jobs, jobs.leader()), (jobs, epochs, connected)))
+    }))
+}
+
+/// Make this node the leader.
+#[utoipa::path(post, path = "/v1/leader/claim", request_body = Empty, responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
+async fn claim_leadership(Ready(jobs): Ready, _: Json<Empty>) -> Answer<LeaderInfo> {
+    Ok(Json(LeaderInfo::new(&jobs, Some(jobs.lead().await?))))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct StepDown {
+    /// The successor. By default the backend chooses one.
+    to: Option<u64>,
+}
+
+/// On the leader: transfer leadership.
+#[utoipa::path(post, path = "/v1/leader/step-down", request_body = StepDown, responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
+async fn step_down(Ready(jobs): Ready, Json(StepDown { to }): Json<StepDown>) -> Answer<LeaderInfo> {
+    let epoch = jobs.step_down(to.map(NodeId)).await.map_err(|error| Problem::of(&jobs, error))?;
+    Ok(Json(LeaderInfo::new(&jobs, Some(epoch))))
+}
+
+#[derive(Serialize, ToSchema)]
+struct TransferProgress {
+    progress: u64,
+}
+
+/// A counter that changes while checkpoints move between this node and others.
+#[utoipa::path(get, path = "/v1/progress", responses((status = 200, body = TransferProgress), (status = "default", body = Problem)))]
+async fn transfer_progress(Ready(jobs): Ready) -> Json<TransferProgress> {
+    Json(TransferProgress { progress: jobs.store().progress() })
+}
+
+/// The newest checkpoint of every job.
+#[utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
+async fn list(Ready(jobs): Ready) -> Answer<Vec<CheckpointInfo>> {
+    let newest = |catalog: &Catalog| Some(CheckpointInfo::new(&catalog.job, catalog.newest()?));
+    Ok(Json(jobs.list().await?.iter().filter_map(newest).collect()))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct OfJob {
+    job: JobName,
+}
+
+/// Delete a job's checkpoints and end its lease. The name may be used again.
+#[utoipa::path(delete, path = "/v1/jobs/{job}", params(OfJob), responses((status = 204), (status = "default", body = Problem)))]
+async fn delete(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<StatusCode, Problem> {
+    jobs.change(&job, Change::Delete).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct LeaseRequest {
+    /// The lease ends after this many seconds without a put, a read or a progress report under it.
+    progress_timeout_s: Option<f64>,
+}
+
+/// Wait for a job's lease, and hold it while the connection stays open.
+///
+/// The response has a line for every change, and at least every 5 s. It ends after `lost` or `finished`.
+#[utoipa::path(post, path = "/v1/jobs/{job}/lease", params(OfJob), request_body = LeaseRequest,
+    responses((status = 200, body = LeaseState, content_type = "application/x-ndjson"), (status = "default", body = Problem)))]
+async fn lease(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Json(request): Json<LeaseRequest>,
+) -> Result<Response, Problem> {
+    let positive = |seconds| Duration::try_from_secs_f64(seconds).ok().filter(|limit| !limit.is_zero());
+    let limit = request.progress_timeout_s.map(|seconds| {
+        positive(seconds).ok_or(Problem::bad("progress_timeout_s must be above 0 and below 1e19"))
+    });
+    let mut claim = jobs.claim(job, limit.transpose()?);
+    claim.state.mark_changed();
+    Ok(json_lines(stream::unfold(Some(claim), |claim: Option<LeaseClaim>| async {
+        let mut claim = claim?;
+        let _ = timeout(HEARTBEAT_INTERVAL, claim.state.changed()).await;
+        let state = claim.state.borrow_and_update().clone();
+        let next = (!state.is_final()).then_some(claim);
+        Some((state, next))
+    })))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Held {
+    /// The token of the lease.
+    lease: u64,
+}
+
+/// Report that the lease's holder makes progress.
+#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, Held), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+async fn progress(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(Held { lease }): Query<Held>,
+    _: Json<Empty>,
+) -> Result<StatusCode, Problem> {
+    jobs.begin(&job, Fence::Lease(lease))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Mark a job as finished. It gets no new lease until it is rolled back or deleted.
+#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, Held), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+async fn finish(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(Held { lease }): Query<Held>,
+    _: Json<Empty>,
+) -> Result<StatusCode, Problem> {
+    jobs.finish(&job, lease).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Which checkpoints a job retains.
+#[utoipa::path(get, path = "/v1/jobs/{job}/retention", params(OfJob), responses((status = 200, body = Retention), (status = "default", body = Problem)))]
+async fn retention(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answer<Retention> {
+    Ok(Json(jobs.catalog(&job, None).await?.retention))
+}
+
+/// Set which checkpoints a job retains. Others are dropped at once.
+#[utoipa::path(put, path = "/v1/jobs/{job}/retention", params(OfJob), request_body = Retention, responses((status = 200, body = Retention), (status = "default", body = Problem)))]
+async fn set_retention(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Json(retention): Json<Retention>,
+) -> Answer<Retention> {
+    Ok(Json(jobs.change(&job, Change::Retain(retention)).await?.retention))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Rollback {
+    /// The retained round that becomes the newest.
+    round: u64,
+}
+
+/// Drop the checkpoints after a round, and end the lease, so that the job resumes from that round.
+#[utoipa::path(post, path = "/v1/jobs/{job}/rollback", params(OfJob), request_body = Rollback,
+    responses((status = 200, description = "The remaining checkpoints.", body = [CheckpointInfo]), (status = "default", body = Problem)))]
+async fn rollback(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Json(Rollback { round }): Json<Rollback>,
+) -> Answer<Vec<CheckpointInfo>> {
+    Ok(Json(CheckpointInfo::all(&jobs.change(&job, Change::Rollback { round }).await?)))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Reader {
+    /// The token of the lease. Without it, the answer may be out of date while this node reaches no leader.
+    lease: Option<u64>,
+}
+
+/// The retained checkpoints of a job, newest first.
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints", params(OfJob, Reader), responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
+async fn history(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(Reader { lease }): Query<Reader>,
+) -> Answer<Vec<CheckpointInfo>> {
+    Ok(Json(CheckpointInfo::all(&jobs.catalog(&job, lease).await?)))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct OfRound {
+    job: JobName,
+    /// A number; `latest` to read the newest checkpoint; `next` to write the one after it.
+    round: String,
+}
+
+impl OfRound {
+    /// The number, or `None` for `word`.
+    fn round(&self, word: &str) -> Result<Option<u64>, Problem> {
+        let number = (self.round != word).then(|| self.round.parse()).transpose();
+        number.map_err(|_| Problem::bad(format_args!("round {}: use a number, or {word}", self.round)))
+    }
+
+    async fn open(&self, jobs: &Jobs, lease: Option<u64>) -> Result<Opened, Problem> {
+        let activity = jobs.begin(&self.job, lease.map_or(Fence::Unleased, Fence::Lease))?;
+        let (stored, blob) = jobs.open(&self.job, self.round("latest")?, lease).await?;
+        Ok(Opened { stored, blob, activity })
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct OfNumber {
+    job: JobName,
+    round: u64,
+}
+
+/// Retain a checkpoint regardless of the job's retention.
+#[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204), (status = "default", body = Problem)))]
+async fn pin(
+    Ready(jobs): Ready,
+    Path(OfNumber { job, round }): Path<OfNumber>,
+) -> Result<StatusCode, Problem> {
+    jobs.change(&job, Change::Pin { round, pinned: true }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Remove a pin. The checkpoint is dropped unless the job's retention includes it.
+#[utoipa::path(delete, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204), (status = "default", body = Problem)))]
+async fn unpin(
+    Ready(jobs): Ready,
+    Path(OfNumber { job, round }): Path<OfNumber>,
+) -> Result<StatusCode, Problem> {
+    jobs.change(&job, Change::Pin { round, pinned: false }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// A file of a folder.
+#[derive(Serialize, ToSchema)]
+struct FileInfo {
+    path: String,
+    bytes: u64,
+}
+
+/// The files of a checkpoint that is a folder.
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files", params(OfRound, Reader), responses((status = 200, body = [FileInfo]), (status = "default", body = Problem)))]
+async fn files(
+    Ready(jobs): Ready,
+    Path(selected): Path<OfRound>,
+    Query(Reader { lease }): Query<Reader>,
+) -> Answer<Vec<FileInfo>> {
+    let Opened { blob, .. } = selected.open(&jobs, lease).await?;
+    let files =
+        blob.files().ok_or_else(|| Problem::new(Code::NotFound, "the checkpoint is a file, not a folder"))?;
+    Ok(Json(files.iter().map(|file| FileInfo { path: file.path.clone(), bytes: file.bytes }).collect()))
+}
+
+/// Read a checkpoint: a file with an optional `Range`, or a folder as a tar archive.
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Reader), responses(
+    (status = 200, content(("application/octet-stream"), ("application/x-tar")),
+        headers(("checkpoint-round" = u64), ("checkpoint-epoch" = String), ("checkpoint-digest" = String))),
+    (status = 206, content(("application/octet-stream"))),
+    (status = "default", body = Problem)))]
+async fn download(
+    Ready(jobs): Ready,
+    Path(selected): Path<OfRound>,
+    Query(Reader { lease }): Query<Reader>,
+    request: HeaderMap,
+) -> Result<Response, Problem> {
+    let opened = selected.open(&jobs, lease).await?;
+    let content = if opened.blob.files().is_some() {
+        let (length, tar) = archive::write(&opened.blob);
+        ([("content-type", TAR.to_owned()), ("content-length", length.to_string())], Body::from_stream(tar))
+            .into_response()
+    } else {
+        file_content(&opened.blob, 0..opened.blob.size(), &request)
+    };
+    Ok(opened.respond(content))
+}
+
+/// Read one file of a folder, with an optional `Range`.
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files/{*path}", params(OfRound, ("path" = String, Path), Reader), responses(
+    (status = 200, content(("application/octet-stream"))), (status = 206, content(("application/octet-stream"))), (status = "default", body = Problem)))]
+async fn download_file(
+    Ready(jobs): Ready,
+    Path((job, round, path)): Path<(JobName, String, String)>,
+    Query(Reader { lease }): Query<Reader>,
+    request: HeaderMap,
+) -> Result<Response, Problem> {
+    let opened = OfRound { job, round }.open(&jobs, lease).await?;
+    let file = opened
+        .blob
+        .range_of(&path)
+        .ok_or_else(|| Problem::new(Code::NotFound, format_args!("the checkpoint has no file {path:?}")))?;
+    let content = file_content(&opened.blob, file, &request);
+    Ok(opened.respond(content))
+}
+
+struct Opened {
+    stored: Stored,
+    blob: PinnedBlob,
+    activity: Option<Activity>,
+}
+
+impl Opened {
+    fn respond(self, content: Response) -> Response {
+        let Self { stored, activity, .. } = self;
+        let headers = [
+            ("checkpoint-round", stored.round.to_string()),
+            ("checkpoint-epoch", stored.epoch.to_string()),
+            ("checkpoint-digest", stored.content.digest.to_hex()),
+        ];
+        // The download counts as progress until it ends.
+        let hold = move |_: &_| _ = &activity;
+        (headers, content.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
+            .into_response()
+    }
+}
+
+/// Streams the bytes `file` of `blob`, or the part of them that `request` asks for.
+fn file_content(blob: &PinnedBlob, file: Range<u64>, request: &HeaderMap) -> Response {
+    let size = file.end - file.start;
+    // No validator is ever sent, so none can match.
+    let asked = request.get(header::RANGE).filter(|_| !request.contains_key(header::IF_RANGE));
+    let asked = asked.and_then(|range| parse_range(range.to_str().ok()?, size));
+    let content = |part: &Range<u64>| {
+        let headers = [
+            ("content-type", "application/octet-stream".to_owned()),
+            ("content-length", (part.end - part.start).to_string()),
+            ("accept-ranges", "bytes".to_owned()),
+        ];
+        (headers, Body::from_stream(blob.read(file.start + part.start..file.start + part.end)))
+    };
+    match asked {
+        None => content(&(0..size)).into_response(),
+        Some(part) if part.is_empty() => {
+            let problem = Problem::bad(format_args!("the file has {size} bytes"))
+                .with_status(StatusCode::RANGE_NOT_SATISFIABLE);
+            ([(header::CONTENT_RANGE, format!("bytes */{size}"))], problem).into_response()
+        }
+        Some(part) => {
+            let range = [(header::CONTENT_RANGE, format!("bytes {}-{}/{size}", part.start, part.end - 1))];
+            (StatusCode::PARTIAL_CONTENT, range, content(&part)).into_response()
+        }
+    }
+}
+
+/// The part of `size` bytes that a `Range` header asks for. Anything but one valid range is ignored (RFC 9110, 14.2).
+fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
+    match header.strip_prefix("bytes=")?.split_once('-')? {
+        ("", last) => Some(size.saturating_sub(last.parse().ok()?)..size),
+        (first, "") => Some(first.parse().ok()?..size),
+        (first, last) => {
+            let (first, last): (u64, u64) = (first.parse().ok()?, last.parse().ok()?);
+            (first <= last).then(|| first..last.saturating_add(1).min(size))
+        }
+    }
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Writer {
+    /// The token of the lease. Without it, the write is refused while a trainer holds the lease.
+    lease: Option<u64>,
+    /// Instead of a lease: write only if this node leads in this epoch.
+    epoch: Option<String>,
+    /// What the job's retention ranks the checkpoint by.
+    metric: Option<f64>,
+}
+
+impl Writer {
+    fn fence(&self) -> Result<Fence, Problem> {
+        let parse = |epoch: &str| {
+            let (counter, node) = epoch.split_once('@')?;
+            Some(Epoch { counter: counter.parse().ok()?, node: NodeId(node.parse().ok()?) })
+        };
+        match (self.lease, self.epoch.as_deref().map(parse)) {
+            // JSON, in which the request goes to the leader, would turn it into null.
+            _ if self.metric.is_some_and(|metric| !metric.is_finite()) => {
+                Err(Problem::bad("the metric must be a finite number; leave it out otherwise"))
+            }
+            (None, None) => Ok(Fence::Unleased),
+            (Some(token), None) => Ok(Fence::Lease(token)),
+            (None, Some(Some(epoch))) => Ok(Fence::Epoch(epoch)),
+            (None, Some(None)) => {
+                Err(Problem::bad("the epoch is invalid; use the one that /v1/leader reports"))
+            }
+            (Some(_), Some(_)) => Err(Problem::bad("give a lease or an epoch, not both")),
+        }
+    }
+}
+
+/// Store a file, or a folder as an uncompressed tar archive. Responds once it is replicated.
+///
+/// Rounds only grow. Repeating the newest put changes nothing.
+#[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Writer),
+    request_body(content(("application/octet-stream"), ("application/x-tar"))),
+    responses((status = 200, body = CheckpointInfo), (status = "default", body = Problem)))]
+async fn upload(
+    Ready(jobs): Ready,
+    Path(selected): Path<OfRound>,
+    Query(writer): Query<Writer>,
+    headers: HeaderMap,
+    body: Body,
+) -> Answer<CheckpointInfo> {
+    let (job, round, fence) = (&selected.job, selected.round("next")?, writer.fence()?);
+    let mut body = body.into_data_stream();
+    let stored = async {
+        let _activity = jobs.begin(job, fence)?;
+        let blob = if has_content_type(&headers, TAR) {
+            archive::read(&mut body, jobs.store().blobs().upload_folder()).await?
+        } else {
+            let mut upload = jobs.store().blobs().upload_file();
+            while let Some(bytes) = body.next().await {
+                upload.write(&bytes.map_err(archive::incomplete)?).await?;
+            }
+            upload.finish().await?
+        };
+        jobs.commit(job, round, fence, &blob, writer.metric).await
+    };
+    match stored.await {
+        Ok(stored) => Ok(Json(CheckpointInfo::new(job, &stored))),
+        Err(error) => {
+            // Many clients read the response only after they have sent everything.
+            while !matches!(error, Error::TooLarge { .. }) && matches!(body.next().await, Some(Ok(_))) {}
+            Err(Problem::of(&jobs, error))
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The daemon's HTTP interface. The routes and the OpenAPI document are generated from the same handlers.
+//!
+//! ```text
+//!   jobs      checkpoints, leases and leadership     cluster   status, members, metrics     page   the status page
+//!   extract   requests in, errors out                archive   folders as tar streams       server listeners
+//! ```
+//!
+//! The interface is for processes of the same host. A web page in a browser there cannot use it: a request is refused if its
+//! `Host` is not local (DNS rebinding), or if it has the `Origin` of another site.
+
+mod archive;
+mod cluster;
+mod extract;
+mod jobs;
+mod page;
+pub mod server;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, BodyDataStream};
+use axum::extract::Request;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::{Next, from_fn};
+use axum::response::Response;
+use axum::routing::get;
+use futures_util::{StreamExt as _, stream};
+
+use tokio::time::timeout;
+use utoipa::openapi::{Info, OpenApi, Paths};
+
+pub(crate) use self::cluster::NewMember;
+pub(crate) use self::extract::{Code, Problem};
+pub(crate) use self::jobs::CheckpointInfo;
+pub(crate) use self::page::size;
+pub use self::server::Endpoint;
+
+use crate::cluster::Cluster;
+use crate::jobs::Readiness;
+
+/// TCP port of the interface, unless another one is chosen.
+pub const DEFAULT_PORT: u16 = 9465;
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const TAR: &str = "application/x-tar";
+/// How long the body of a request may make no progress.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The OpenAPI document of the whole interface.
+#[must_use]
+pub fn openapi() -> serde_json::Value {
+    let mut info = Info::new("checkpoint-store", env!("CARGO_PKG_VERSION"));
+    info.description =
+        Some("Replicated checkpoints of training jobs. Every host serves this to its own processes.".into());
+    let mut document = OpenApi::new(info, Paths::new());
+    document.merge(jobs::routes().into_openapi());
+    document.merge(cluster::read_only_routes().into_openapi());
+    document.merge(cluster::changing_routes().into_openapi());
+    // OpenAPI has no syntax for a parameter with slashes.
+    let paths = std::mem::take(&mut document.paths.paths).into_iter();
+    document.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
+    let mut document = serde_json::json!(document);
+    // OpenAPI 3.1 requires a description of every response, and utoipa 6.0.0 leaves out those that are not given.
+    for operation in members(&mut document["paths"]).flat_map(|(_, item)| members(item)) {
+        for (status, response) in members(&mut operation.1["responses"]) {
+            if response.get("description").is_none() {
+                let status = status.parse().ok().and_then(|status: StatusCode| status.canonical_reason());
+                response["description"] = status.unwrap_or("The request failed.").into();
+            }
+        }
+    }
+    document
+}
+
+fn members(object: &mut serde_json::Value) -> impl Iterator<Item = (&String, &mut serde_json::Value)> {
+    object.as_object_mut().into_iter().flatten()
+}
+
+/// The interface for jobs alone, for a node that is not a daemon.
+pub fn jobs(readiness: Readiness) -> Router {
+    let document = || async { extract::Json(openapi()) };
+    local_only(Router::from(jobs::routes().with_state(readiness)).route("/v1/openapi.json", get(document)))
+}
+
+/// The whole interface.
+pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>) -> Router {
+    let own = cluster::read_only_routes().merge(cluster::changing_routes()).with_state(cluster);
+    local_only(own.into()).reset_fallback().merge(jobs(readiness))
+}
+
+/// The routes that change nothing and show no checkpoint's bytes, for any client.
+pub(crate) fn monitoring(cluster: Arc<Cluster>) -> Router {
+    cluster::read_only_routes().with_state(cluster).into()
+}
+
+fn local_only(router: Router) -> Router {
+    let refuse = |status, what: &'static str| {
+        move || async move {
+            Problem::new(Code::NotFound, format!("{what}; see /v1/openapi.json")).with_status(status)
+        }
+    };
+    router
+        .fallback(refuse(StatusCode::NOT_FOUND, "there is no such route"))
+        .method_not_allowed_fallback(refuse(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "the route does not take this method",
+        ))
+        .layer(from_fn(guard))
+}
+
+/// Whether `host`, as a request names it, is this host.
+fn is_this_host(host: &str) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let address = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+    name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+}
+
+async fn guard(request: Request, next: Next) -> Result<Response, Problem> {
+    let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    if !is_this_host(host) {
+        return Err(Problem::new(Code::Forbidden, "only for processes of this host; use http://127.0.0.1"));
+    } else if request.headers().get(header::ORIGIN).is_some_and(|origin| *origin != format!("http://{host}"))
+    {
+        return Err(Problem::new(Code::Forbidden, "not for web pages of other origins"));
+    }
+    // A client that stops sending must not hold its connection for ever.
+    let next_chunk = |mut chunks: BodyDataStream| async {
+        let chunk = timeout(BODY_TIMEOUT, chunks.next())
+            .await
+            .unwrap_or_else(|late| Some(Err(axum::Error::new(late))));
+        chunk.map(|chunk| (chunk, chunks))
+    };
+    let request =
+        request.map(|body| Body::from_stream(stream::unfold(body.into_data_stream(), next_chunk).fuse()));
+    let mut response = next.run(request).await;
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_names_are_this_host() {
+        for host in ["127.0.0.1", "127.0.0.12:80", "localhost:9465", "[::1]:9465"] {
+            assert!(is_this_host(host), "{host}");
+        }
+        for host in ["10.0.0.1", "127.0.0.1.example.org", ""] {
+            assert!(!is_this_host(host), "{host}");
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! The status page. It has no scripts, and loads nothing else.
+
+use maud::{DOCTYPE, Markup, PreEscaped, html};
+
+use crate::Error;
+use crate::cluster::{Health, Status};
+use crate::jobs::Catalog;
+
+const STYLE: &str = "
+:root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
+body { max-width: 60rem; margin: 2rem auto; padding: 0 1rem }
+h1 { font-size: 1.4rem } h2 { font-size: 1.1rem; margin-top: 2rem }
+section { overflow-x: auto }
+table { border-collapse: collapse; width: 100% }
+th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px solid #8884 }
+.number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
+#verdict { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }
+#verdict.healthy { border-color: #2a2; background: #2a22 }
+#verdict.degraded { border-color: #d90; background: #d902 }
+#verdict.unavailable { border-color: #d33; background: #d332 }
+";
+
+/// A size in decimal units.
+pub(crate) fn size(bytes: u64) -> String {
+    indicatif::DecimalBytes(bytes).to_string()
+}
+
+pub(super) fn render(status: &Status, jobs: &Result<Vec<Catalog>, Error>) -> String {
+    let class = match status.health {
+        Health::Healthy => "healthy",
+        Health::Degraded => "degraded",
+        Health::Unavailable => "unavailable",
+    };
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            meta charset="utf-8";
+            meta name="viewport" content="width=device-width, initial-scale=1";
+            meta http-equiv="refresh" content="10";
+            title { (class) " - checkpoint-store" }
+            style { (PreEscaped(STYLE)) }
+            h1 { "checkpoint-store: node " (status.node) ", " (status.backend) }
+            p #verdict .(class) { (status.verdict) }
+            h2 { "Hosts" }
+            section #hosts { (hosts(status)) }
+            h2 { "Jobs and checkpoints" }
+            section #jobs {
+                @match jobs {
+                    Ok(jobs) if jobs.is_empty() => p { "No job has a checkpoint yet." },
+                    Ok(jobs) => (checkpoints(status, jobs)),
+                    Err(error) => p { (error) },
+                }
+            }
+        }
+    };
+    page.into_string()
+}
+
+fn hosts(status: &Status) -> Markup {
+    html! {
+        table {
+            tr { th { "Node" } th { "Address" } th { "Role" } th { "State" } th.number { "Round trip" } th { "Version" } th.number { "Free disk" } }
+            @for host in &status.hosts {
+                tr {
+                    td { (host.node) }
+                    td { (host.address) }
+                    td { (host.role) }
+                    td { (host.problem.as_deref().or(host.warning.as_deref()).unwrap_or("ok")) }
+                    td.number { @if let Some(us) = host.round_trip_us { (format!("{:.1} ms", us as f64 / 1000.0)) } }
+                    td { (host.version.as_deref().unwrap_or_default()) }
+                    td.number { @if let Some(bytes) = host.free_disk_bytes { (size(bytes)) } }
+                }
+            }
+        }
+    }
+}
+
+fn checkpoints(status: &Status, jobs: &[Catalog]) -> Markup {
+    let holders = |catalog: &Catalog, round: u64| {
+        let hosts =
+            status.hosts.iter().filter(|host| host.rounds.get(&catalog.job.to_string()) == Some(&round));
+        hosts.map(|host| host.node.to_string()).collect::<Vec<_>>().join(", ")
+    };
+    html! {
+        table {
+            tr { th { "Job" } th.number { "Round" } th.number { "Size" } th.number { "Metric" } th { "Pinned" } th { "Digest" } th { "Newest on nodes" } }
+            @for catalog in jobs {
+                @for stored in &catalog.checkpoints {
+                    tr {
+                        td { (catalog.job) }
+                        td.number { (stored.round) }
+                        td.number { (size(stored.content.bytes)) }
+                        td.number { @if let Some(metric) = stored.metric { (metric) } }
+                        td { @if stored.pinned { "yes" } }
+                        td { code { (stored.content.digest) } }
+                        td { (holders(catalog, stored.round)) }
+                    }
+                }
+            }
+        }
+    }
+}

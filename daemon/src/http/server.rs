@@ -1,0 +1,238 @@
+//! Serves a router on a TCP port or a Unix socket. Slow clients time out, and connections are limited, because the store needs
+//! file descriptors too.
+
+use std::convert::Infallible;
+use std::fmt;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt as _;
+
+/// How long the head of a request may take to arrive, also the next one on a connection.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a small request may take with its body; longer than the leaderboard's timeout for a vote.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after a connection that could not be accepted: there may be no descriptor left.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Connections to the daemon that are served at once; others wait. Each claim of a lease keeps one.
+const MAX_CONNECTIONS: usize = 512;
+
+/// A connection of either kind.
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
+
+/// Where a daemon serves its HTTP interface: `http://IP:PORT` or `unix:PATH`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Endpoint {
+    /// A TCP port. On loopback, every user of the host can use it.
+    Tcp(SocketAddr),
+    /// A Unix socket, which only the daemon's user and root can use.
+    Unix(PathBuf),
+}
+
+impl FromStr for Endpoint {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(path) = text.strip_prefix("unix:").filter(|path| !path.is_empty()) {
+            return std::path::absolute(path).map(Self::Unix).map_err(|error| error.to_string());
+        }
+        let address = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/').replacen(
+            "localhost:",
+            "127.0.0.1:",
+            1,
+        );
+        address
+            .parse()
+            .map(Self::Tcp)
+            .map_err(|_| "expected http://127.0.0.1:9465 or unix:/path/to/socket".into())
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(address) => write!(f, "http://{address}"),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+impl Endpoint {
+    /// Starts to listen. A socket file that an earlier process has left is replaced.
+    ///
+    /// # Errors
+    /// The address is in use, or not available.
+    pub async fn bind(&self) -> anyhow::Result<Listener> {
+        let bound = async {
+            let path = match self {
+                Self::Tcp(address) => return TcpListener::bind(address).await.map(Listener::Tcp),
+                Self::Unix(path) => path,
+            };
+            let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
+            if is_socket
+                && self.connect().await.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+            {
+                std::fs::remove_file(path)?;
+            }
+            let listener = UnixListener::bind(path)?;
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
+            Ok(Listener::Unix(listener))
+        };
+        bound.await.map_err(|error| {
+            let remedy = if error.kind() == ErrorKind::AddrInUse {
+                "stop what runs there, or choose"
+            } else {
+                "choose"
+            };
+            anyhow::anyhow!("cannot serve HTTP at {self} ({error}); {remedy} another address")
+        })
+    }
+
+    pub(crate) async fn connect(&self) -> std::io::Result<Box<dyn Socket>> {
+        Ok(match self {
+            Self::Tcp(address) => Box::new(without_delay(TcpStream::connect(address).await?)),
+            Self::Unix(path) => Box::new(UnixStream::connect(path).await?),
+        })
+    }
+}
+
+/// A head and a small body are written separately, and Nagle's algorithm would delay the second by 40 ms.
+fn without_delay(stream: TcpStream) -> TcpStream {
+    let _ = stream.set_nodelay(true);
+    stream
+}
+
+/// A bound [`Endpoint`].
+#[derive(Debug)]
+pub enum Listener {
+    /// On a TCP port.
+    Tcp(TcpListener),
+    /// On a Unix socket.
+    Unix(UnixListener),
+}
+
+impl Listener {
+    /// Serves the daemon's `routes` until it is dropped. Requests have no time limit: the store ends a write that stalls.
+    pub async fn serve(self, routes: Router) {
+        self.serve_limited(routes, MAX_CONNECTIONS, Duration::MAX).await;
+    }
+
+    async fn accept(&self) -> std::io::Result<Box<dyn Socket>> {
+        match self {
+            Self::Tcp(listener) => Ok(Box::new(without_delay(listener.accept().await?.0))),
+            Self::Unix(listener) => {
+                let (stream, _) = listener.accept().await?;
+                // Anyone could connect before the socket's mode was set.
+                let is_allowed =
+                    [0, rustix::process::geteuid().as_raw()].contains(&stream.peer_cred()?.uid());
+                if is_allowed { Ok(Box::new(stream)) } else { Err(ErrorKind::PermissionDenied.into()) }
+            }
+        }
+    }
+
+    /// Serves `service` to `max_connections` at once, until it is dropped. A request may take `within`.
+    pub async fn serve_limited(self, service: Router, max_connections: usize, within: Duration) {
+        let places = Arc::new(Semaphore::new(max_connections));
+        let mut served = JoinSet::new();
+        // It is never closed.
+        while let Ok(place) = places.clone().acquire_owned().await {
+            while served.try_join_next().is_some() {}
+            match self.accept().await {
+                Ok(stream) => {
+                    let service = service.clone();
+                    served.spawn(async move {
+                        serve_one(stream, service, within).await;
+                        drop(place);
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "a connection was not accepted");
+                    sleep(PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+async fn serve_one(stream: Box<dyn Socket>, service: Router, within: Duration) {
+    let answer = service_fn(move |request| respond(service.clone(), request, within));
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), answer);
+    if let Err(error) = served.await {
+        tracing::debug!(%error, "a connection ended");
+    }
+}
+
+async fn respond(
+    service: Router,
+    request: Request<Incoming>,
+    within: Duration,
+) -> Result<Response<Body>, Infallible> {
+    match timeout(within, service.oneshot(request)).await {
+        Ok(answer) => answer,
+        Err(_) => {
+            let mut late =
+                Response::new(Body::from("{\"error\":\"timeout\",\"reason\":\"the request took too long\"}"));
+            *late.status_mut() = StatusCode::REQUEST_TIMEOUT;
+            Ok(late)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    async fn serving() -> (std::net::SocketAddr, JoinSet<()>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        let echo = |body: axum::body::Bytes| async move { body };
+        let service = Router::new().route("/", axum::routing::post(echo));
+        let mut task = JoinSet::new();
+        task.spawn(Listener::Tcp(listener).serve_limited(service, 1024, REQUEST_TIMEOUT));
+        (at, task)
+    }
+
+    async fn told(at: std::net::SocketAddr, sent: &str) -> String {
+        let mut stream = TcpStream::connect(at).await.unwrap();
+        stream.write_all(sent.as_bytes()).await.unwrap();
+        let mut told = String::new();
+        timeout(Duration::from_secs(60), stream.read_to_string(&mut told)).await.unwrap().unwrap();
+        told
+    }
+
+    #[tokio::test]
+    async fn who_never_ends_a_head_or_a_body_is_given_up_and_others_are_served() {
+        let (at, _serving) = serving().await;
+        let head = "POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n";
+        let (half, whole) = (format!("{head}\r\nab"), format!("{head}\r\nabcd"));
+        let (slow, stuck, quick) = tokio::join!(told(at, head), told(at, &half), told(at, &whole),);
+        assert!(!slow.contains("200"), "{slow}");
+        assert!(stuck.starts_with("HTTP/1.1 408"), "{stuck}");
+        assert!(quick.starts_with("HTTP/1.1 200") && quick.ends_with("abcd"), "{quick}");
+    }
+}

@@ -1,0 +1,328 @@
+//! The retained checkpoints of a job, and how each request changes them. Pure.
+//!
+//! Every change writes the whole catalog as the next record of the job's slot. The record's bytes are those of the newest
+//! checkpoint, and its metadata lists the older ones to retain. So one write decides a put, a rollback or a deletion
+//! atomically, with every backend.
+
+use std::collections::BTreeMap;
+
+use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::JobName;
+use super::register::Versioned;
+use crate::Error;
+
+const CATALOG_KEY: &str = "catalog";
+
+/// Limit on each of: the newest, the best and the pinned checkpoints of a job. All must fit into a record's metadata.
+pub const MAX_RETAINED: usize = 50;
+
+/// Rounds are numbers that every JSON parser represents exactly.
+pub const MAX_ROUND: u64 = 1 << 53;
+
+/// Whether a lower or a higher metric is better.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Mode {
+    /// Lower is better, as for a loss.
+    #[default]
+    Min,
+    /// Higher is better, as for an accuracy.
+    Max,
+}
+
+/// Which checkpoints of a job are retained, beside the pinned ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct Retention {
+    /// How many of the newest, from 1 to 50.
+    pub last: usize,
+    /// How many of those with the best metric, from 0 to 50.
+    pub best: usize,
+    /// Which metric is the best.
+    pub mode: Mode,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Self { last: 2, best: 0, mode: Mode::Min }
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The bytes of a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    /// Identifies them in the chunk store.
+    pub digest: Digest,
+    /// Size in bytes; of a folder, that of all its files.
+    pub bytes: u64,
+    /// Whether they are a folder.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_folder: bool,
+}
+
+/// A retained checkpoint.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Stored {
+    /// The round, from 1.
+    pub round: u64,
+    /// The epoch in which it was last written.
+    pub epoch: Epoch,
+    /// Its bytes.
+    #[serde(flatten)]
+    pub content: Content,
+    /// What [`Retention::best`] ranks it by. It is finite.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub metric: Option<f64>,
+    /// Whether it is retained regardless of the [`Retention`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pinned: bool,
+    /// In the result of a put, the nodes that were known to hold it. Otherwise empty.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub holders: Vec<NodeId>,
+}
+
+/// A request that changes a catalog. Repeating one changes nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub enum Change {
+    /// Adds a checkpoint.
+    Put {
+        /// Its round, or `None` for the one after the newest.
+        round: Option<u64>,
+        /// Its bytes, which the requesting node must have pinned.
+        content: Content,
+        /// See [`Stored::metric`].
+        metric: Option<f64>,
+    },
+    /// Sets [`Stored::pinned`].
+    Pin {
+        /// The checkpoint's round.
+        round: u64,
+        /// The new value.
+        pinned: bool,
+    },
+    /// Replaces the retention, and applies it at once.
+    Retain(Retention),
+    /// Drops all checkpoints after a round, and ends the lease.
+    Rollback {
+        /// The round that becomes the newest.
+        round: u64,
+    },
+    /// Drops all checkpoints and the retention, and ends the lease.
+    Delete,
+}
+
+/// The retained checkpoints of a job.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Catalog {
+    /// The job.
+    pub job: JobName,
+    /// The round of the record in the store. It equals the newest round as long as there were only puts.
+    pub version: u64,
+    /// Which checkpoints it retains.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retention: Retention,
+    /// Newest first.
+    pub checkpoints: Vec<Stored>,
+}
+
+impl Versioned for Catalog {
+    fn of(record: &Record) -> Option<Self> {
+        serde_json::from_str(record.metadata.get(CATALOG_KEY)?).ok()
+    }
+
+    fn version(&self) -> u64 {
+        self.version
+    }
+
+    fn metadata(&self) -> Metadata {
+        let newest = self.newest().map(|newest| newest.content.digest);
+        let digests = self.checkpoints.iter().map(|stored| stored.content.digest);
+        let older: Vec<String> =
+            digests.filter(|digest| Some(*digest) != newest).map(|digest| digest.to_hex()).collect();
+        let Ok(catalog) = serde_json::to_string(self) else { unreachable!("plain data encodes") };
+        [(CATALOG_KEY.into(), catalog), (RETAIN_KEY.into(), older.join(","))].into()
+    }
+}
+
+impl Catalog {
+    pub(super) fn empty(job: JobName) -> Self {
+        Self { job, version: 0, retention: Retention::default(), checkpoints: Vec::new() }
+    }
+
+    /// The newest catalog of each job among `records`, which are oldest first, in the order of the jobs' names. Jobs
+    /// without checkpoints are left out.
+    pub fn all<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<Self> {
+        let newest: BTreeMap<_, _> = records.into_iter().map(|record| (record.id.slot, record)).collect();
+        let mut all: Vec<Self> = newest.into_values().filter_map(Self::of).collect();
+        all.retain(|catalog| !catalog.checkpoints.is_empty());
+        all.sort_by(|a, b| a.job.cmp(&b.job));
+        all
+    }
+
+    /// The checkpoint from which the job resumes.
+    #[must_use]
+    pub fn newest(&self) -> Option<&Stored> {
+        self.checkpoints.first()
+    }
+
+    /// The id in the store of a record of this catalog that was written in `epoch`.
+    #[must_use]
+    pub fn id(&self, epoch: Epoch) -> CheckpointId {
+        CheckpointId { slot: self.job.slot(), ..CheckpointId::of_round(self.version, epoch) }
+    }
+
+    fn position(&self, round: u64) -> Result<usize, Error> {
+        self.checkpoints
+            .iter()
+            .position(|stored| stored.round == round)
+            .ok_or_else(|| self.lacks(Some(round)))
+    }
+
+    /// The error for a checkpoint that is not retained; `None` stands for the newest.
+    pub(crate) fn lacks(&self, round: Option<u64>) -> Error {
+        let rounds: Vec<String> = self.checkpoints.iter().map(|stored| stored.round.to_string()).collect();
+        Error::NoCheckpoint(match round.filter(|_| !rounds.is_empty()) {
+            Some(round) => format!(
+                "job {} has no checkpoint of round {round}; it retains {}",
+                self.job,
+                rounds.join(", ")
+            ),
+            None => format!("job {} has no checkpoint yet", self.job),
+        })
+    }
+
+    /// The catalog after `change`, which the leader of `epoch` writes.
+    pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
+        let mut next = Self { version: self.version + 1, ..self.clone() };
+        match change {
+            Change::Put { round, content, metric } => {
+                let newest = self.newest().map_or(0, |newest| newest.round);
+                let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
+                let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
+                let round = round.unwrap_or(newest + u64::from(!is_repeat));
+                if !(1..=MAX_ROUND).contains(&round) {
+                    return Err(Error::Invalid(format!("round {round}: rounds count from 1 to {MAX_ROUND}")));
+                } else if metric.is_some_and(|metric| !metric.is_finite()) {
+                    return Err(Error::Invalid(
+                        "the metric must be a finite number; leave it out otherwise".into(),
+                    ));
+                } else if round == newest && has_same_bytes {
+                    // A checkpoint that a leader has inherited may be on that node only, so it is written again.
+                    next.checkpoints[0].epoch = epoch;
+                } else if round <= newest {
+                    return Err(Error::OldRound { newest });
+                } else {
+                    let stored = Stored { round, epoch, content, metric, pinned: false, holders: Vec::new() };
+                    next.checkpoints.insert(0, stored);
+                }
+                next.version = self.version + (round - newest);
+            }
+            Change::Pin { round, pinned } => {
+                next.checkpoints[self.position(round)?].pinned = pinned;
+                if next.checkpoints.iter().filter(|stored| stored.pinned).count() > MAX_RETAINED {
+                    return Err(Error::Invalid(format!(
+                        "a job has at most {MAX_RETAINED} pins; remove one first"
+                    )));
+                }
+            }
+            Change::Retain(retention) => {
+                if !(1..=MAX_RETAINED).contains(&retention.last) || retention.best > MAX_RETAINED {
+                    let limits =
+                        format!("last must be from 1 to {MAX_RETAINED}, and best from 0 to {MAX_RETAINED}");
+                    return Err(Error::Invalid(limits));
+                }
+                next.retention = retention;
+            }
+            Change::Rollback { round } => {
+                let mut dropped = next.checkpoints.drain(..self.position(round)?);
+                if let Some(Stored { round, .. }) = dropped.find(|stored| stored.pinned) {
+                    return Err(Error::Refused(format!(
+                        "the rollback would drop the pinned round {round}; unpin it first"
+                    )));
+                }
+            }
+            Change::Delete => (next.checkpoints, next.retention) = Default::default(),
+        }
+        next.discard_unretained();
+        Ok(next)
+    }
+
+    fn discard_unretained(&mut self) {
+        let Retention { last, best, mode } = self.retention;
+        let sign = if mode == Mode::Min { 1.0 } else { -1.0 };
+        let ranked = self.checkpoints.iter().filter_map(|stored| Some((sign * stored.metric?, stored.round)));
+        let mut ranked: Vec<(f64, u64)> = ranked.collect();
+        // The sort is stable, so the newer of two equal ones wins.
+        ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
+        ranked.truncate(best);
+        let mut age = 0;
+        self.checkpoints.retain(|stored| {
+            age += 1;
+            age <= last || stored.pinned || ranked.iter().any(|(_, round)| *round == stored.round)
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(round: u64, metric: f64) -> Change {
+        let content = Content { digest: Digest::of(&round.to_le_bytes()), bytes: u64::MAX, is_folder: true };
+        Change::Put { round: Some(round), content, metric: Some(metric) }
+    }
+
+    fn after(changes: impl IntoIterator<Item = Change>) -> Result<Catalog, Error> {
+        let epoch = Epoch { counter: u64::MAX, node: NodeId(u64::MAX) };
+        changes
+            .into_iter()
+            .try_fold(Catalog::empty("a".parse().unwrap()), |catalog, change| catalog.apply(change, epoch))
+    }
+
+    fn rounds(changes: impl IntoIterator<Item = Change>) -> Vec<u64> {
+        after(changes).unwrap().checkpoints.iter().map(|stored| stored.round).collect()
+    }
+
+    #[test]
+    fn the_newest_the_best_and_the_pinned_are_retained() {
+        let run = |mode| {
+            let pin = Change::Pin { round: 1, pinned: true };
+            let retain = Change::Retain(Retention { last: 1, best: 1, mode });
+            rounds([retain, put(1, 0.5), pin, put(2, 0.1), put(3, 0.9), put(4, 0.4), put(5, 0.4)])
+        };
+        assert_eq!((run(Mode::Min), run(Mode::Max)), (vec![5, 2, 1], vec![5, 3, 1]));
+        assert_eq!(rounds([put(1, 0.0), put(2, 0.0), put(3, 0.0), put(3, 0.0)]), [3, 2]);
+    }
+
+    #[test]
+    fn rounds_may_repeat_after_a_rollback_but_versions_only_grow() {
+        let rolled_back = [put(4, 0.0), put(9, 0.0), Change::Rollback { round: 4 }, put(5, 0.0)];
+        assert_eq!((rounds(rolled_back), after(rolled_back).unwrap().version), (vec![5, 4], 11));
+        assert!(matches!(after([put(4, 0.0), Change::Rollback { round: 3 }]), Err(Error::NoCheckpoint(_))));
+        let pinned =
+            [put(1, 0.0), put(2, 0.0), Change::Pin { round: 2, pinned: true }, Change::Rollback { round: 1 }];
+        assert!(matches!(after(pinned), Err(Error::Refused(_))));
+    }
+
+    #[test]
+    fn the_largest_catalog_fits_into_a_record() {
+        let most = MAX_RETAINED as u64;
+        let mut changes =
+            vec![Change::Retain(Retention { last: MAX_RETAINED, best: MAX_RETAINED, mode: Mode::Min })];
+        for (index, round) in (0..3 * most).zip(MAX_ROUND - 3 * most..) {
+            changes.push(put(round, if index / most == 1 { -f64::MAX } else { f64::MAX }));
+            changes.extend((index < most).then_some(Change::Pin { round, pinned: true }));
+        }
+        let catalog = after(changes).unwrap();
+        let bytes: usize = catalog.metadata().iter().map(|(key, value)| key.len() + value.len()).sum();
+        assert_eq!(catalog.checkpoints.len(), 3 * MAX_RETAINED);
+        assert!(bytes as u64 <= replication::checkpoint::MAX_METADATA_BYTES, "{bytes}");
+    }
+}

@@ -1,0 +1,259 @@
+//! What the leader does for all jobs, during one epoch.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::{Confirmation, Epoch, Node, NodeId, PinnedBlob, Slot, StoreError};
+use tokio::time::{Instant, timeout};
+
+use super::catalog::{Catalog, Change};
+use super::lease::{Claim, Claims, Holder, Lease, LeaseState, Status};
+use super::register::Register;
+use super::{JobName, Observer, Use, fetch};
+use crate::{Error, lock};
+
+/// How long the answer to a host's claims waits for a grant. It must not delay the renewal of that host's other leases.
+const GRANT_WAIT: Duration = Duration::from_millis(250);
+/// A lease outlasts at least this many round trips to its holder.
+const MIN_LEASE_ROUND_TRIPS: u32 = 6;
+/// How often a change is decided anew because a write of an earlier leader has become known.
+const MAX_ATTEMPTS: usize = 3;
+
+struct Job {
+    catalog: Register<Catalog>,
+    lease: Register<Lease>,
+}
+
+pub(super) struct Leader {
+    node: Node,
+    pub(super) epoch: Epoch,
+    since: Instant,
+    lease_timeout: Duration,
+    observer: Observer,
+    jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
+    /// The last report of each host, and when it arrived.
+    hosts: Mutex<BTreeMap<NodeId, (Claims, Instant)>>,
+}
+
+impl Leader {
+    pub(super) fn new(node: Node, epoch: Epoch, lease_timeout: Duration, observer: Observer) -> Self {
+        let (jobs, hosts) = Default::default();
+        Self { node, epoch, since: Instant::now(), lease_timeout, observer, jobs, hosts }
+    }
+
+    fn job(&self, name: &JobName) -> Arc<Job> {
+        let new = || {
+            let (store, epoch) = (&self.node.store, self.epoch);
+            let catalog = Register::new(store.clone(), name.slot(), epoch, Catalog::empty(name.clone()));
+            let lease =
+                Register::new(store.clone(), Slot::named(&format!("{name}/lease")), epoch, Lease::default());
+            Arc::new(Job { catalog, lease })
+        };
+        lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
+    }
+
+    async fn empty_blob(&self) -> Result<PinnedBlob, Error> {
+        Ok(self.node.store.blobs().upload_file().finish().await?)
+    }
+
+    /// The catalog of every job that has a checkpoint.
+    pub(super) async fn list(&self) -> Result<Vec<Catalog>, Error> {
+        let mut all = Catalog::all(&self.node.store.list().await?);
+        for catalog in &mut all {
+            let known = lock(&self.jobs).get(&catalog.job).and_then(|job| job.catalog.known());
+            *catalog = known.unwrap_or_else(|| catalog.clone());
+        }
+        all.retain(|catalog| catalog.newest().is_some());
+        Ok(all)
+    }
+
+    /// The current catalog of a job. With the `token` of a lease, also after every write of its earlier holders.
+    pub(super) async fn catalog(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        token: Option<u64>,
+    ) -> Result<Catalog, Error> {
+        let job = self.job(name);
+        let catalog = match token {
+            Some(_) => {
+                self.authorize(&job, from, token).await?;
+                job.catalog.writer().await.read().await?
+            }
+            None => job.catalog.read().await?,
+        };
+        self.node.store.confirm(self.epoch, Confirmation::Index).await?;
+        Ok(catalog)
+    }
+
+    async fn authorize(&self, job: &Job, from: NodeId, token: Option<u64>) -> Result<(), Error> {
+        let lease = job.lease.read().await?;
+        match (token, lease.holder()) {
+            (Some(token), _) if !lease.is_held_by(from, token) => Err(Error::LeaseLost),
+            (None, Some(holder)) if self.is_alive(holder) => Err(Error::Leased { holder: holder.node }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Applies a change that `from` has requested. Returns the new catalog, with the holders of its newest checkpoint.
+    pub(super) async fn change(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        token: Option<u64>,
+        change: Change,
+    ) -> Result<Catalog, Error> {
+        let (job, begun) = (self.job(name), Instant::now());
+        // Before the job is locked, so that a sender that dies midway does not hold up its successor.
+        let _uploaded = match change {
+            Change::Put { content, .. } => {
+                self.authorize(&job, from, token).await?;
+                Some(fetch(&self.node, name, content, &[from]).await?)
+            }
+            _ => None,
+        };
+        let mut writer = job.catalog.writer().await;
+        let mut attempts = 1..=MAX_ATTEMPTS;
+        let (mut catalog, receipt) = loop {
+            // A deletion must get past a write that cannot complete, for example on full disks.
+            let current = match writer.unsettled().filter(|_| change == Change::Delete) {
+                Some(unsettled) => unsettled,
+                None => writer.read().await?,
+            };
+            let next = current.apply(change, self.epoch)?;
+            if change == Change::Delete && current.version == 0 {
+                return self.revoke(&job).await.map(|()| current);
+            }
+            let blob = match next.newest() {
+                Some(newest) => fetch(&self.node, name, newest.content, &[]).await?,
+                None => self.empty_blob().await?,
+            };
+            match change {
+                Change::Put { .. } => self.authorize(&job, from, token).await?,
+                Change::Rollback { .. } | Change::Delete => self.revoke(&job).await?,
+                Change::Pin { .. } | Change::Retain(_) => {}
+            }
+            if let Some(receipt) = writer.receipt().filter(|_| next.version == current.version) {
+                break (current, receipt.clone());
+            }
+            match writer.write(next.clone(), blob).await {
+                Err(StoreError::Superseded { .. }) if attempts.next().is_some() => {}
+                written => {
+                    let receipt = written?;
+                    self.report(change, &next, &receipt, begun.elapsed());
+                    break (next, receipt);
+                }
+            }
+        };
+        if let Some(newest) = catalog.checkpoints.first_mut() {
+            newest.holders = receipt.holders;
+        }
+        Ok(catalog)
+    }
+
+    fn report(&self, change: Change, catalog: &Catalog, receipt: &replication::Receipt, took: Duration) {
+        let job = catalog.job.clone();
+        match (change, catalog.newest()) {
+            (Change::Put { .. }, Some(stored)) => {
+                let (bytes, put_ns) =
+                    (stored.content.bytes, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
+                let (round, nodes) = (stored.round, receipt.holders.len());
+                tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes, "stored");
+                (self.observer)(Use::Put { job, receipt: receipt.clone(), bytes, put_ns });
+            }
+            (Change::Rollback { round }, _) => tracing::info!(%job, round, "rolled back"),
+            (Change::Delete, _) => tracing::info!(%job, "deleted"),
+            _ => {}
+        }
+    }
+
+    /// Ends the lease, and lets a finished job run again.
+    async fn revoke(&self, job: &Job) -> Result<(), Error> {
+        let mut writer = job.lease.writer().await;
+        let lease = writer.read().await?;
+        if lease.status != Status::Free {
+            writer.write(lease.next(Status::Free), self.empty_blob().await?).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn finish(&self, from: NodeId, name: &JobName, token: u64) -> Result<(), Error> {
+        let job = self.job(name);
+        let mut writer = job.lease.writer().await;
+        let lease = writer.read().await?;
+        if lease.is_held_by(from, token) {
+            writer.write(lease.next(Status::Finished), self.empty_blob().await?).await?;
+            tracing::info!(job = %name, "finished");
+        } else if lease.status != Status::Finished {
+            return Err(Error::LeaseLost);
+        }
+        Ok(())
+    }
+
+    /// Whether the trainer that was granted a lease still wants it.
+    fn is_alive(&self, holder: Holder) -> bool {
+        let transport = &self.node.planes.learning;
+        let round_trip = transport.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
+        let limit = self
+            .lease_timeout
+            .max(MIN_LEASE_ROUND_TRIPS * round_trip.map_or(Duration::ZERO, |(_, time)| time));
+        match lock(&self.hosts).get(&holder.node) {
+            Some((report, at)) => {
+                at.elapsed() < limit && report.claims.iter().any(|claim| claim.id == holder.claim)
+            }
+            // A host reports as soon as it learns of a new leader, and has had the election's time to be heard.
+            None => self.since.elapsed() < limit / 2,
+        }
+    }
+
+    /// Renews or grants the leases that a host claims. Returns the state of each claim that is decided.
+    pub(super) async fn claims(self: Arc<Self>, from: NodeId, report: Claims) -> BTreeMap<u64, LeaseState> {
+        {
+            let mut hosts = lock(&self.hosts);
+            let is_newer = |(known, _): &(Claims, _)| {
+                known.process == report.process && known.sequence > report.sequence
+            };
+            if hosts.get(&from).is_some_and(is_newer) {
+                return BTreeMap::new();
+            }
+            hosts.insert(from, (report.clone(), Instant::now()));
+        }
+        let decide = |claim: Claim| {
+            let (leader, id) = (self.clone(), claim.id);
+            async move {
+                let state = match leader.known_answer(from, &claim) {
+                    Some(state) => state,
+                    // A grant continues after the timeout, and the next report finds it.
+                    None => {
+                        timeout(GRANT_WAIT, tokio::spawn(leader.grant(from, claim))).await.ok()?.ok()??
+                    }
+                };
+                Some((id, state))
+            }
+        };
+        join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect()
+    }
+
+    fn known_answer(&self, from: NodeId, claim: &Claim) -> Option<LeaseState> {
+        let job = self.job(&claim.job);
+        let lease = job.lease.known().filter(|_| job.lease.is_settled())?;
+        lease.answer(from, claim, self.epoch, |holder| self.is_alive(holder))
+    }
+
+    /// `None` if the outcome is not known yet.
+    async fn grant(self: Arc<Self>, from: NodeId, claim: Claim) -> Option<LeaseState> {
+        let job = self.job(&claim.job);
+        // Without a quorum, reports must not queue up behind a write.
+        let mut writer = job.lease.try_writer()?;
+        let lease = writer.read().await.ok()?;
+        if let Some(state) = lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder)) {
+            return Some(state);
+        }
+        let granted = lease.next(Status::Granted(Holder { node: from, claim: claim.id }, self.epoch));
+        writer.write(granted, self.empty_blob().await.ok()?).await.ok()?;
+        tracing::info!(job = %claim.job, node = %from, token = granted.token, "lease granted");
+        Some(LeaseState::Held { token: granted.token })
+    }
+}

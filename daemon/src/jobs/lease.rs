@@ -1,0 +1,141 @@
+//! Who may write a job's checkpoints. Pure.
+//!
+//! A trainer *claims* a job at its own daemon, which reports all its claims to the leader several times a second. The leader
+//! grants the lease by writing a record whose version is the fencing token. So a lease survives a failover, and safety does
+//! not depend on clocks: a timeout only decides when the next claim is granted.
+
+use replication::{Epoch, Metadata, NodeId, RETAIN_KEY, Record};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::JobName;
+use super::register::Versioned;
+
+const LEASE_KEY: &str = "lease";
+
+/// What has become of a claim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum LeaseState {
+    /// Another trainer holds the lease, or there is no leader.
+    Waiting,
+    /// This trainer holds the lease.
+    Held {
+        /// The fencing token. It is greater than that of every earlier lease of the job.
+        token: u64,
+    },
+    /// The lease has ended.
+    Lost {
+        /// Why it has.
+        reason: String,
+    },
+    /// The job is finished.
+    Finished,
+}
+
+impl LeaseState {
+    /// Whether the state never changes again.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        matches!(self, Self::Lost { .. } | Self::Finished)
+    }
+}
+
+/// A trainer's wish to hold a lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Claim {
+    /// Unique on its host, also across restarts.
+    pub(super) id: u64,
+    pub(super) job: JobName,
+    /// The token, once the trainer has been told.
+    pub(super) token: Option<u64>,
+}
+
+/// All claims of one host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Claims {
+    /// Identifies the daemon's process.
+    pub(super) process: u64,
+    /// Orders the reports of that process.
+    pub(super) sequence: u64,
+    pub(super) claims: Vec<Claim>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Holder {
+    pub(super) node: NodeId,
+    pub(super) claim: u64,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Status {
+    #[default]
+    Free,
+    /// Granted by the leader of this epoch. The holder may have gone since.
+    Granted(Holder, Epoch),
+    Finished,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lease {
+    pub(super) token: u64,
+    pub(super) status: Status,
+}
+
+impl Versioned for Lease {
+    fn of(record: &Record) -> Option<Self> {
+        serde_json::from_str(record.metadata.get(LEASE_KEY)?).ok()
+    }
+
+    fn version(&self) -> u64 {
+        self.token
+    }
+
+    fn metadata(&self) -> Metadata {
+        let Ok(lease) = serde_json::to_string(self) else { unreachable!("plain data encodes") };
+        [(LEASE_KEY.into(), lease), (RETAIN_KEY.into(), String::new())].into()
+    }
+}
+
+impl Lease {
+    pub(super) fn next(self, status: Status) -> Self {
+        Self { token: self.token + 1, status }
+    }
+
+    pub(super) fn holder(self) -> Option<Holder> {
+        match self.status {
+            Status::Granted(holder, _) => Some(holder),
+            Status::Free | Status::Finished => None,
+        }
+    }
+
+    pub(super) fn is_held_by(self, node: NodeId, token: u64) -> bool {
+        self.token == token && self.holder().is_some_and(|holder| holder.node == node)
+    }
+
+    /// What the leader of `epoch` answers to the `claim` of `node`; `None` if it has to grant the lease first.
+    pub(super) fn answer(
+        self,
+        node: NodeId,
+        claim: &Claim,
+        epoch: Epoch,
+        is_alive: impl Fn(Holder) -> bool,
+    ) -> Option<LeaseState> {
+        let (claimant, held) = (Holder { node, claim: claim.id }, LeaseState::Held { token: self.token });
+        let lost = |reason: String| Some(LeaseState::Lost { reason });
+        match (self.status, claim.token) {
+            (Status::Finished, _) => Some(LeaseState::Finished),
+            (_, Some(token)) if self.is_held_by(node, token) => Some(held),
+            (Status::Granted(holder, _), Some(_)) => {
+                lost(format!("it was revoked or has expired, and is now held on node {}", holder.node))
+            }
+            (Status::Free, Some(_)) => lost("the job was rolled back or deleted".into()),
+            // A grant of an earlier leader may never have been acknowledged.
+            (Status::Granted(holder, granted), None) if holder == claimant => {
+                (granted == epoch).then_some(held)
+            }
+            (Status::Granted(holder, _), None) => is_alive(holder).then_some(LeaseState::Waiting),
+            (Status::Free, None) => None,
+        }
+    }
+}

@@ -1,0 +1,496 @@
+//! Checkpoints and leases of training jobs, by name. A trainer may run on any host: its daemon forwards to the leader.
+//!
+//! ```text
+//!   trainer -- HTTP --> Jobs -- request --> Jobs of the leader --> Leader --> Register --> CheckpointStore
+//!                        '--- chunks, pulled by the leader ---------'
+//! ```
+//!
+//! ```text
+//!   catalog   a job's retained checkpoints (pure)       lease      who may write them (pure)
+//!   leader    carries both out, during one epoch        claims     the trainers of this host
+//!   register  one value in one slot of the store       readiness  whether the store is open yet
+//! ```
+
+mod catalog;
+mod claims;
+mod leader;
+mod lease;
+mod name;
+mod readiness;
+mod register;
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use replication::transport::{Frame, Handler, Refusal};
+use replication::{
+    AnyStore, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, Held, Node, NodeId, PinnedBlob, Query,
+    Receipt, Record,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+pub use self::catalog::{Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, Retention, Stored};
+use self::claims::LocalClaims;
+pub(crate) use self::claims::NO_PROGRESS;
+pub use self::claims::{Activity, LeaseClaim};
+use self::leader::Leader;
+use self::lease::Claims;
+pub use self::lease::LeaseState;
+pub use self::name::{JobName, MAX_NAME_BYTES};
+pub use self::readiness::Readiness;
+use self::register::Versioned as _;
+use crate::rpc::{self, Reply, reply};
+use crate::{Error, lock};
+
+/// The tag of the requests that [`Jobs`] handles, on the learning plane.
+pub const REQUEST_TAG: u8 = 0x71;
+/// How long a node tries to become the leader.
+pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after the leader did not transfer leadership.
+const LEAD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How often a host reports its claims. It adds to the time until a standby takes over.
+const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a report may go unanswered before the next one is sent.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What a job did with the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Use {
+    /// A trainer on the leader read the newest checkpoint.
+    Resumed {
+        /// The job.
+        job: JobName,
+        /// The checkpoint; `None` if the job has none.
+        from: Option<(CheckpointId, Digest)>,
+    },
+    /// This node, as the leader, acknowledged a checkpoint.
+    Put {
+        /// The job.
+        job: JobName,
+        /// The store's receipt.
+        receipt: Receipt,
+        /// Size of the checkpoint.
+        bytes: u64,
+        /// From the request's arrival at the leader to the receipt.
+        put_ns: u64,
+    },
+}
+
+/// Receives what jobs do. It must not block.
+pub type Observer = Arc<dyn Fn(Use) + Send + Sync>;
+
+/// The right to write a checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fence {
+    /// The token of a lease that a trainer of this host holds.
+    Lease(u64),
+    /// This node leads in this epoch, and no trainer holds the lease.
+    Epoch(Epoch),
+    /// No trainer holds the lease.
+    Unleased,
+}
+
+/// A request to the leader.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+enum Request {
+    /// Transfer leadership to the sender.
+    Lead,
+    List,
+    Catalog {
+        job: JobName,
+        token: Option<u64>,
+    },
+    Change {
+        job: JobName,
+        token: Option<u64>,
+        change: Change,
+    },
+    Claims(Claims),
+    Finish {
+        job: JobName,
+        token: u64,
+    },
+}
+
+/// The newest checkpoint of any job whose bytes are on the node of `store`, for tools that follow a single job.
+#[must_use]
+pub fn held(store: &dyn CheckpointStore) -> Option<Held> {
+    let is_checkpoint = |catalog: Catalog| !catalog.job.is_auxiliary() && catalog.newest().is_some();
+    let records = store.known().into_iter();
+    let held =
+        records.filter(|record| store.holds(record.digest) && Catalog::of(record).is_some_and(is_checkpoint));
+    held.map(|record| Held { id: record.id, digest: record.digest }).max_by_key(|held| held.id)
+}
+
+/// The bytes of a checkpoint of `job`: local ones, or pulled from `holders`. Without holders, every peer is asked.
+async fn fetch(
+    node: &Node,
+    job: &JobName,
+    content: Content,
+    holders: &[NodeId],
+) -> Result<PinnedBlob, Error> {
+    let Content { digest, bytes, .. } = content;
+    if let Some(blob) = node.store.blobs().get(digest) {
+        return Ok(blob);
+    }
+    let peers = node.planes.replication.connected().borrow().clone();
+    // The store may be receiving them already, and knows best who has them.
+    let known = node.store.known().into_iter().rfind(|record| record.digest == digest && holders.is_empty());
+    if let Some(known) = known
+        && let Some(checkpoint) = node.store.open(Query::Named(known.id)).await?
+    {
+        return Ok(checkpoint.into_parts().1);
+    }
+    // The slot selects the base for compression. With round 0, the next record of the job ends the staging of the bytes.
+    let id = Catalog::empty(job.clone()).id(Epoch::default());
+    let record = Record { id, digest, bytes, metadata: Default::default() };
+    Ok(node.fetch(&record, if holders.is_empty() { &peers } else { holders }).await?)
+}
+
+/// The jobs of a cluster, as one of its nodes serves them. Pass it the requests with [`REQUEST_TAG`], and run
+/// [`maintain_leases`](Self::maintain_leases).
+pub struct Jobs {
+    node: Node,
+    lease_timeout: Duration,
+    observer: Observer,
+    claims: Arc<LocalClaims>,
+    leader: Mutex<Option<Arc<Leader>>>,
+}
+
+impl std::fmt::Debug for Jobs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Jobs").field("node", &self.node.id()).finish_non_exhaustive()
+    }
+}
+
+impl Jobs {
+    /// The jobs on `node`. The lease of a host that is silent for `lease_timeout` goes to another trainer. `nonce` must differ
+    /// widely between starts of the node.
+    #[must_use]
+    pub fn new(node: Node, lease_timeout: Duration, nonce: u64, observer: Observer) -> Self {
+        Self {
+            node,
+            lease_timeout,
+            observer,
+            claims: Arc::new(LocalClaims::new(nonce)),
+            leader: Mutex::default(),
+        }
+    }
+
+    /// The node's replica of the store.
+    #[must_use]
+    pub fn store(&self) -> &AnyStore {
+        &self.node.store
+    }
+
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    pub(crate) fn connected(&self) -> watch::Receiver<Vec<NodeId>> {
+        self.node.planes.replication.connected()
+    }
+
+    /// Whether `epoch` is one of this node.
+    #[must_use]
+    pub fn leads_in(&self, epoch: Option<Epoch>) -> bool {
+        epoch.is_some_and(|epoch| epoch.node == self.node.id())
+    }
+
+    /// The current epoch. It is `None` also if this node would lead but is cut off: the others may follow another leader, of
+    /// which its store has not heard.
+    #[must_use]
+    pub fn leader(&self) -> Option<Epoch> {
+        let current = *self.store().aggregator().borrow();
+        current.filter(|epoch| epoch.node != self.node.id() || self.reaches_quorum())
+    }
+
+    /// How many nodes it takes to acknowledge a write.
+    pub(crate) fn quorum(&self) -> usize {
+        let guarantees = self.store().guarantees();
+        let needed = match guarantees.acknowledged {
+            Guarantee::LocalMemory | Guarantee::LocalDisk => 1,
+            Guarantee::Majority { of } => of - guarantees.tolerated_losses,
+            Guarantee::Holders { holders } => holders,
+        };
+        needed as usize
+    }
+
+    fn reaches_quorum(&self) -> bool {
+        let candidates = self.store().candidates();
+        self.connected().borrow().iter().filter(|node| candidates.contains(node)).count() + 1 >= self.quorum()
+    }
+
+    /// The epoch in which this node leads now, as far as its store knows.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`]; [`Error::Unavailable`] while there is no leader.
+    pub fn own_epoch(&self) -> Result<Epoch, Error> {
+        match *self.store().aggregator().borrow() {
+            Some(epoch) if epoch.node == self.node.id() => Ok(epoch),
+            None => Err(Error::Unavailable("no node leads".into())),
+            current => Err(Error::NotLeader { current }),
+        }
+    }
+
+    fn as_leader(&self) -> Result<Arc<Leader>, Error> {
+        let mut leader = lock(&self.leader);
+        let epoch = self.own_epoch().inspect_err(|_| *leader = None)?;
+        leader.take_if(|leader| leader.epoch != epoch);
+        let new =
+            || Arc::new(Leader::new(self.node.clone(), epoch, self.lease_timeout, self.observer.clone()));
+        Ok(leader.get_or_insert_with(new).clone())
+    }
+
+    fn as_leader_of(&self, epoch: Epoch) -> Result<Arc<Leader>, Error> {
+        let leader = self.as_leader()?;
+        if leader.epoch == epoch { Ok(leader) } else { Err(Error::NotLeader { current: Some(leader.epoch) }) }
+    }
+
+    async fn answer(&self, from: NodeId, request: Request) -> Reply {
+        let leader = self.as_leader().map_err(|_| Error::NotLeader { current: self.leader() })?;
+        match request {
+            Request::Lead => reply(self.step_down(Some(from)).await?),
+            Request::List => reply(leader.list().await?),
+            Request::Catalog { job, token } => reply(leader.catalog(from, &job, token).await?),
+            Request::Change { job, token, change } => reply(leader.change(from, &job, token, change).await?),
+            Request::Claims(claims) => reply(leader.claims(from, claims).await),
+            Request::Finish { job, token } => reply(leader.finish(from, &job, token).await?),
+        }
+    }
+
+    async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
+        let local = || Box::pin(self.answer(self.node.id(), request.clone()));
+        rpc::typed(rpc::call_leader(&self.node, rpc::encode(REQUEST_TAG, &request), local).await)
+    }
+
+    /// Asks the leader once; `None` if another node leads and does not answer, or none leads.
+    async fn try_call<T: DeserializeOwned>(&self, request: Request) -> Option<Result<T, Error>> {
+        let mut epochs = self.store().aggregator();
+        let epoch = self.leader()?;
+        if epoch.node == self.node.id() {
+            return Some(rpc::typed(Box::pin(self.answer(epoch.node, request)).await));
+        }
+        let sent = rpc::send(&*self.node.planes.learning, epoch.node, rpc::encode(REQUEST_TAG, &request));
+        tokio::select! {
+            biased;
+            reply = sent => rpc::typed(reply.ok()?).ok().map(Ok),
+            _ = epochs.wait_for(|now| *now != Some(epoch)) => None,
+        }
+    }
+
+    /// Claims the lease of `job`. With a `progress_timeout`, the lease ends after that long without an [`Activity`].
+    #[must_use]
+    pub fn claim(&self, job: JobName, progress_timeout: Option<Duration>) -> LeaseClaim {
+        self.claims.add(job, progress_timeout)
+    }
+
+    /// Checks `fence` as far as this node can, before a long transfer. Keep the result until the request ends.
+    ///
+    /// # Errors
+    /// [`Error::LeaseLost`], or as [`own_epoch`](Self::own_epoch).
+    pub fn begin(&self, job: &JobName, fence: Fence) -> Result<Option<Activity>, Error> {
+        match fence {
+            Fence::Lease(token) => self.claims.activity(job, token).map(Some),
+            Fence::Epoch(epoch) => self.as_leader_of(epoch).map(|_| None),
+            Fence::Unleased => Ok(None),
+        }
+    }
+
+    /// Marks `job` as finished, and ends its lease. It cannot be claimed until it is rolled back or deleted.
+    ///
+    /// # Errors
+    /// [`Error::LeaseLost`] or [`Error::Unavailable`].
+    pub async fn finish(&self, job: &JobName, token: u64) -> Result<(), Error> {
+        self.call(Request::Finish { job: job.clone(), token }).await
+    }
+
+    /// Reports this host's claims to the leader. A host without claims reports only to a new leader.
+    pub async fn maintain_leases(&self) -> Infallible {
+        let mut epochs = self.store().aggregator();
+        loop {
+            epochs.mark_unchanged();
+            // Starts the clock of a new leader, and frees what a former one has pinned.
+            let _ = self.as_leader();
+            let report = self.claims.report();
+            let mut is_idle = false;
+            let has_claims = !report.claims.is_empty();
+            let asked = self.try_call::<BTreeMap<u64, LeaseState>>(Request::Claims(report));
+            if let Ok(Some(Ok(answers))) = timeout(CLAIM_TIMEOUT, asked).await {
+                self.claims.update(answers);
+                is_idle = !has_claims;
+            }
+            tokio::select! {
+                biased;
+                () = self.claims.changed.notified() => {}
+                Ok(()) = epochs.changed() => {}
+                () = sleep(CLAIM_INTERVAL), if !is_idle => {}
+            }
+        }
+    }
+
+    /// Like [`commit`](Self::commit), for a file in memory.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn put(&self, job: &JobName, round: u64, fence: Fence, bytes: Bytes) -> Result<Stored, Error> {
+        let _activity = self.begin(job, fence)?;
+        let mut upload = self.store().blobs().upload_file();
+        upload.write(&bytes).await?;
+        self.commit(job, Some(round), fence, &upload.finish().await?, None).await
+    }
+
+    /// Stores a file or folder from this node's [chunk store](CheckpointStore::blobs); see [`Change::Put`]. Returns when the
+    /// store's guarantee holds.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn commit(
+        &self,
+        job: &JobName,
+        round: Option<u64>,
+        fence: Fence,
+        blob: &PinnedBlob,
+        metric: Option<f64>,
+    ) -> Result<Stored, Error> {
+        let content =
+            Content { digest: blob.digest(), bytes: blob.size(), is_folder: blob.files().is_some() };
+        let change = Change::Put { round, content, metric };
+        let catalog = match fence {
+            Fence::Epoch(epoch) => {
+                Box::pin(self.as_leader_of(epoch)?.change(epoch.node, job, None, change)).await?
+            }
+            Fence::Lease(token) => {
+                self.call(Request::Change { job: job.clone(), token: Some(token), change }).await?
+            }
+            Fence::Unleased => self.change(job, change).await?,
+        };
+        catalog.newest().cloned().ok_or_else(|| catalog.lacks(round))
+    }
+
+    /// Applies `change` without a lease, and returns the new catalog.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn change(&self, job: &JobName, change: Change) -> Result<Catalog, Error> {
+        self.call(Request::Change { job: job.clone(), token: None, change }).await
+    }
+
+    /// The retained checkpoints of `job`. With the `token` of a lease they are current. Without, they may be out of date if
+    /// the leader does not answer.
+    ///
+    /// # Errors
+    /// [`Error::LeaseLost`]; [`Error::Unavailable`], also if this node cannot tell that the job has no checkpoint.
+    pub async fn catalog(&self, job: &JobName, token: Option<u64>) -> Result<Catalog, Error> {
+        let request = Request::Catalog { job: job.clone(), token };
+        if token.is_some() {
+            return self.call(request).await;
+        }
+        match self.try_call(request).await {
+            Some(catalog) => catalog,
+            None => self.local_catalog(job).await,
+        }
+    }
+
+    /// The retained checkpoints of `job` in this node's replica, which may be out of date.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if it has none: that answer would make the job start again.
+    pub async fn local_catalog(&self, job: &JobName) -> Result<Catalog, Error> {
+        if let Ok(leader) = self.as_leader() {
+            let catalog = leader.catalog(self.node.id(), job, None).await?;
+            if catalog.newest().is_some() {
+                return Ok(catalog);
+            }
+        } else if let Some(newest) = self.store().open(Query::Newest(job.slot())).await?
+            && let Some(catalog) = Catalog::of(newest.record()).filter(|catalog| catalog.newest().is_some())
+        {
+            return Ok(catalog);
+        }
+        Err(Error::Unavailable("this node has no checkpoint of the job, and reaches no leader".into()))
+    }
+
+    /// The checkpoint of `round`, or the newest one, with its bytes; see [`catalog`](Self::catalog).
+    ///
+    /// # Errors
+    /// As [`catalog`](Self::catalog), and [`Error::NoCheckpoint`].
+    pub async fn open(
+        &self,
+        job: &JobName,
+        round: Option<u64>,
+        token: Option<u64>,
+    ) -> Result<(Stored, PinnedBlob), Error> {
+        let catalog = self.catalog(job, token).await?;
+        let found = catalog.checkpoints.iter().find(|stored| round.is_none_or(|round| stored.round == round));
+        let blob = match found {
+            Some(stored) => Some(fetch(&self.node, job, stored.content, &[]).await?),
+            None => None,
+        };
+        if round.is_none() && self.own_epoch().is_ok() {
+            let from = found.map(|stored| (catalog.id(stored.epoch), stored.content.digest));
+            (self.observer)(Use::Resumed { job: job.clone(), from });
+        }
+        found.cloned().zip(blob).ok_or_else(|| catalog.lacks(round))
+    }
+
+    /// The catalog of every job that has a checkpoint, in the order of their names. They may be out of date if the leader does
+    /// not answer.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`].
+    pub async fn list(&self) -> Result<Vec<Catalog>, Error> {
+        match self.try_call(Request::List).await {
+            Some(all) => all,
+            None => Some(Catalog::all(&self.store().list().await?)).filter(|all| !all.is_empty()).ok_or_else(
+                || Error::Unavailable("this node has no checkpoints, and reaches no leader".into()),
+            ),
+        }
+    }
+
+    /// Makes this node the leader. Returns the epoch once it is current.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] after [`LEAD_TIMEOUT`].
+    pub async fn lead(&self) -> Result<Epoch, Error> {
+        let leading = async {
+            let mut epochs = self.store().aggregator();
+            loop {
+                epochs.mark_unchanged();
+                match self.leader() {
+                    Some(epoch) if epoch.node == self.node.id() => return epoch,
+                    _ => drop(self.try_call::<Epoch>(Request::Lead).await),
+                }
+                tokio::select! {
+                    biased;
+                    Ok(()) = epochs.changed() => {}
+                    () = sleep(LEAD_RETRY_INTERVAL) => {}
+                }
+            }
+        };
+        let late =
+            |_| Error::Unavailable(format!("this node did not become the leader within {LEAD_TIMEOUT:?}"));
+        timeout(LEAD_TIMEOUT, leading).await.map_err(late)
+    }
+
+    /// Transfers leadership, to `to` or to a suitable node. Returns the new epoch.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] or [`Error::Unavailable`].
+    pub async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, Error> {
+        Ok(self.store().step_down(to).await?)
+    }
+}
+
+#[async_trait]
+impl Handler for Jobs {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        Ok(rpc::encode(REQUEST_TAG, &self.answer(from, rpc::decode(request)?).await))
+    }
+}

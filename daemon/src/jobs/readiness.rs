@@ -1,0 +1,42 @@
+//! Whether a node serves jobs yet.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::Jobs;
+use crate::Error;
+
+/// The jobs of a node once its store is open, and until then what it waits for. Clones share the state.
+#[derive(Debug, Clone)]
+pub struct Readiness(watch::Sender<Result<Arc<Jobs>, String>>);
+
+impl Default for Readiness {
+    fn default() -> Self {
+        Self(watch::Sender::new(Err("the node is starting".into())))
+    }
+}
+
+impl Readiness {
+    /// Serves `jobs` from now on.
+    pub fn open(&self, jobs: Arc<Jobs>) {
+        self.0.send_modify(|state| *state = Ok(jobs));
+    }
+
+    /// Sets the reason that requests are given, unless the store is open.
+    pub fn wait_for(&self, reason: String) {
+        self.0.send_if_modified(|state| state.as_mut().map_err(|old| *old = reason).is_err());
+    }
+
+    pub(crate) fn notify(&self) {
+        self.0.send_modify(|_| ());
+    }
+
+    pub(crate) fn get(&self) -> Result<Arc<Jobs>, Error> {
+        self.0.borrow().clone().map_err(Error::NotReady)
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Result<Arc<Jobs>, String>> {
+        self.0.subscribe()
+    }
+}

@@ -1,0 +1,214 @@
+//! Status, logs, addresses and refused changes.
+
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+
+use crate::hosts::{Hosts, wait_for};
+
+#[test]
+fn status_and_the_log_follow_a_host_that_fails_and_returns() {
+    let mut hosts = Hosts::running("");
+    hosts.lead(1);
+    hosts.ok(2, "checkpoint-store put --job plates --round 41 cluster.toml");
+    let table = hosts.exits(2, "checkpoint-store status", 0, "healthy: tolerates 1 more failure");
+    assert!(table.lines().all(|line| line.len() <= 80) && table.contains(" 41 "), "{table}");
+    assert_eq!(fs::metadata(hosts.dir(1).join("api.sock")).unwrap().permissions().mode() & 0o777, 0o600);
+
+    hosts.daemons.remove(&3);
+    hosts.logs(1, "redundancy lost, degraded: node 3 is not working; tolerates no failure");
+    let status: serde_json::Value =
+        serde_json::from_str(&hosts.exits(1, "checkpoint-store status --json", 1, "")).unwrap();
+    assert_eq!(
+        (&status["hosts"][2]["reachable"], &status["hosts"][1]["rounds"]["plates"]),
+        (&false.into(), &41.into())
+    );
+    let metrics = hosts.http(1, "GET", "/metrics");
+    assert!(
+        metrics.contains("checkpoint_store_host_up{node=\"3\"} 0")
+            && metrics.contains("_job_round{name=\"plates\"} 41"),
+        "{metrics}"
+    );
+    hosts.exits(1, "checkpoint-store member remove 2", 1, "a quorum would need 2");
+    hosts.exits(1, "checkpoint-store rotate-secret", 1, "node 3 is unreachable");
+
+    hosts.start(3, "");
+    hosts.logs(1, "redundancy restored, healthy");
+    let log = hosts.read(1, "serve.log");
+    assert_eq!(
+        ["redundancy lost", "redundancy restored"].map(|line| log.matches(line).count()),
+        [1, 1],
+        "{log}"
+    );
+
+    hosts.stop(3);
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "other hosts run (nodes: 1, 2)");
+
+    hosts.daemons.retain(|host, _| *host == 1);
+    hosts.exits(1, "checkpoint-store status", 3, "unavailable: a write needs 2 working hosts");
+    assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
+}
+
+#[test]
+fn a_leader_that_is_stopped_leaves_a_successor() {
+    // No election could happen within this test.
+    let mut hosts = Hosts::three("");
+    for host in 1..=3 {
+        hosts.ok(host, "sed -i '/^\\[store]/a election_timeout_ms = [600000, 700000]' cluster.toml");
+        hosts.start(host, &format!("--node {host}"));
+    }
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    hosts.lead(1);
+    hosts.stop(1);
+    hosts.ok(2, "checkpoint-store put --job a cluster.toml");
+}
+
+#[test]
+fn a_leader_is_removed_although_its_first_choice_of_successor_is_dead() {
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {0}4", hosts.network));
+    (2..=4).for_each(|host| hosts.copy_file(1, host));
+    (1..=4).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    hosts.lead(1);
+    hosts.ok(4, "checkpoint-store put --job a cluster.toml");
+    hosts.daemons.remove(&4);
+    hosts.ok(2, "checkpoint-store member remove 1");
+}
+
+#[test]
+fn a_leader_with_a_full_disk_is_reported_and_replaced() {
+    let mut hosts = Hosts::three("");
+    let Some(_small) = hosts.start_on_small_disk(1, "--node 1") else { return };
+    (2..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    hosts.lead(1);
+    hosts.ok(2, "head -c 12000000 /dev/urandom > one && head -c 12000000 /dev/urandom > two && checkpoint-store put --job a one");
+    wait_for("a put beyond the leader's disk", || {
+        (hosts.run(2, "checkpoint-store put --job a two").0 == 0).then_some(())
+    });
+    hosts.exits(2, "checkpoint-store status", 1, "node 1: the disk of store is full");
+    assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
+}
+
+#[test]
+fn a_wrong_secret_and_another_backend_are_reported_once_and_nobody_is_ready() {
+    let mut hosts = Hosts::three("");
+    hosts.ok(2, &format!("sed -i 's/^secret = .*/secret = \"{}\"/' cluster.toml", "0".repeat(64)));
+    hosts.ok(3, "sed -i '/^\\[store]/a backend = \"gossip\"' cluster.toml");
+    (1..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    let reasons = ["it has another secret", "it runs another backend (gossip)"];
+    reasons.iter().for_each(|reason| hosts.logs(1, reason));
+    hosts.exits(1, "checkpoint-store status --wait 3", 3, reasons[0]);
+    let log = hosts.read(1, "serve.log");
+    assert!(
+        reasons.iter().all(|reason| log.matches(reason).count() == 1) && log.lines().count() < 10,
+        "{log}"
+    );
+    assert!((1..=3).all(|host| !hosts.read(host, "serve.log").contains("ready")));
+}
+
+#[test]
+fn a_backend_that_cannot_change_its_hosts_says_so() {
+    let mut hosts = Hosts::running("--backend gossip");
+    for command in ["add 127.0.0.9", "remove 3", "replace 3 127.0.0.9"] {
+        hosts.exits(2, &format!("checkpoint-store member {command}"), 1, "gossip cannot change its hosts");
+    }
+    let old = hosts.read(3, "cluster.toml");
+    hosts.ok(2, "checkpoint-store rotate-secret");
+    hosts.stop(3);
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "serve --recover");
+    assert_ne!(hosts.read(3, "cluster.toml"), old);
+    hosts.start(3, "");
+    hosts.ok(3, "checkpoint-store status --wait 60");
+}
+
+#[test]
+fn a_host_that_is_reinstalled_with_its_first_cluster_file_does_not_go_on_alone() {
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {}1 && cp cluster.toml first", hosts.network));
+    hosts.start(1, "");
+    for host in 2..=3 {
+        hosts.ok(
+            1,
+            &format!(
+                "checkpoint-store status --wait 60 && checkpoint-store member add {}{host}",
+                hosts.network
+            ),
+        );
+        hosts.copy_file(1, host);
+        hosts.start(host, &format!("--node {host}"));
+    }
+    hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store put --job a first");
+    hosts.stop(1);
+    hosts.ok(1, "rm -r store && cp first cluster.toml");
+    hosts.start(1, "");
+    hosts.logs(1, "belongs to another cluster than those of most hosts");
+    assert_eq!(hosts.daemons.get_mut(&1).unwrap().wait().code(), Some(1));
+    hosts.ok(1, "rm -r store");
+    hosts.start(1, "--node 1");
+    hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store get --job a out && cmp out first");
+}
+
+/// A port that is free, like the one after it.
+fn free_ports() -> u16 {
+    wait_for("two free ports", || {
+        let first = UdpSocket::bind("[::]:0").ok()?;
+        let port = first.local_addr().ok()?.port();
+        UdpSocket::bind(("::", port.checked_add(1)?)).ok().map(|_| port)
+    })
+}
+
+#[test]
+fn a_single_node_grows_by_a_named_host_and_an_ipv6_one() {
+    if UdpSocket::bind("[::1]:0").is_err() {
+        return eprintln!("NOT TESTED: this machine has no IPv6 loopback");
+    }
+    let mut hosts = Hosts::new();
+    hosts.start(1, &format!("--advertise 127.0.0.1:{} --bind ::", free_ports()));
+    hosts.logs(1, "healthy: tolerates no failure");
+    hosts.ok(1, "checkpoint-store put --job a cluster.toml && cp cluster.toml ../first");
+    for (host, name) in [(2, "localhost"), (3, "[::1]")] {
+        hosts.ok(1, &format!("checkpoint-store member add {name}:{}", free_ports()));
+        hosts.copy_file(1, host);
+        hosts.start(host, &format!("--node {host}"));
+        hosts.ok(host, "checkpoint-store status --wait 60");
+    }
+    hosts.daemons.remove(&1);
+    hosts.ok(
+        3,
+        "checkpoint-store put --job b cluster.toml && checkpoint-store get --job a out && cmp out ../first",
+    );
+}
+
+#[test]
+fn the_page_shows_hosts_jobs_and_checkpoints_in_a_browser() {
+    let mut hosts = Hosts::three("");
+    let monitor = TcpListener::bind(format!("{}1:0", hosts.network)).unwrap().local_addr().unwrap();
+    hosts.start(1, &format!("--node 1 --monitor {monitor} --bootstrap"));
+    hosts.start(2, "--node 2");
+    hosts.logs(1, "ready for jobs");
+    hosts.ok(1, "checkpoint-store put --job plates --round 41 --metric 0.25 cluster.toml");
+    for path in ["v1/jobs/plates/checkpoints/latest", "v1/jobs"] {
+        assert!(matches!(
+            ureq::get(format!("http://{monitor}/{path}")).config().proxy(None).build().call(),
+            Err(ureq::Error::StatusCode(404))
+        ));
+    }
+    if hosts.run(1, "command -v chromium").0 != 0 {
+        return eprintln!("NOT TESTED: chromium is not installed (apt-get install chromium)");
+    }
+    let sandbox = if rustix::process::geteuid().is_root() { "--no-sandbox" } else { "" };
+    let quiet = "--disable-gpu --disable-background-networking --disable-component-update --no-first-run --no-proxy-server";
+    let page = hosts.ok(
+        1,
+        &format!(
+            "chromium --headless {sandbox} {quiet} --user-data-dir=profile --dump-dom http://{monitor}/ 2>&-"
+        ),
+    );
+    for shown in
+        ["degraded: node 3 is not working", "<td>leader</td>", "<td>plates</td>", ">41</td>", ">0.25</td>"]
+    {
+        assert!(page.contains(shown), "{shown}: {page}");
+    }
+}

@@ -1,0 +1,153 @@
+//! What checkpoints of many chunks cost on the wire, with every backend.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use checkpoint_store::jobs::Fence;
+use checkpoint_store::jobs::{JobName, Stored};
+use replication::NodeId;
+use replication::conformance::{parameters, simulate};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Cluster, STORES, job, latest, value};
+
+const SIZE: usize = 8_000_000;
+
+/// In bytes per second.
+const EIGHT_MBIT_PER_S: u64 = 1_000_000;
+
+/// Runs `test` on a running cluster of each backend that replicates chunks, and not whole log entries.
+fn on_every_store(test: impl AsyncFn(Cluster)) {
+    for store in STORES.into_iter().filter(|store| *store != "raft-inline") {
+        simulate(1, async { test(Cluster::running(store).await).await });
+    }
+}
+
+/// Waits until `node` has `stored` without being asked for it.
+async fn arrives(cluster: &Cluster, node: NodeId, stored: &Stored) {
+    let holds = async || cluster.jobs(node)?.store().holds(stored.content.digest).then_some(());
+    cluster.until(&format!("round {} on node {node}", stored.round), holds).await;
+}
+
+/// Stores `bytes`. Returns the bulk bytes that were sent for each replica.
+async fn cost(cluster: &Cluster, round: u64, bytes: &Bytes) -> usize {
+    let before = cluster.bulk_bytes();
+    let stored = cluster.try_put(round, bytes.clone()).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+    let sent = cluster.bulk_bytes() - before;
+    let holds = |node: &NodeId| cluster.jobs(*node).unwrap().store().holds(stored.content.digest);
+    let replicas: Vec<NodeId> = cluster.others(stored.epoch.node).into_iter().filter(holds).collect();
+    assert!(cluster.latest(replicas[0], &job()).await.unwrap().1 == bytes);
+    sent as usize / replicas.len()
+}
+
+#[test]
+fn only_changed_chunks_are_sent() {
+    on_every_store(async |cluster| {
+        let first = parameters(1, SIZE);
+        let all = cost(&cluster, 2, &first).await;
+        assert!((SIZE..SIZE + SIZE / 10).contains(&all), "{all}");
+        // An insertion moves all later bytes.
+        let second = [&first[..SIZE / 2], &parameters(2, 1001), &first[SIZE / 2..]].concat().into();
+        let changed = cost(&cluster, 3, &second).await;
+        assert!(changed < SIZE / 20, "{changed}");
+        let same = cost(&cluster, 4, &second).await;
+        assert!(same < SIZE / 1000, "{same}");
+    });
+}
+
+/// Weights of which every one has changed in its lowest byte.
+fn weights(round: u64) -> Bytes {
+    let header = format!(r#"{{"w":{{"dtype":"F32","shape":[{}],"data_offsets":[0,{SIZE}]}}}}"#, SIZE / 4);
+    let mut values = parameters(0, SIZE).to_vec();
+    values.iter_mut().step_by(4).zip(parameters(round, SIZE / 4)).for_each(|(byte, new)| *byte = new);
+    [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &values].concat().into()
+}
+
+#[test]
+fn differences_are_compressed_on_slow_links_only() {
+    on_every_store(async |cluster| {
+        cluster.set_link(2, Some(1000 * EIGHT_MBIT_PER_S));
+        cost(&cluster, 2, &weights(2)).await;
+        let fast = cost(&cluster, 3, &weights(3)).await;
+        assert!(fast > SIZE * 3 / 4, "{fast}");
+        cluster.set_link(2, Some(EIGHT_MBIT_PER_S));
+        cost(&cluster, 4, &weights(4)).await;
+        let slow = cost(&cluster, 5, &weights(5)).await;
+        assert!(slow < SIZE * 3 / 10, "{slow}");
+    });
+}
+
+#[test]
+fn a_replica_that_returns_gets_the_newest_checkpoint_first_and_resumes_after_a_crash() {
+    on_every_store(async |cluster| {
+        if cluster.settings.name() == "backup" {
+            // Its third node is no replica.
+            return;
+        }
+        let away = cluster.others(cluster.leader().await)[0];
+        cluster.kill(away);
+        let older = cluster.try_put(2, parameters(2, 4 * SIZE)).await.unwrap();
+        let newest = cluster.try_put(3, parameters(3, 4 * SIZE)).await.unwrap();
+        sleep(Duration::from_secs(60)).await;
+        cluster.set_link(2, Some(EIGHT_MBIT_PER_S));
+        let before = cluster.bulk_bytes();
+        let sent = || cluster.bulk_bytes().saturating_sub(before) as usize;
+        cluster.start(away);
+        cluster.until("three quarters", async || (sent() > 3 * SIZE).then_some(())).await;
+        cluster.kill(away);
+        cluster.start(away);
+        arrives(&cluster, away, &newest).await;
+        assert!(!cluster.ready(away).await.store().holds(older.content.digest));
+        assert!(sent() < 6 * SIZE, "{} bytes for {}", sent(), 4 * SIZE);
+    });
+}
+
+#[test]
+fn a_hundred_jobs_survive_a_failover_and_a_wiped_disk() {
+    on_every_store(async |cluster| {
+        let names: Vec<JobName> =
+            (0..100).map(|number| format!("job-{number:03}").parse().unwrap()).collect();
+        let epoch = cluster.epoch().unwrap();
+        for (name, round) in names.iter().zip(1..) {
+            cluster
+                .ready(epoch.node)
+                .await
+                .put(name, round, Fence::Epoch(epoch), value(round))
+                .await
+                .unwrap();
+        }
+        cluster.wipe(epoch.node);
+        cluster.start(epoch.node);
+        cluster.put(2).await;
+        for node in [cluster.leader().await, epoch.node] {
+            let jobs = cluster.ready(node).await;
+            cluster.until("all jobs", async || jobs.list().await.ok().filter(|all| all.len() == 101)).await;
+            for (name, round) in names.iter().zip(1..) {
+                assert_eq!(
+                    latest(&jobs, name).await.unwrap().unwrap().1,
+                    value(round),
+                    "{name} on node {node}"
+                );
+            }
+        }
+    });
+}
+
+#[test]
+fn a_write_that_is_still_running_is_not_served() {
+    on_every_store(async |cluster| {
+        let leader = cluster.leader().await;
+        let jobs = cluster.ready(leader).await;
+        cluster.others(leader).into_iter().for_each(|node| cluster.kill(node));
+        let read = async {
+            sleep(Duration::from_millis(100)).await;
+            timeout(Duration::from_secs(1), latest(&jobs, &job())).await
+        };
+        let (written, read) = tokio::join!(cluster.try_put(2, value(2)), read);
+        assert!(written.is_err());
+        if let Ok(Ok(read)) = read {
+            assert_eq!(read.unwrap().0.round, 1);
+        }
+    });
+}

@@ -1,0 +1,344 @@
+//! Hosts that start like those of `checkpoint-store serve`, on a simulated network and simulated disks.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use checkpoint_store::Error;
+use checkpoint_store::daemon::LEARNING_PLANE;
+use checkpoint_store::jobs::Fence;
+use checkpoint_store::jobs::{JobName, Jobs, Stored};
+use replication::conformance::parameters;
+use replication::node::{Disk, Network, Planes};
+use replication::settings::{Conditions, Given, Shared};
+use replication::storage::SimulatedDisk;
+use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::transport::{Lane, Transport};
+use replication::{
+    AdmissionState, BACKENDS, Bootstrap, Compression, Epoch, Exchange, MAX_PARAMETER_BYTES, Node, NodeConfig,
+    NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
+};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Every backend with replicas. `raft-inline` is `raft` with `--payload inline`.
+pub(crate) const STORES: [&str; 6] = ["raft", "raft-inline", "raft-subset", "gossip", "backup", "ledger"];
+
+/// How long anything may take once all faults are repaired.
+pub(crate) const BOUND: Duration = Duration::from_secs(90);
+
+/// That of the Python client.
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(crate) struct Host {
+    pub(crate) disk: SimulatedDisk,
+    process: Option<AbortHandle>,
+    transport: Option<Arc<dyn Transport>>,
+    /// Set while the host is ready for jobs.
+    jobs: Option<Arc<Jobs>>,
+    /// Whether its store was lost and has not been refilled since.
+    pub(crate) lost: bool,
+    /// What it has reported since it started.
+    pub(crate) reported: Vec<AdmissionState>,
+    pub(crate) failure: Option<String>,
+    /// Makes the task that applies the next checkpoint panic.
+    pub(crate) panics: bool,
+    starts: u64,
+}
+
+#[derive(Clone)]
+pub(crate) struct Cluster {
+    pub(crate) settings: Settings,
+    pub(crate) nodes: Vec<NodeId>,
+    /// The replication plane and the learning plane.
+    planes: [ChannelNetwork; 2],
+    hosts: Arc<BTreeMap<NodeId, Mutex<Host>>>,
+    seed: u64,
+    begun: Instant,
+}
+
+struct Events(Cluster, NodeId);
+
+impl Observer for Events {
+    fn observe(&self, event: StoreEvent) {
+        let Self(cluster, node) = self;
+        cluster.log(format_args!("node {node}: {event:?}"));
+        let panics = cluster.host(*node).panics;
+        match event {
+            StoreEvent::Admission { state } => cluster.host(*node).reported.push(state),
+            StoreEvent::Applied { .. } if panics => panic!("a test\nof the supervisor"),
+            _ => {}
+        }
+    }
+}
+
+pub(crate) fn job() -> JobName {
+    "plates".parse().unwrap()
+}
+
+/// The newest checkpoint of `job`, as a client without a lease reads it.
+pub(crate) async fn latest(jobs: &Jobs, job: &JobName) -> Result<Option<(Stored, Bytes)>, Error> {
+    read(jobs, job, None, None).await
+}
+
+pub(crate) async fn read(
+    jobs: &Jobs,
+    job: &JobName,
+    round: Option<u64>,
+    token: Option<u64>,
+) -> Result<Option<(Stored, Bytes)>, Error> {
+    match jobs.open(job, round, token).await {
+        Ok((stored, blob)) => Ok(Some((stored, blob.load().await?.bytes().clone()))),
+        Err(Error::NoCheckpoint(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The checkpoint that tests write for `round`.
+pub(crate) fn value(round: u64) -> Bytes {
+    parameters(round, 1000)
+}
+
+impl Cluster {
+    /// `count` hosts, or the four that a ledger needs. None is started.
+    pub(crate) fn new(store: &str, count: u64, seed: u64) -> Self {
+        let (name, payload) =
+            store.strip_suffix("-inline").map_or((store, Payload::Digest), |name| (name, Payload::Inline));
+        let choice = BACKENDS.iter().find(|choice| choice.description.name == name).unwrap();
+        let conditions = Conditions {
+            nodes: if name == "ledger" { count.max(4) } else { count },
+            losses: 1,
+            answer_ns: 0,
+        };
+        let shared = Shared {
+            payload,
+            exchange: Exchange::Swarm,
+            compression: Compression::Auto,
+            ..Shared::of(choice.description, &conditions)
+        };
+        let settings = Settings { scheme: (choice.with)(&Given::default(), &shared, &conditions), shared };
+        let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();
+        let replication = ChannelNetwork::with_limits(
+            seed,
+            LinkSpec::default(),
+            nodes.clone(),
+            IDLE_TIMEOUT,
+            MAX_PARAMETER_BYTES,
+        );
+        let learning = replication.beside(!seed, IDLE_TIMEOUT, LEARNING_PLANE.max_body_bytes);
+        let hosts = Arc::new(nodes.iter().map(|node| (*node, Mutex::default())).collect());
+        Self { settings, nodes, planes: [replication, learning], hosts, seed, begun: Instant::now() }
+    }
+
+    /// The smallest cluster of `store`, with round 1 written.
+    pub(crate) async fn running(store: &str) -> Self {
+        println!("with {store}");
+        let cluster = Self::new(store, 3, 1);
+        cluster.start_all();
+        cluster.put(1).await;
+        cluster.all_have(1).await;
+        cluster
+    }
+
+    /// Prints a line if `SIM_SEED` asks for the replay of a schedule.
+    pub(crate) fn log(&self, line: std::fmt::Arguments) {
+        if std::env::var_os("SIM_SEED").is_some() {
+            println!("{:9.3} {line}", self.begun.elapsed().as_secs_f64());
+        }
+    }
+
+    pub(crate) fn host(&self, node: NodeId) -> MutexGuard<'_, Host> {
+        self.hosts[&node].lock().unwrap()
+    }
+
+    pub(crate) fn jobs(&self, node: NodeId) -> Option<Arc<Jobs>> {
+        self.host(node).jobs.clone()
+    }
+
+    pub(crate) fn others(&self, node: NodeId) -> Vec<NodeId> {
+        self.nodes.iter().copied().filter(|other| *other != node).collect()
+    }
+
+    pub(crate) fn network(&self, change: impl Fn(&ChannelNetwork)) {
+        self.planes.iter().for_each(change);
+    }
+
+    pub(crate) fn set_link(&self, round_trip_ms: u64, bandwidth_bytes_per_s: Option<u64>) {
+        let delay = Duration::from_millis(round_trip_ms / 2);
+        self.network(|plane| {
+            plane.set_link(LinkSpec {
+                delay,
+                jitter: delay / 10,
+                bandwidth_bytes_per_s,
+                ..LinkSpec::default()
+            })
+        });
+    }
+
+    /// Bytes that all hosts have sent on the bulk lane since they started.
+    pub(crate) fn bulk_bytes(&self) -> u64 {
+        let transports = self.nodes.iter().filter_map(|node| self.host(*node).transport.clone());
+        let frames = transports.flat_map(|transport| transport.traffic().frames);
+        frames.filter(|(class, _)| class.lane() == Lane::Bulk).map(|(_, count)| count.sent_bytes).sum()
+    }
+
+    pub(crate) fn start_all(&self) {
+        self.nodes.iter().for_each(|node| self.start(*node));
+    }
+
+    pub(crate) fn start(&self, node: NodeId) {
+        self.start_with(node, Bootstrap::default());
+    }
+
+    /// Starts `node`, unless it is running.
+    pub(crate) fn start_with(&self, node: NodeId, bootstrap: Bootstrap) {
+        if self.host(node).failure.is_some() {
+            self.kill(node);
+        }
+        let mut host = self.host(node);
+        if host.process.is_some() {
+            return;
+        }
+        (host.starts, host.failure, host.reported) = (host.starts + 1, None, Vec::new());
+        let (cluster, nonce) = (self.clone(), host.starts * 100 + node.0);
+        let process = tokio::spawn(async move {
+            let failure =
+                cluster.serve(node, bootstrap, nonce).await.unwrap_or_else(|error| error.to_string());
+            cluster.log(format_args!("node {node} fails: {failure}"));
+            cluster.network(|plane| plane.crash(node));
+            cluster.host(node).failure = Some(failure);
+        });
+        host.process = Some(process.abort_handle());
+    }
+
+    /// Runs `node` until it fails.
+    async fn serve(&self, node: NodeId, bootstrap: Bootstrap, nonce: u64) -> Result<String, NodeError> {
+        let [transport, learning] = self.planes.each_ref().map(|plane| plane.join(node));
+        self.host(node).transport = Some(transport.clone());
+        let store = StoreConfig {
+            seed: self.seed,
+            retained: 2,
+            ..StoreConfig::new(self.settings.clone(), self.nodes.clone())
+        };
+        let planes = Planes::new(learning.clone(), transport.clone(), None);
+        let config = NodeConfig {
+            disk: Some(Disk::Simulated(self.host(node).disk.clone())),
+            bootstrap,
+            observer: Arc::new(Events(self.clone(), node)),
+            nonce: Some(nonce),
+            ..NodeConfig::new(store, Network::Provided(planes))
+        };
+        let running = Node::start(config).await?;
+        let lease_timeout = Duration::from_nanos(self.settings.shared.window_hi_ns);
+        let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, Arc::new(drop)));
+        learning.serve(jobs.clone());
+        self.host(node).jobs = Some(jobs.clone());
+        self.host(node).lost = false;
+        tokio::select! {
+            biased;
+            failure = running.failure() => Ok(failure),
+            never = jobs.maintain_leases() => match never {},
+        }
+    }
+
+    /// Cuts the power of `node`.
+    pub(crate) fn kill(&self, node: NodeId) {
+        self.host(node).disk.cut_power();
+        self.network(|plane| plane.crash(node));
+        let mut host = self.host(node);
+        host.process.take().inspect(|process| process.abort());
+        if let Some(jobs) = host.jobs.take() {
+            tokio::spawn(async move { jobs.store().close().await });
+        }
+    }
+
+    /// Kills `node` and gives it another disk.
+    pub(crate) fn replace_disk(&self, node: NodeId, disk: SimulatedDisk) {
+        self.kill(node);
+        let mut host = self.host(node);
+        (host.disk, host.lost) = (disk, true);
+    }
+
+    pub(crate) fn wipe(&self, node: NodeId) {
+        self.replace_disk(node, SimulatedDisk::default());
+    }
+
+    /// Waits until `found` returns something, or panics after [`BOUND`].
+    pub(crate) async fn until<T>(&self, what: &str, found: impl AsyncFn() -> Option<T>) -> T {
+        let waiting = async {
+            loop {
+                match found().await {
+                    Some(found) => return found,
+                    None => sleep(RETRY_PAUSE).await,
+                }
+            }
+        };
+        timeout(BOUND, waiting).await.unwrap_or_else(|_| {
+            let state = |node: &NodeId| {
+                (*node, self.jobs(*node).map(|jobs| jobs.leader()), self.host(*node).reported.pop())
+            };
+            panic!("waited {BOUND:?} for {what}: {:?}", self.nodes.iter().map(state).collect::<Vec<_>>())
+        })
+    }
+
+    pub(crate) async fn reports(&self, node: NodeId, wanted: impl Fn(&AdmissionState) -> bool) {
+        self.until("a report", async || self.host(node).reported.iter().any(&wanted).then_some(())).await;
+    }
+
+    pub(crate) async fn ready(&self, node: NodeId) -> Arc<Jobs> {
+        self.until("a host to be ready", async || self.jobs(node)).await
+    }
+
+    /// The newest epoch that a host claims as its own.
+    pub(crate) fn epoch(&self) -> Option<Epoch> {
+        self.nodes.iter().filter_map(|node| self.jobs(*node)?.own_epoch().ok()).max()
+    }
+
+    pub(crate) async fn leader(&self) -> NodeId {
+        self.until("a leader", async || self.epoch()).await.node
+    }
+
+    /// One attempt to write on the leader.
+    pub(crate) async fn try_put(&self, round: u64, bytes: Bytes) -> Result<Stored, Error> {
+        let epoch = self.epoch().ok_or(Error::NotLeader { current: None })?;
+        self.jobs(epoch.node).unwrap().put(&job(), round, Fence::Epoch(epoch), bytes).await
+    }
+
+    pub(crate) async fn put(&self, round: u64) -> Stored {
+        self.until(&format!("round {round} to be stored"), async || {
+            self.try_put(round, value(round)).await.ok()
+        })
+        .await
+    }
+
+    /// Asserts that no attempt to write succeeds for a minute.
+    pub(crate) async fn refuses(&self, round: u64) {
+        let acknowledged = timeout(Duration::from_secs(60), self.put(round)).await;
+        assert!(acknowledged.is_err(), "{acknowledged:?}");
+    }
+
+    pub(crate) async fn latest(&self, node: NodeId, job: &JobName) -> Option<(Stored, Bytes)> {
+        let jobs = self.jobs(node)?;
+        // The node's own replica has to know it, whatever the leader says.
+        let own = jobs.local_catalog(job).await.ok()?;
+        latest(&jobs, job)
+            .await
+            .ok()?
+            .filter(|(stored, _)| Some(stored.content) == own.newest().map(|own| own.content))
+    }
+
+    pub(crate) async fn has(&self, node: NodeId, round: u64) {
+        let found = async || self.latest(node, &job()).await.filter(|(stored, _)| stored.round == round);
+        assert_eq!(self.until(&format!("round {round} on node {node}"), found).await.1, value(round));
+    }
+
+    pub(crate) async fn all_have(&self, round: u64) {
+        for node in &self.nodes {
+            self.has(*node, round).await;
+        }
+    }
+}

@@ -1,0 +1,179 @@
+"""The lease of a job. The daemon holds it for this process for as long as one connection stays open."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import socket
+import threading
+import time
+import weakref
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from typing import Any
+
+from .errors import JobFinished, LeaseLost, NotReady, Refused, StoreError, Unavailable
+from .transport import RETRY_PAUSE_S, SILENCE_S, Deadline, Transport
+
+# `progress()` sends at most one request in this time, or in a tenth of the progress timeout if that is shorter.
+PROGRESS_INTERVAL_S = 1.0
+
+_log = logging.getLogger("checkpoint_store")
+_sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+
+
+def _close_in_child() -> None:
+    """A forked child, such as a DataLoader worker, would otherwise keep the lease after its parent has died."""
+    for sock in list(_sockets):
+        # `close()` would be deferred until the response is closed, and `shutdown()` would end the parent's lease.
+        if sock.fileno() >= 0:
+            os.close(sock.detach())
+
+
+os.register_at_fork(after_in_child=_close_in_child)
+
+
+class Lease:
+    """The right to write a job's checkpoints, from `Store.acquire()`. Leaving its `with` block releases it.
+
+    `token` is the fencing token: each holder of a job's lease has a larger one than all before it.
+    `inherited` says that the lease belongs to `checkpoint-store run`, which also releases it.
+    """
+
+    def __init__(
+        self, job: str, transport: Transport, flush: Callable[[], None], token: int, sock: socket.socket | None, interval_s: float
+    ) -> None:
+        self.token = token
+        self.inherited = sock is None
+        self.released = False
+        self._job = job
+        self._transport = transport
+        self._flush = flush
+        self._socket = sock
+        self._interval_s = interval_s
+        self._reported_at = time.monotonic()
+        self._lost: str | None = None
+        self._finished = False
+
+    @classmethod
+    def from_environment(cls, job: str, transport: Transport, flush: Callable[[], None]) -> Lease | None:
+        """The lease that `checkpoint-store run` holds for this process, if it is for this job."""
+        token = os.environ.get("CHECKPOINT_STORE_LEASE")
+        if not token or os.environ.get("CHECKPOINT_STORE_JOB") != job:
+            return None
+        if not token.isdecimal():
+            raise Refused(f"CHECKPOINT_STORE_LEASE={token!r} is not a token: unset it; `checkpoint-store run` sets it for its command")
+        return cls(job, transport, flush, int(token), None, PROGRESS_INTERVAL_S)
+
+    @classmethod
+    def acquire(cls, job: str, transport: Transport, flush: Callable[[], None], progress_timeout_s: float | None) -> Lease:
+        """Wait for the lease. `flush` completes pending writes, and is called before the lease is released."""
+        body = {} if progress_timeout_s is None else {"progress_timeout_s": progress_timeout_s}
+        interval_s = math.inf if progress_timeout_s is None else min(PROGRESS_INTERVAL_S, progress_timeout_s / 10)
+        deadline, announced = Deadline(transport.timeout_s), False
+        while True:
+            try:
+                sock = transport.connect(SILENCE_S)
+                _sockets.add(sock)
+                states = _states(transport, job, body, sock)
+                try:
+                    for state in states:
+                        deadline = Deadline(transport.timeout_s)
+                        if state["state"] == "held":
+                            lease = cls(job, transport, flush, state["token"], sock, interval_s)
+                            threading.Thread(target=lease._watch, args=(states,), name="checkpoint-store lease", daemon=True).start()
+                            return lease
+                        if state["state"] == "finished":
+                            raise JobFinished(
+                                f"job {job!r} is finished: to train on, call rollback() with its newest round; "
+                                "to start again, call forget() or use another job name"
+                            )
+                        if not announced:
+                            _log.info("waiting for the lease of job %s", job)
+                            announced = True
+                    raise Unavailable(f"{transport.url} ended the wait for the lease of job {job!r}")
+                except BaseException:
+                    # A stored traceback, as after Ctrl-C in a notebook, must not keep the claim open.
+                    states.close()
+                    raise
+            except NotReady:
+                # The daemon runs, but waits for other hosts or for its refill.
+                deadline = Deadline(transport.timeout_s)
+                time.sleep(RETRY_PAUSE_S)
+            except Unavailable as error:
+                transport.pause(error, deadline)
+
+    @property
+    def held(self) -> bool:
+        """False once the lease is known to have ended. The store fences writes even before that."""
+        return self._lost is None and not self.released
+
+    def check(self) -> None:
+        """Raise `LeaseLost` if the lease is known to have ended. Sends no request."""
+        if not self.held:
+            reason = "it was released" if self.released else self._lost
+            raise LeaseLost(
+                f"this process no longer holds the lease of job {self._job!r} ({reason}): "
+                "restart it, or call acquire() and load the newest checkpoint"
+            )
+
+    def progress(self) -> None:
+        """See `Store.progress()`."""
+        self.check()
+        now = time.monotonic()
+        if now - self._reported_at >= self._interval_s:
+            self._post("progress")
+            self._reported_at = now
+
+    def finish(self) -> None:
+        """See `Store.finish()`."""
+        # Ending an inherited lease would make `checkpoint-store run` stop this process.
+        if not self.inherited and not self._finished:
+            self._post("finish")
+            self._finished = True
+            self.release()
+
+    def release(self) -> None:
+        """Wait for the background save, then let another process have the lease. Releasing twice does nothing."""
+        try:
+            self._flush()
+        finally:
+            if self._socket is not None:
+                self.released = True
+                # Wakes the watching thread, which closes the socket.
+                with suppress(OSError):
+                    self._socket.shutdown(socket.SHUT_RDWR)
+
+    def __enter__(self) -> Lease:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        # A failed background save has been logged, and must not replace the exception that is on its way.
+        with suppress(*((StoreError, OSError) if kind else ())):
+            self.release()
+
+    def _post(self, action: str) -> None:
+        self._transport.request("POST", f"/v1/jobs/{self._job}/{action}?lease={self.token}", {})
+
+    def _watch(self, states: Generator[dict[str, Any], None, None]) -> None:
+        reason = "the daemon closed the connection"
+        try:
+            for state in states:
+                if state["state"] != "held":
+                    reason = state.get("reason", f"the job is {state['state']}")
+                    break
+        except Unavailable as error:
+            reason = str(error)
+        finally:
+            self._lost = reason
+            states.close()
+
+
+def _states(transport: Transport, job: str, body: dict[str, Any], sock: socket.socket) -> Generator[dict[str, Any], None, None]:
+    with transport.open("POST", f"/v1/jobs/{job}/lease", body, SILENCE_S, sock=sock) as lines:
+        for line in lines:
+            # A last line without its end was cut off.
+            if line.endswith(b"\n"):
+                yield json.loads(line)

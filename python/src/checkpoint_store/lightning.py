@@ -1,0 +1,145 @@
+# mypy: disable-error-code="import-not-found", allow-subclassing-any
+"""A Lightning job that survives its host: `fit(trainer, model, loader, job="plates")` in place of `trainer.fit(model, loader)`.
+
+Lightning's own resumption does not reproduce an uninterrupted run, and correcting it takes private attributes of its loops.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import Checkpoint
+
+from .errors import Refused
+from .store import Store
+from .training import random_state, save_in_background, set_random_state, turn
+
+__all__ = ["fit"]
+
+# The entry that this adapter adds to Lightning's checkpoint.
+KEY = "checkpoint_store"
+
+
+def fit(
+    trainer: Trainer,
+    model: LightningModule,
+    *args: Any,
+    job: str | Store | None = None,
+    every_n_steps: int | None = None,
+    progress_timeout_s: float | None = None,
+    **kwargs: Any,
+) -> None:
+    """Wait for the job's lease, and call `trainer.fit()` with the other arguments and the job's newest checkpoint.
+
+    A checkpoint is saved in the background after every epoch, and after `every_n_steps` optimizer steps; the latter needs a
+    data loader with `state_dict()`. Its round is `trainer.global_step`. A `ckpt_path` is used only if the job has no checkpoint.
+    """
+    if every_n_steps is not None and every_n_steps < 1:
+        raise Refused(f"every_n_steps={every_n_steps!r}: use 1 or more, or None to save after each epoch only")
+    store = job if isinstance(job, Store) else Store(job)
+    with turn(store, trainer.world_size, progress_timeout_s) as training, tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "checkpoint.ckpt")
+        saved = store.download(path)
+        if saved is not None:
+            kwargs["ckpt_path"] = path
+        saver = _Saver(store, saved.round if saved else 0, every_n_steps)
+        callbacks: list[Callback] = getattr(trainer, "callbacks")
+        limit = trainer.limit_train_batches
+        if training:
+            callbacks[:] = [_First(saver), *callbacks, _Last(saver)]
+        else:
+            # Lightning then restores everything, but trains no further, even if the job was stopped early.
+            trainer.limit_train_batches = 0
+        try:
+            trainer.fit(model, *args, **kwargs)
+        finally:
+            trainer.limit_train_batches = limit
+            # Lightning has replaced the list.
+            callbacks = getattr(trainer, "callbacks")
+            callbacks[:] = [callback for callback in callbacks if not isinstance(callback, (_First, _Last))]
+
+
+class _Saver:
+    def __init__(self, store: Store, round: int, every_n_steps: int | None) -> None:
+        self.store = store
+        self.round = round
+        self.every_n_steps = every_n_steps
+
+    def save(self, trainer: Trainer, between_epochs: bool) -> None:
+        if trainer.global_step <= self.round:
+            return
+        # `save_checkpoint()` ignores a PermissionError, and may return before an asynchronous plugin has written the file.
+        checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+        checkpoint[KEY] = {"random": random_state(), "between_epochs": between_epochs}
+        if between_epochs:
+            loop = checkpoint["loops"]["fit_loop"]
+            # The next epoch is counted as ready before its first hook is called.
+            for counters in loop["epoch_progress"].values():
+                counters["ready"] = counters["started"]
+            # Lightning would ignore the state of an exhausted loader, or run an empty epoch with it.
+            checkpoint[KEY]["loaders"] = loop["state_dict"].pop("combined_loader", [])
+        save_in_background(self.store, trainer.global_step, checkpoint)
+        self.round = trainer.global_step
+
+
+class _First(Callback):
+    """Saves before other callbacks prepare an epoch. At the end of the previous one, ReduceLROnPlateau has not been stepped yet."""
+
+    def __init__(self, saver: _Saver) -> None:
+        self._saver = saver
+
+    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._saver.save(trainer, between_epochs=True)
+
+
+class _Last(Checkpoint):
+    """Lightning calls subclasses of `Checkpoint` after all other callbacks."""
+
+    def __init__(self, saver: _Saver) -> None:
+        self._saver = saver
+        self._restored: dict[str, Any] | None = None
+
+    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        self._restored = checkpoint.get(KEY)
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        loop: Any = trainer.fit_loop
+        loaders = loop._combined_loader
+        if self._saver.every_n_steps and not all(hasattr(loader, "load_state_dict") for loader in loaders.flattened):
+            raise Refused(
+                "every_n_steps needs a data loader that can resume within an epoch: "
+                "use torchdata's StatefulDataLoader, or leave every_n_steps out to save after each epoch"
+            )
+        if self._restored is None:
+            return
+        if self._restored["between_epochs"]:
+            if self._restored["loaders"]:
+                loaders._load_state_dicts(self._restored["loaders"])
+                # A loader applies its state to the next iterator, which is the exhausted one of the previous epoch.
+                iter(loaders)
+            # Make the next epoch an ordinary one. Its iterator is then created anew, from the restored generators.
+            for part in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
+                part.on_iteration_done()
+        set_random_state(self._restored["random"])
+
+    def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int) -> None:
+        saver = self._saver
+        loop: Any = trainer.fit_loop
+        # Otherwise ReduceLROnPlateau is not stepped at the end of an epoch that was resumed halfway.
+        loop._restarting = False
+        saver.store.progress()
+        if saver.every_n_steps is None or trainer.global_step // saver.every_n_steps == saver.round // saver.every_n_steps:
+            return
+        # Resuming from here would skip an epoch, lose accumulated gradients, or skip a validation. A later step is saved instead.
+        validates = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
+        if not (trainer.is_last_batch or loop._should_accumulate() or validates):
+            saver.save(trainer, between_epochs=False)
+
+    def on_validation_batch_end(self, *args: Any, **kwargs: Any) -> None:
+        self._saver.store.progress()
+
+    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._saver.save(trainer, between_epochs=True)

@@ -1,0 +1,96 @@
+# mypy: disable-error-code="import-not-found"
+"""What the adapters for PyTorch, Lightning and Hugging Face have in common."""
+
+from __future__ import annotations
+
+import logging
+import random
+import sys
+import tempfile
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from .errors import JobFinished, Refused
+from .store import Store
+
+_log = logging.getLogger("checkpoint_store")
+
+
+@contextmanager
+def turn(store: Store, processes: int, progress_timeout_s: float | None) -> Iterator[bool]:
+    """Hold the job's lease for the block, and finish the job if the block completes.
+
+    Yields False, without a lease, if the job is finished already: the block should then load its result and not train.
+    """
+    if processes > 1:
+        # One rank would get the lease, and wait for ever for the others, which wait for the lease.
+        raise Refused(
+            f"this adapter supports one training process, not {processes}: "
+            "use one device, or remove the adapter and start the launcher with `checkpoint-store run`"
+        )
+    try:
+        lease = store.acquire(progress_timeout_s)
+    except JobFinished:
+        lease = None
+    if lease is None:
+        for newest in store.history()[:1]:
+            _log.warning(
+                'job %s is finished, so its last checkpoint is loaded and nothing is trained. To train on, call Store("%s").rollback(%s)',
+                store.job,
+                store.job,
+                newest.round,
+            )
+        yield False
+        return
+    with lease:
+        yield True
+        store.finish()
+
+
+def save_in_background(store: Store, round: int, state: dict[str, Any]) -> None:
+    """Serialize `state` now, because training goes on to change its tensors in place, and upload it in the background."""
+    # Waiting first keeps only one serialized copy.
+    store.wait()
+    # Saving to a growing buffer in memory takes almost twice as long as saving to a file.
+    staged = _UnnamedFile()
+    # Not by its path: ext4 starts writing a file to disk when it is closed after being opened with truncation.
+    torch.save(state, staged.file)
+    staged.file.flush()
+    store.put_in_background(round, staged)
+
+
+class _UnnamedFile:
+    """A temporary file that is freed with this object, even if the process is killed."""
+
+    def __init__(self) -> None:
+        self.file = tempfile.TemporaryFile()
+        weakref.finalize(self, self.file.close)
+
+    def __fspath__(self) -> str:
+        return f"/proc/self/fd/{self.file.fileno()}"
+
+
+def random_state() -> dict[str, Any]:
+    """The state of the global random generators, in types that `torch.load(weights_only=True)` accepts."""
+    state: dict[str, Any] = {"python": random.getstate(), "torch": torch.get_rng_state()}
+    if "numpy" in sys.modules:
+        name, keys, *rest = sys.modules["numpy"].random.get_state()
+        state["numpy"] = (name, keys.tolist(), *rest)
+    if torch.cuda.is_initialized():
+        state["cuda"] = torch.cuda.get_rng_state_all()
+    return state
+
+
+def set_random_state(state: dict[str, Any]) -> None:
+    """Restore what `random_state()` returned."""
+    random.setstate(state["python"])
+    torch.set_rng_state(state["torch"].cpu())
+    if "numpy" in state and "numpy" in sys.modules:
+        sys.modules["numpy"].random.set_state(state["numpy"])
+    # This host may have fewer devices than the one that saved.
+    for device, device_state in enumerate(state.get("cuda", [])[: torch.cuda.device_count()]):
+        torch.cuda.set_rng_state(device_state.cpu(), device)

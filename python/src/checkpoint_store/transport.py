@@ -1,0 +1,239 @@
+"""HTTP requests to the local daemon, over TCP or a Unix socket, with retries and timeouts that allow for slow transfers."""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import socket
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+from . import files
+from .errors import NoDaemon, Refused, StoreError, Unavailable
+
+_T = TypeVar("_T")
+# Bytes and paths are checkpoints; a dictionary is sent as JSON.
+Payload = bytes | bytearray | memoryview | os.PathLike[str] | dict[str, Any] | None
+
+DEFAULT_URL = "http://127.0.0.1:9465"
+RETRY_PAUSE_S = 0.25
+# How often the daemon is asked for progress while a response is late, and how long it has to answer.
+PROGRESS_POLL_S = 1.0
+# The daemon repeats the current line of a stream every 5 s. Three missing ones mean that it hangs.
+SILENCE_S = 15.0
+
+
+class Deadline:
+    """When to give up, on the monotonic clock. Progress postpones it."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.at = time.monotonic() + timeout_s
+        self._furthest_bytes = 0
+
+    def postponed_by(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
+        """Pass a body through. Time does not count while the transfer gets further than every earlier attempt."""
+        position, left_s = 0, self.at - time.monotonic()
+        for piece in pieces:
+            position += len(piece)
+            if position > self._furthest_bytes:
+                self._furthest_bytes = position
+                self.at = max(self.at, time.monotonic() + left_s)
+            left_s = self.at - time.monotonic()
+            yield piece
+
+
+class _PatientSocket(socket.socket):
+    """Calls `wait` with a selector event before each send and receive, so that `wait` decides when to time out."""
+
+    def __init__(self, connected: socket.socket, wait: Callable[[socket.socket, int], None]) -> None:
+        timeout_s = connected.gettimeout()
+        super().__init__(fileno=connected.detach())
+        self.settimeout(timeout_s)
+        self._wait = wait
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        rest = memoryview(data)
+        while rest:
+            self._wait(self, selectors.EVENT_WRITE)
+            rest = rest[self.send(rest, flags) :]
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        self._wait(self, selectors.EVENT_READ)
+        return super().recv_into(buffer, nbytes, flags)
+
+
+class Transport:
+    """Sends requests to one daemon. `error_of` turns the status and body of an error response into an exception."""
+
+    def __init__(self, url: str, timeout_s: float, error_of: Callable[[int, bytes], StoreError]) -> None:
+        self.url = url
+        self.timeout_s = timeout_s
+        self._address = _address(url)
+        self._error_of = error_of
+        self._has_answered = False
+
+    def request(self, method: str, path: str, body: Payload = None) -> bytes:
+        """The body of the response."""
+        return self.exchange(method, path, body, lambda response, _: response.read())
+
+    def exchange(self, method: str, path: str, body: Payload, receive: Callable[[HTTPResponse, Deadline], _T]) -> _T:
+        """Ask until `receive` has a complete answer. Every request of this interface may be repeated."""
+        deadline = Deadline(self.timeout_s)
+        while True:
+            try:
+                with self.open(method, path, body, max(deadline.at - time.monotonic(), 1.0), deadline) as response:
+                    return receive(response, deadline)
+            except _LocalError as local:
+                raise local.error from None
+            except Unavailable as error:
+                self.pause(error, deadline)
+
+    def pieces(self, response: HTTPResponse) -> Iterator[bytes]:
+        """The body of `response`. Raises `Unavailable` if it is cut off."""
+        with self._network_errors():
+            while piece := response.read(files.PIECE_BYTES):
+                yield piece
+            # With a size, `read` reports a lost connection as the end of the body.
+            if response.length:
+                raise IncompleteRead(b"", response.length)
+
+    def pause(self, error: Unavailable, deadline: Deadline) -> None:
+        """Wait a moment before the next try, or give up."""
+        # A daemon that has answered before is restarting. One that never has was not started: waiting does not help.
+        never_there = isinstance(error, NoDaemon) and not self._has_answered
+        if never_there or time.monotonic() + RETRY_PAUSE_S > deadline.at:
+            raise error
+        time.sleep(RETRY_PAUSE_S)
+
+    def _progress(self) -> int | None:
+        """The daemon's transfer counter, or None if it cannot be read."""
+        try:
+            with self.open("GET", "/v1/progress", None, PROGRESS_POLL_S) as response:
+                return int(json.loads(response.read())["progress"])
+        except (StoreError, ValueError, TypeError, KeyError):
+            return None
+
+    def _await_socket(self, sock: socket.socket, event: int, timeout_s: float, deadline: Deadline) -> None:
+        """Wait until `sock` is ready for `event`. Intervals with progress count towards neither `timeout_s` nor `deadline`."""
+        interval_s = min(PROGRESS_POLL_S, timeout_s / 4)
+        previous: int | None = None
+        polled = time.monotonic()
+        with selectors.DefaultSelector() as selector:
+            selector.register(sock, event)
+            while not selector.select(min(interval_s, timeout_s)):
+                if timeout_s <= 0:
+                    raise TimeoutError("no response and no progress")
+                counter = self._progress()
+                now = time.monotonic()
+                if counter is not None and previous is not None and counter != previous:
+                    deadline.at += now - polled
+                else:
+                    timeout_s -= now - polled
+                polled = now
+                if counter is not None:
+                    previous = counter
+
+    @contextmanager
+    def _network_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, HTTPException) as error:
+            raise Unavailable(f"{self.url} did not answer to the end: {error!r}") from error
+
+    def connect(self, timeout_s: float) -> socket.socket:
+        """A new connection to the daemon."""
+        try:
+            if not isinstance(self._address, str):
+                sock = socket.create_connection(self._address, timeout_s)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                return sock
+            with socket.socket(socket.AF_UNIX) as sock:
+                sock.settimeout(timeout_s)
+                sock.connect(self._address)
+                return sock.dup()
+        except PermissionError as error:
+            raise Refused(f"no permission to connect to {self.url}: run as the user of `checkpoint-store serve`") from error
+        except OSError as error:
+            raise NoDaemon(
+                f"nobody listens at {self.url}: start `checkpoint-store serve` on this host, "
+                "or set CHECKPOINT_STORE_URL to where it listens"
+            ) from error
+
+    @contextmanager
+    def open(
+        self,
+        method: str,
+        path: str,
+        body: Payload,
+        timeout_s: float,
+        deadline: Deadline | None = None,
+        sock: socket.socket | None = None,
+    ) -> Iterator[HTTPResponse]:
+        """Send one request, on `sock` or a new connection. With a `deadline`, progress of the daemon extends every wait."""
+        content = _body(body)
+        pieces = content.pieces
+        host, port = ("localhost", None) if isinstance(self._address, str) else self._address
+        with closing(HTTPConnection(host, port)) as connection, self._network_errors():
+            connection.sock = sock or self.connect(timeout_s)
+            if deadline is not None:
+                connection.sock = _PatientSocket(connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline))
+                pieces = deadline.postponed_by(pieces)
+            # The daemon may refuse a body before it has read all of it. Its answer can be read all the same.
+            with suppress(BrokenPipeError, ConnectionResetError):
+                connection.request(method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)})
+            with connection.getresponse() as response:
+                self._has_answered = True
+                if response.status >= 400:
+                    raise self._error_of(response.status, response.read())
+                yield response
+
+
+class _LocalError(Exception):
+    """Carries an error of the local file system past the handlers that would retry it as a network error."""
+
+    def __init__(self, error: OSError) -> None:
+        self.error = error
+
+
+@contextmanager
+def local_errors() -> Iterator[None]:
+    """Within an exchange, mark an `OSError` as local, so that it is raised instead of retried."""
+    try:
+        yield
+    except OSError as error:
+        raise _LocalError(error) from error
+
+
+def _local_pieces(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    with local_errors():
+        yield from pieces
+
+
+def _body(data: Payload) -> files.Body:
+    if data is None or isinstance(data, dict):
+        text = b"" if data is None else json.dumps(data).encode()
+        return files.Body("application/json", len(text), [text])
+    if isinstance(data, os.PathLike):
+        body = files.read(Path(data))
+        return replace(body, pieces=_local_pieces(body.pieces))
+    view = memoryview(data).cast("B")
+    pieces = (bytes(view[start : start + files.PIECE_BYTES]) for start in range(0, len(view), files.PIECE_BYTES))
+    return files.Body(files.FILE_TYPE, len(view), pieces)
+
+
+def _address(url: str) -> str | tuple[str, int]:
+    """The path of a Unix socket, or a host and port."""
+    if url.startswith("unix:/"):
+        return "/" + url.removeprefix("unix:").lstrip("/")
+    with suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme == "http" and parts.hostname and parts.path in ("", "/"):
+            return parts.hostname, parts.port or 80
+    raise Refused(f"url {url!r} (or CHECKPOINT_STORE_URL): use one like {DEFAULT_URL} or unix:/absolute/path.sock")

@@ -1,0 +1,202 @@
+"""Leases and background saves."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+import time
+import unittest
+from concurrent.futures import Future
+from functools import partial
+from unittest.mock import patch
+
+from checkpoint_store import JobFinished, Lease, Leased, LeaseLost, OldRound, Refused, Store
+from daemon import BINARY, TIMEOUT_S, Cluster, DaemonTest, stop, wait_until
+
+
+class LeaseTest(DaemonTest):
+    def standby(self, store: Store) -> Future[Lease]:
+        """Claim the lease in a thread, and return once the daemon has answered `waiting`."""
+        claim: Future[Lease] = Future()
+
+        def acquire() -> None:
+            try:
+                claim.set_result(store.acquire())
+            except Exception as error:
+                claim.set_exception(error)
+
+        with self.assertLogs("checkpoint_store", "INFO") as logs:
+            threading.Thread(target=acquire, daemon=True).start()
+            wait_until(lambda: logs.records, "the standby to wait")
+        return claim
+
+    def python(self, code: str) -> subprocess.Popen[str]:
+        """Run `code` in a process of its own, with `store`."""
+        start = f"import os, sys; from checkpoint_store import Store; store = Store({self.job!r}, {self.proxy.url!r})\n"
+        pipe = subprocess.PIPE
+        process = subprocess.Popen([sys.executable, "-c", start + code], stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+        self.addCleanup(stop, process)
+        return process
+
+    def test_a_standby_on_another_host_takes_over_and_the_old_holder_is_fenced(self) -> None:
+        other = self.cluster.store(self.job, 2)
+        with self.store.acquire() as first:
+            with self.assertRaisesRegex(Refused, "already holds"):
+                self.store.acquire()
+            claim = self.standby(other)
+            with self.assertRaises(Leased):
+                self.cluster.store(self.job, 3).put(1, b"without the lease")
+            self.store.put(1, b"one")
+            self.assertFalse(claim.done())
+        with claim.result(TIMEOUT_S) as second:
+            self.assertGreater(second.token, first.token)
+            self.assertEqual(self.latest(other), (1, b"one"))
+        # Not even when nobody holds the lease.
+        with self.assertRaisesRegex(LeaseLost, "released"):
+            self.store.put(2, b"late")
+        self.assertEqual(self.latest(), (1, b"one"))
+
+    def test_the_daemon_fences_a_holder_that_has_not_heard_of_its_loss(self) -> None:
+        with self.store.acquire() as lease, patch.object(lease, "check"):
+            self.store.put(1, b"one")
+            self.cluster.store(self.job, 2).rollback(1)
+            for call in (lambda: self.store.put(2, b"late"), self.store.latest, self.store.finish):
+                with self.assertRaises(LeaseLost):
+                    call()
+            wait_until(lambda: not lease.held, "the stream to report the loss")
+
+    def test_a_lease_survives_a_change_of_leader(self) -> None:
+        self.cluster.elect(2)
+        with self.store.acquire() as lease:
+            self.cluster.elect(3)
+            self.store.put(1, b"one")
+            self.assertTrue(lease.held)
+
+    def test_a_lease_is_lost_with_its_daemon(self) -> None:
+        cluster = self.enterContext(Cluster(1))
+        store = cluster.store("plates")
+        lease = store.acquire()
+        cluster.kill(1)
+        wait_until(lambda: not lease.held, "the loss")
+        with self.assertRaisesRegex(LeaseLost, r"call acquire\(\)"):
+            store.progress()
+        cluster.start(1, wait=False)
+        with store.acquire() as again:
+            self.assertGreater(again.token, lease.token)
+            store.put(1, b"one")
+
+    def test_progress_keeps_a_lease_and_a_hung_holder_loses_it(self) -> None:
+        with self.store.acquire(progress_timeout_s=1.5):
+            claim = self.standby(self.cluster.store(self.job, 2))
+            # Training, for twice the timeout.
+            for _ in range(300):
+                self.store.progress()
+                time.sleep(0.01)
+            self.assertFalse(claim.done())
+            self.assertLess(self.proxy.count(f"POST /v1/jobs/{self.job}/progress"), 150)
+            with claim.result(TIMEOUT_S), self.assertRaises(LeaseLost):
+                self.store.put(1, b"late")
+
+    def test_a_finished_job_is_not_started_again_until_it_is_rolled_back(self) -> None:
+        with self.store.acquire():
+            claim = self.standby(self.cluster.store(self.job, 2))
+            self.store.put_in_background(1, b"one")
+            self.store.finish()
+            self.store.finish()
+        self.assertIsInstance(claim.exception(TIMEOUT_S), JobFinished)
+        self.assertEqual(self.latest(), (1, b"one"))
+        with self.assertRaisesRegex(JobFinished, r"rollback\(\) with its newest round.*forget\(\)"):
+            self.store.acquire()
+        for remedy in (partial(self.store.rollback, 1), self.store.forget):
+            remedy()
+            with self.store.acquire():
+                self.store.finish()
+
+    def test_a_forked_child_does_not_keep_the_lease_of_its_dead_parent(self) -> None:
+        holder = self.python("store.acquire()\nif os.fork() == 0: print('forked', flush=True)\nsys.stdin.read()")
+        assert holder.stdout is not None
+        self.assertEqual(holder.stdout.readline(), "forked\n")
+        claim = self.standby(self.cluster.store(self.job, 2))
+        # The child lives until its input is closed.
+        holder.kill()
+        claim.result(TIMEOUT_S).release()
+
+    def test_a_forked_child_that_exits_does_not_release_the_lease(self) -> None:
+        holder = self.python(
+            "with store.acquire():\n"
+            "    if os.fork() == 0: sys.exit()\n"
+            "    assert os.wait()[1] == 0\n"
+            "    store.put(1, b'one')\n"
+            "    store.finish()"
+        )
+        self.assertEqual(holder.wait(TIMEOUT_S), 0, holder.communicate()[1])
+
+    def test_a_command_under_run_uses_its_lease_for_its_job_only(self) -> None:
+        code = (
+            "from checkpoint_store import Store\n"
+            "store = Store()\n"
+            "with store.acquire():\n"
+            "    store.put(1, b'one')\n"
+            "    store.finish()\n"
+            "store.put(2, b'two')\n"
+            "with Store(store.job + '-other').acquire() as other: assert not other.inherited"
+        )
+        command = [str(BINARY), "run", "--job", self.job, "--dir", str(self.folder / "dir"), "--", sys.executable, "-c", code]
+        run = subprocess.run(command, env={**os.environ, "CHECKPOINT_STORE_URL": self.cluster.url()}, capture_output=True, timeout=TIMEOUT_S)
+        self.assertEqual(run.returncode, 0, run.stderr)
+        self.assertEqual(self.latest(), (2, b"two"))
+
+    def test_one_background_save_is_in_flight_and_the_lease_outlasts_it(self) -> None:
+        self.store.set_retention(last=3)
+        with self.store.acquire():
+            self.proxy.uploads.clear()
+            # A concurrent second save would overtake the first.
+            self.proxy.delays_s = [0.3, 0.0, 0.3]
+            self.store.put_in_background(1, b"one")
+            self.store.progress()
+            self.assertEqual(self.cluster.rounds(self.job), [])
+            self.proxy.uploads.set()
+            self.store.put_in_background(2, b"two")
+            self.store.put_in_background(3, b"three")
+        self.assertEqual(self.cluster.rounds(self.job), [3, 2, 1])
+
+    def test_a_background_save_keeps_the_bytes_it_was_given(self) -> None:
+        self.proxy.uploads.clear()
+        self.proxy.refusals = [(503, "unavailable")]
+        buffer = bytearray(b"one")
+        self.store.put_in_background(1, buffer)
+        buffer[:] = b"two"
+        self.proxy.uploads.set()
+        self.assertEqual(self.latest(), (1, b"one"))
+
+    def test_a_failed_background_save_is_raised_once_by_the_next_call(self) -> None:
+        lease = self.store.acquire()
+        self.store.put(5, b"five")
+        calls = [
+            self.store.wait,
+            lambda: self.store.put_in_background(6, b"six"),
+            lambda: wait_until(self.store.progress, "progress() to raise"),
+            self.store.latest,
+            self.store.finish,
+            lease.release,
+        ]
+        for call in calls:
+            with self.assertLogs("checkpoint_store", "ERROR"), self.assertRaises(OldRound):
+                self.store.put_in_background(4, b"four")
+                call()
+            self.store.wait()
+        with self.store.acquire():
+            self.assertEqual(self.latest(), (5, b"five"))
+
+    def test_a_program_that_never_waits_completes_its_save_or_prints_the_failure(self) -> None:
+        self.proxy.delays_s = [0.2]
+        self.assertEqual(self.python("store.acquire(); store.put_in_background(2, b'two')").communicate(timeout=TIMEOUT_S), ("", ""))
+        self.assertEqual(self.latest(), (2, b"two"))
+        _, errors = self.python("store.acquire(); store.put_in_background(1, b'one')").communicate(timeout=TIMEOUT_S)
+        self.assertIn(f"round 1 of job {self.job} may not have been saved", errors)
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,175 @@
+"""Tiny training jobs with dropout, shuffling, Adam and a schedule, so that any state that is lost changes their weights.
+
+Each takes a `Store`, or None to train without an adapter, and calls `on_step` with the number of each step before it.
+As a program, it is one host of test_failover.py.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import random
+import sys
+import tempfile
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+
+from checkpoint_store import Store
+
+OnStep = Callable[[int], object]
+STEPS_PER_EPOCH = 4
+EPOCHS = 4
+STEPS = STEPS_PER_EPOCH * EPOCHS
+
+torch.set_num_threads(1)
+
+
+class Killed(Exception):
+    """Ends a job in a test that runs it in its own process."""
+
+
+def kill_at(victim: int) -> OnStep:
+    def on_step(step: int) -> None:
+        if step == victim:
+            raise Killed
+
+    return on_step
+
+
+def digest(model: torch.nn.Module) -> str:
+    return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())).hexdigest()
+
+
+def begin() -> tuple[torch.nn.Module, TensorDataset]:
+    random.seed(0)
+    np.random.seed(0)
+    torch.manual_seed(0)
+    inputs = torch.randn(4 * STEPS_PER_EPOCH, 3)
+    network = torch.nn.Sequential(torch.nn.Linear(3, 8), torch.nn.Dropout(0.3), torch.nn.Linear(8, 1))
+    return network, TensorDataset(inputs, inputs.sum(dim=1, keepdim=True))
+
+
+def loss_of(network: torch.nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    noise = 0.1 * (random.random() + np.random.normal())
+    return torch.nn.functional.mse_loss(network(inputs + noise), targets)
+
+
+def plain(store: Store | None, on_step: OnStep, workers: int = 0, epochs: int = EPOCHS, **options: Any) -> str:
+    from checkpoint_store.torch import resumable
+
+    model, data = begin()
+    shuffle = torch.Generator().manual_seed(1)
+    loader = DataLoader(data, batch_size=4, shuffle=True, generator=shuffle, num_workers=workers, multiprocessing_context="fork" if workers else None)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "shuffle": shuffle}
+    for epoch in range(epochs) if store is None else resumable(range(epochs), store, **objects, **options):
+        for step, batch in enumerate(loader, epoch * STEPS_PER_EPOCH + 1):
+            on_step(step)
+            optimizer.zero_grad()
+            loss_of(model, *batch).backward()
+            optimizer.step()
+            schedule.step()
+    return digest(model)
+
+
+def lightning(
+    store: Store | None,
+    on_step: OnStep,
+    stateful: bool = False,
+    workers: int = 0,
+    validate: bool = False,
+    every_n_steps: int | None = None,
+    **options: Any,
+) -> str:
+    from lightning.pytorch import LightningModule, Trainer
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    from checkpoint_store.lightning import fit
+
+    class Model(LightningModule):
+        def __init__(self) -> None:
+            super().__init__()
+            self.network = network
+
+        def training_step(self, batch: Any, index: int) -> torch.Tensor:
+            on_step(self.global_step + 1)
+            # Never improves, so the plateau schedule changes the rate after every epoch but the first.
+            self.log("plateau", 1.0)
+            return loss_of(self.network, *batch)
+
+        def validation_step(self, batch: Any, index: int) -> None:
+            loss_of(self.network, *batch)
+
+        def configure_optimizers(self) -> Any:
+            optimizer = torch.optim.Adam(self.parameters(), lr=0.05)
+            schedules = [
+                {"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"},
+                {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0), "monitor": "plateau"},
+            ]
+            return [optimizer], schedules
+
+    network, data = begin()
+    model = Model()
+    loaders = [(StatefulDataLoader if stateful else DataLoader)(data, batch_size=4, shuffle=True, num_workers=workers)]
+    loaders += [DataLoader(data, batch_size=8)] * validate
+    with tempfile.TemporaryDirectory() as folder:
+        quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+        trainer = Trainer(**{"accelerator": "cpu", "default_root_dir": folder, "max_epochs": EPOCHS, **quiet, **options})
+        if store is None:
+            trainer.fit(model, *loaders)
+        else:
+            fit(trainer, model, *loaders, job=store, every_n_steps=every_n_steps)
+    return digest(model)
+
+
+def huggingface(store: Store | None, on_step: OnStep, callbacks: tuple[Any, ...] = (), **options: Any) -> str:
+    from transformers import GPT2Config, GPT2LMHeadModel, PrinterCallback, Trainer, TrainerCallback, TrainingArguments
+
+    from checkpoint_store.huggingface import train
+
+    class Steps(TrainerCallback):
+        def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            on_step(state.global_step + 1)
+
+    def metrics(_: Any) -> dict[str, float]:
+        return {"distance": abs(trainer.state.global_step - 4)}
+
+    begin()
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=8, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0))
+    data = [{"input_ids": tokens, "labels": tokens} for tokens in torch.randint(16, (4 * STEPS_PER_EPOCH, 8))]
+    # Each run has a folder of its own, as it would on another host.
+    with tempfile.TemporaryDirectory() as folder:
+        defaults = {"output_dir": folder, "num_train_epochs": EPOCHS, "per_device_train_batch_size": 4, "learning_rate": 0.05, "save_steps": 2}
+        args = TrainingArguments(**{**defaults, "use_cpu": True, "disable_tqdm": True, "report_to": "none", **options})
+        trainer = Trainer(model, args, train_dataset=data, eval_dataset=data[:4], compute_metrics=metrics, callbacks=[Steps(), *callbacks])
+        trainer.remove_callback(PrinterCallback)
+        if store is None:
+            trainer.train()
+        else:
+            train(trainer, store)
+    return digest(model)
+
+
+def main() -> None:
+    """Arguments: the job's function, the daemon's URL, and a step before which to hang. Prints each step, then the digest."""
+    name, url, hang_at = sys.argv[1:]
+
+    def on_step(step: int) -> None:
+        print(f"step {step}", flush=True)
+        if step == int(hang_at):
+            sys.stdin.read()
+
+    # Forked data loader workers outlive their killed parent for some seconds.
+    options = {"workers": 1} if name == "plain" else {}
+    print(globals()[name](Store(name, url), on_step, **options))
+
+
+if __name__ == "__main__":
+    logging.basicConfig()
+    logging.getLogger("checkpoint_store").setLevel(logging.INFO)
+    main()
