@@ -1,13 +1,12 @@
 //! One host of a cluster, from start to stop.
 
-use std::future::pending;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use futures_util::FutureExt as _;
+
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::suitability::Resources;
 use replication::transport::{Handler, identity};
@@ -107,7 +106,7 @@ impl Daemon {
     /// The node cannot start, its store fails or is fenced, or the application fails.
     pub async fn run(
         &self,
-        stop: impl Future<Output = ()>,
+        stop: impl Future<Output = ()> + Send,
         print: impl Fn(String),
         application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
@@ -129,7 +128,7 @@ impl Daemon {
 
     async fn serve(
         &self,
-        stop: impl Future<Output = ()>,
+        stop: impl Future<Output = ()> + Send,
         log: Log,
         application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
@@ -166,15 +165,11 @@ impl Daemon {
             tokio::time::sleep(REMOVAL_LINGER).await;
             Ok(())
         });
-        let planes = starting.planes.clone();
-        let node = tokio::select! {
-            opened = starting.open_unless(pending().boxed()) => opened?,
-            ended = &mut ending => {
-                planes.close().await;
-                return ended;
-            }
+        let mut ended_early = Ok(());
+        let Some(node) = starting.open_unless(Box::pin(async { ended_early = (&mut ending).await })).await?
+        else {
+            return ended_early;
         };
-        let Some(node) = node else { return Ok(()) };
         let jobs = jobs_on(&node, &self.settings, Arc::new(drop))?;
         readiness.open(jobs.clone());
 

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt, stream};
@@ -500,33 +500,40 @@ impl Writer {
     request_body(content(("application/octet-stream"), ("application/x-tar"))),
     responses((status = 200, body = CheckpointInfo), (status = "default", body = Problem)))]
 async fn upload(
-    Ready(jobs): Ready,
-    Path(selected): Path<OfRound>,
-    Query(writer): Query<Writer>,
+    ready: Result<Ready, Problem>,
+    selected: Result<Path<OfRound>, Problem>,
+    writer: Result<Query<Writer>, Problem>,
     headers: HeaderMap,
     body: Body,
 ) -> Answer<CheckpointInfo> {
-    let (job, round, fence) = (&selected.job, selected.round("next")?, writer.fence()?);
     let mut body = body.into_data_stream();
-    let stored = async {
-        let _activity = jobs.begin(job, fence)?;
-        let blob = if has_content_type(&headers, TAR) {
-            archive::read(&mut body, jobs.store().blobs().upload_folder()).await?
-        } else {
-            let mut upload = jobs.store().blobs().upload_file();
-            while let Some(bytes) = body.next().await {
-                upload.write(&bytes.map_err(archive::incomplete)?).await?;
-            }
-            upload.finish().await?
+    let answer = async {
+        let (Ready(jobs), Path(selected), Query(writer)) = (ready?, selected?, writer?);
+        let (job, round, fence) = (&selected.job, selected.round("next")?, writer.fence()?);
+        let stored = async {
+            let _activity = jobs.begin(job, fence)?;
+            let blob = receive(&jobs, &headers, &mut body).await?;
+            jobs.commit(job, round, fence, &blob, writer.metric).await
         };
-        jobs.commit(job, round, fence, &blob, writer.metric).await
+        let stored = stored.await.map_err(|error| Problem::of(&jobs, error))?;
+        Ok(Json(CheckpointInfo::new(job, &stored)))
     };
-    match stored.await {
-        Ok(stored) => Ok(Json(CheckpointInfo::new(job, &stored))),
-        Err(error) => {
-            // Many clients read the response only after they have sent everything.
-            while !matches!(error, Error::TooLarge { .. }) && matches!(body.next().await, Some(Ok(_))) {}
-            Err(Problem::of(&jobs, error))
-        }
+    let answer: Answer<CheckpointInfo> = answer.await;
+    if answer.as_ref().is_err_and(|problem| problem.error != Code::TooLarge) {
+        // Many clients read the response only after they have sent everything.
+        while let Some(Ok(_)) = body.next().await {}
     }
+    answer
+}
+
+/// Streams a request's body into the chunk store.
+async fn receive(jobs: &Jobs, headers: &HeaderMap, body: &mut BodyDataStream) -> Result<PinnedBlob, Error> {
+    if has_content_type(headers, TAR) {
+        return archive::read(body, jobs.store().blobs().upload_folder()).await;
+    }
+    let mut upload = jobs.store().blobs().upload_file();
+    while let Some(bytes) = body.next().await {
+        upload.write(&bytes.map_err(archive::incomplete)?).await?;
+    }
+    Ok(upload.finish().await?)
 }

@@ -162,11 +162,13 @@ fn a_disk_that_small_checkpoints_have_filled_is_freed_by_a_deletion() {
 fn bad_input_gets_one_line_with_a_remedy_and_changes_nothing() {
     let hosts = single();
     hosts.ok(1, "mkdir mine linked && echo 1 > mine/data && ln -s ../mine linked/to && checkpoint-store put --job a --round 5 mine");
+    // Larger than the socket's buffer, so that it is still being sent when it is refused.
+    hosts.ok(1, "head -c 20000000 /dev/zero > large");
     for (command, code, text) in [
         ("run --job a --dir mine -- true", 2, "name a new one"),
         ("run --job a --dir new -- no-such-program", 2, "not an executable program"),
         ("put --job a linked", 2, "replace links"),
-        ("put --job a --metric inf mine", 2, "finite"),
+        ("put --job a --metric inf large", 2, "finite"),
         ("put --job a --round 4 mine", 1, "use a later round"),
         ("get --job a mine", 2, "name a new path"),
         ("get --job a --round 4 new", 1, "it retains 5"),
