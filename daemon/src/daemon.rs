@@ -9,7 +9,7 @@ use anyhow::anyhow;
 
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
 use replication::suitability::Resources;
-use replication::transport::{Handler, identity};
+use replication::transport::identity;
 use replication::{
     AdmissionState, Bootstrap, Node, NodeConfig, NodeId, Observer, Settings, StoreConfig, StoreEvent,
 };
@@ -23,7 +23,7 @@ use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
 use crate::lock;
 
-/// What daemons need of the learning plane. The largest requests are those of Flower, which cuts arrays into pieces of 5 MiB.
+/// What daemons need of the learning plane. The largest requests are Flower messages without their arrays.
 pub const LEARNING_PLANE: LearningPlane =
     LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
 
@@ -62,24 +62,10 @@ pub struct Daemon {
 }
 
 /// A running daemon, as an application beside it sees it.
-#[derive(Clone)]
-pub struct Running {
-    /// Its node.
-    pub node: Node,
-    cluster: Arc<Cluster>,
-}
-
-impl std::fmt::Debug for Running {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Running").field("node", &self.node).finish_non_exhaustive()
-    }
-}
-
-impl Running {
-    /// Passes the requests on the learning plane that are not the daemon's own to `handler`. Only the first call counts.
-    pub fn handle_requests(&self, handler: Arc<dyn Handler>) {
-        self.cluster.application.get_or_init(|| handler);
-    }
+pub(crate) struct Running {
+    pub(crate) jobs: Arc<Jobs>,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) log: Log,
 }
 
 /// The database of `node` in the folder of a store.
@@ -104,7 +90,7 @@ impl Daemon {
     ///
     /// # Errors
     /// The node cannot start, its store fails or is fenced, or the application fails.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         stop: impl Future<Output = ()> + Send,
         print: impl Fn(String),
@@ -152,10 +138,10 @@ impl Daemon {
 
         let mut ending = Box::pin(async {
             let is_fenced = tokio::select! {
-                            () = stop => return Ok(()),
-                            is_fenced = cluster.removed() => is_fenced,
-            Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
-                        };
+                () = stop => return Ok(()),
+                is_fenced = cluster.removed() => is_fenced,
+                Some(reason) = monitor.join_next() => return Err(anyhow!(reason?)),
+            };
             if is_fenced {
                 return Err(anyhow!(
                     "this host is fenced: the cluster was recovered without it. `harness export` can still read its store. {REJOIN}"
@@ -173,8 +159,8 @@ impl Daemon {
         let jobs = jobs_on(&node, &self.settings, Arc::new(drop))?;
         readiness.open(jobs.clone());
 
-        let running = Running { node: node.clone(), cluster: cluster.clone() };
-        let (leases, Running { node: own, cluster: joins }) = (jobs.clone(), running.clone());
+        let running = Running { jobs: jobs.clone(), cluster: cluster.clone(), log: log.clone() };
+        let (leases, own, joins) = (jobs.clone(), node.clone(), cluster.clone());
         tasks.spawn(
             async move { match tokio::join!(leases.maintain_leases(), joins.complete_joins(&own)).0 {} },
         );
@@ -248,8 +234,7 @@ pub(crate) const REJOIN: &str = "To use it again, move its store away, run `chec
                                  member, and copy that member's cluster file here";
 
 /// Describes `state` to an operator, with what to do about it.
-#[must_use]
-pub fn with_remedy(state: &AdmissionState) -> String {
+fn with_remedy(state: &AdmissionState) -> String {
     let remedy = match state {
         AdmissionState::Empty { .. } => {
             "A new cluster starts once all hosts run; to start it with a majority, restart one host \

@@ -4,6 +4,8 @@
 //!   cli       the subcommands                  client    the HTTP client that they use
 //!   daemon    one host, from start to stop     http      the local interface, its OpenAPI document, the status page
 //!   jobs      checkpoints and leases           cluster   the cluster file, membership, secrets, health
+//!   flower    runs a Flower app on the hosts
+
 //! ```
 //!
 //! Replication itself is in the crate `replication`. This crate knows no backend by name, and does not look into checkpoints.
@@ -15,6 +17,7 @@ mod client;
 pub mod cluster;
 pub mod daemon;
 mod error;
+pub mod flower;
 pub mod http;
 pub mod jobs;
 mod rpc;

@@ -36,7 +36,7 @@ pub const TARGETS: [(&str, Target); 23] = [
     ("tensors", stores::tensors),
     ("rest", lines::rest),
     ("control", lines::control),
-    ("relay", lines::relay),
+    ("flower", lines::flower),
     ("manifest", results::manifest),
     ("results", results::report),
     ("tables", results::tables),

@@ -12,7 +12,7 @@ use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use runner::control::codec::{LineError, LineReader, LineWriter, MAX_LINE_BYTES};
 use runner::control::{FromNode, ToNode};
 use runner::probe::{Answer, Question};
-use runner::workload::flower::relay::reads;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -121,7 +121,12 @@ async fn asked(request: Request<Body>) -> (StatusCode, Vec<u8>) {
     (status, body.to_vec())
 }
 
-/// A SuperNode's request or its answer, on its way between two hosts.
-pub(crate) fn relay(bytes: &[u8]) -> bool {
-    reads(bytes)
+/// What a Flower server asks of a worker, a worker's reply, or the file of a trainer.
+pub(crate) fn flower(bytes: &[u8]) -> bool {
+    use checkpoint_store::cluster::TrainerFile;
+    use checkpoint_store::flower::protocol::{Letter, Request};
+
+    serde_json::from_slice::<Request>(bytes).is_ok()
+        || serde_json::from_slice::<Letter>(bytes).is_ok()
+        || std::str::from_utf8(bytes).is_ok_and(|text| TrainerFile::parse(text).is_ok())
 }

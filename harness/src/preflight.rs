@@ -44,8 +44,8 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
             })?;
         }
     }
-    if let (true, WorkloadPlan::Flower(Flower { app: Some(app), .. })) = (here, &trial.plan.workload) {
-        check_flower(app, "--app")?;
+    if let (true, WorkloadPlan::Flower(Flower { app, .. })) = (here, &trial.plan.workload) {
+        check_flower(app)?;
     }
     check_out(&trial.out)?;
     if let Durability::Disk { dir: Some(dir) } = &trial.durability {
@@ -64,14 +64,14 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     }
 }
 
-/// Checks that there is an app where `option` says so, and that its Python can run it.
+/// Checks that there is an app , and that its Python can run it.
 ///
 /// # Errors
 /// What is missing, with the remedy.
-pub(crate) fn check_flower(app: &FlowerApp, option: &str) -> Result<(), Usage> {
+fn check_flower(app: &FlowerApp) -> Result<(), Usage> {
     if !app.is_built_in() && !app.dir.join("pyproject.toml").is_file() {
         let remedy = "name the folder that `flwr run` takes";
-        return Err(Usage::option(option, app.dir.display(), "it has no pyproject.toml", remedy));
+        return Err(Usage::option("--app", app.dir.display(), "it has no pyproject.toml", remedy));
     }
     check_python(&app.python)
 }
@@ -87,7 +87,7 @@ fn check_python(python: &Path) -> Result<(), Usage> {
         Err(Usage::option("--python", python.display(), wrong, remedy))
     };
     let tried = Command::new(python)
-        .args(["-c", "import checkpoint_store.superlink"])
+        .args(["-c", "import checkpoint_store.flower"])
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(Stdio::piped())

@@ -14,7 +14,7 @@ import tempfile
 import threading
 import time
 import unittest
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -48,7 +48,7 @@ def stop(process: subprocess.Popen[Any]) -> None:
 class Cluster:
     """Daemons numbered from 1, each on a loopback address that no other test process uses."""
 
-    def __init__(self, size: int, unix: bool = False) -> None:
+    def __init__(self, size: int, unix: bool = False, trainers: int = 0, start: bool = True) -> None:
         if not BINARY.exists():
             raise FileNotFoundError(f"{BINARY} is missing: run `cargo build -p checkpoint-store`, or set CHECKPOINT_STORE_BIN")
         self._temporary = tempfile.TemporaryDirectory()
@@ -57,13 +57,13 @@ class Cluster:
         high, low = divmod(os.getpid(), 256)
         self._hosts = [f"127.{128 + high % 127}.{low}.{next(_addresses)}" for _ in self.nodes]
         self._unix = unix
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._processes: dict[int | str, subprocess.Popen[bytes]] = {}
         try:
-            subprocess.run([BINARY, "cluster", *self._hosts], cwd=self.folder, check=True, stdout=subprocess.DEVNULL)
+            subprocess.run([BINARY, "cluster", *self._hosts, f"--trainers={trainers}"], cwd=self.folder, check=True, stdout=subprocess.DEVNULL)
             # Each daemon rewrites its cluster file.
             for node in self.nodes:
                 shutil.copy(self.folder / "cluster.toml", self.folder / f"cluster-{node}.toml")
-            self.start(*self.nodes)
+            self.start(*self.nodes if start else ())
         except BaseException:
             self.close()
             raise
@@ -77,16 +77,31 @@ class Cluster:
     def rounds(self, job: str, node: int = 1) -> list[int]:
         return [entry.round for entry in self.store(job, node).history()]
 
-    def start(self, *nodes: int, wait: bool = True) -> None:
+    def start(self, *nodes: int, wait: bool = True, options: Sequence[str] = ()) -> None:
         for node in nodes:
-            command = [str(BINARY), "serve", "--cluster", f"cluster-{node}.toml", "--node", str(node), "--store", f"store-{node}"]
-            command += ["--listen", self.url(node).removeprefix("http://")]
-            with self._log(node).open("wb") as log:
-                self._processes[node] = subprocess.Popen(command, cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            own = ["--cluster", f"cluster-{node}.toml", "--node", str(node), "--store", f"store-{node}"]
+            self.serve(node, *own, "--listen", self.url(node).removeprefix("http://"), *options)
         for node in nodes if wait else ():
             wait_until(functools.partial(self._is_ready, node), f"node {node} to be ready")
 
-    def kill(self, node: int) -> None:
+    def serve(self, name: int | str, *options: str) -> subprocess.Popen[bytes]:
+        with (self.folder / f"{name}.log").open("wb") as log:
+            self._processes[name] = subprocess.Popen([BINARY, "serve", *options], cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        return self._processes[name]
+
+    def command(self, node: int, *arguments: str) -> str:
+        """Run the command line against `node`, and return its output."""
+        environment = {**os.environ, "CHECKPOINT_STORE_URL": self.url(node)}
+        return subprocess.check_output([BINARY, *arguments], cwd=self.folder, env=environment, text=True)
+
+    def process(self, name: int | str) -> subprocess.Popen[bytes]:
+        return self._processes[name]
+
+    def log(self, *names: int | str) -> str:
+        """The output of these processes since their last start; by default, of all."""
+        return "".join((self.folder / f"{name}.log").read_text() for name in names or self._processes)
+
+    def kill(self, node: int | str) -> None:
         stop(self._processes[node])
 
     def elect(self, node: int) -> None:
@@ -123,11 +138,8 @@ class Cluster:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _log(self, node: int) -> Path:
-        return self.folder / f"{node}.log"
-
     def _is_ready(self, node: int) -> bool:
-        log = self._log(node).read_text()
+        log = self.log(node)
         assert self._processes[node].poll() is None, f"node {node} has exited:\n{log}"
         return "ready for jobs" in log
 

@@ -1,115 +1,114 @@
-"""Flower jobs that are killed anywhere end as if they had not been."""
+"""Flower apps that are killed anywhere end as if they had not been. The daemons are stood in for, except under `Replicated`."""
 
 from __future__ import annotations
 
-import importlib
+import collections
+import dataclasses
+import io
+import itertools
 import json
 import logging
+import random
 import threading
 import unittest
 from collections.abc import Callable, Iterable
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
+import flwr.server.strategy
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.common import Parameters
 from flwr.serverapp import Grid, strategy
 from flwr.serverapp.strategy import FedAvg, FedAvgM, Result, Strategy
-from flwr.supercore.run import Run
-from flwr.supercore.task_identity import TaskIdentity
+from flwr.supercore.privacy_accounting import NeighboringRelation, PrivacyConfig, SamplingMethod
+from flwr.supercore.privacy_accounting.rdp_accountant import RdpAccountant
 from safetensors.numpy import load
 
-import checkpoint_store.flower
-from checkpoint_store import NoDaemon, NotLeader, Store, Unavailable
-from checkpoint_store.flower import CannotKeep, OtherJob, Replicated
-from daemon import Cluster, DaemonTest, wait_until
+from checkpoint_store import LeaseLost, NoDaemon, Refused
+from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, main, replicated
+from checkpoint_store.flower.client import Client
+from checkpoint_store.flower.loopback import Loopback
+from checkpoint_store.flower.packing import MODEL, Files, Json
+from daemon import DaemonTest
+from flower_hosts import agree, client, config, server, uninterrupted
 
 NODES = 5
 ROUNDS = 3
 
 
-class Killed(Exception):
-    """Stands for SIGKILL: nothing catches it."""
+class Killed(BaseException):
+    """Stands for SIGKILL: no app catches it."""
 
 
-class Nodes(Grid):
-    """Clients in this process, whose answers depend on all that they are told. Killed at the request `kill_at`."""
+class Mortal(Loopback):
+    """Its server is killed after the daemon has carried out each of the requests `kill_at`."""
+
+    def __init__(self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = ()) -> None:
+        super().__init__(app, nodes, run_config or {})
+        self.requests, self.kill_at, self.is_dead = 0, set(kill_at), False
+
+    def send(self, message: Json, files: Files) -> None:
+        # The legacy server's threads turn any exception into a failed client, and go on.
+        if not self.is_dead:
+            super().send(message, files)
+            self.requests += 1
+            self.is_dead = self.requests in self.kill_at
+        if self.is_dead:
+            raise Killed
+
+    def finish(self, app: Callable[[Grid, Context], Any]) -> Any:
+        """Start `app` until it returns, and return that."""
+        results: list[Any] = []
+        while not results or self.is_dead:
+            self.is_dead = False
+            results.clear()
+            try:
+                self.run(lambda grid, context: results.append(app(grid, context)))
+            except (Killed, RoundFailed):
+                if not self.is_dead:
+                    raise
+        return results[0]
+
+
+def answer(message: Message, context: Context) -> Message:
+    """A ClientApp whose answers depend on all that it is told."""
+    node = int(context.node_config["partition-id"]) + 1
+    settings: Any = message.content.config_records["config"]
+    current_round, lr = settings["server-round"], settings.get("lr", 0.5)
+    values = {name: array.numpy() for name, array in message.content.array_records["arrays"].items()}
+    loss = float(sum(np.sum(value**2) for value in values.values())) + node / current_round
+    metrics = MetricRecord({"loss": loss, "train_loss": loss, "num-examples": node, "norm_bit": node % 2})
+    if message.metadata.message_type == "evaluate":
+        return Message(RecordDict({"metrics": metrics}), reply_to=message)
+    trained = {name: Array(np.asarray((value - lr * np.sin(value * node + current_round)).astype(value.dtype))) for name, value in values.items()}
+    return Message(RecordDict({"arrays": ArrayRecord(trained), "metrics": metrics}), reply_to=message)
+
+
+def echo(message: Message, _: Context) -> Message:
+    return Message(RecordDict({"arrays": message.content["arrays"], "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+
+class Plain(Grid):
+    """Clients that are called directly, with nothing of the runtime between. Killed at the request `kill_at`."""
 
     def __init__(self, kill_at: int | None = None) -> None:
-        self.requests = 0
-        self.kill_at = kill_at
-        self.rounds_trained: list[int] = []
-        self.answers: dict[str, Message] = {}
+        self.requests, self.kill_at = 0, kill_at
+        compat.set_identity(1, 1)
 
-    def set_run(self, run: Run) -> None: ...
-
-    @property
-    def run(self) -> Run:
-        raise NotImplementedError
-
-    def create_message(self, *_: Any, **__: Any) -> Message:
-        raise NotImplementedError
-
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        self.requests += 1
-        if self.requests == self.kill_at:
-            raise Killed
-        ids: list[str] = []
-        for message in messages:
-            ids.append(f"{self.requests}-{len(ids)}")
-            message.metadata.__dict__["_message_id"] = ids[-1]
-            self.answers[ids[-1]] = self._answer(message)
-        return ids
-
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        return [self.answers.pop(message_id) for message_id in sorted(message_ids)]
+    set_run = run = create_message = push_messages = pull_messages = None  # type: ignore[assignment]
 
     def get_node_ids(self) -> Iterable[int]:
-        return range(1, NODES + 1)
+        return range(NODES)
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> Iterable[Message]:
-        # In the order that `Replicated` gives replies, so that sums can be compared to the last bit.
-        return sorted(self.pull_messages(self.push_messages(messages)), key=checkpoint_store.flower._by_content)
-
-    def _answer(self, message: Message) -> Message:
-        node = message.metadata.dst_node_id
-        config = message.content.config_records["config"]
-        arrays = message.content.array_records["arrays"]
-        current_round, lr = config["server-round"], config.get("lr", 0.5)
-        assert isinstance(current_round, int) and isinstance(lr, float)
-        values = {name: array.numpy() for name, array in arrays.items()}
-        loss = float(sum(np.sum(value**2) for value in values.values())) + node / current_round
-        metrics = MetricRecord({"loss": loss, "train_loss": loss, "num-examples": node, "norm_bit": node % 2})
-        if message.metadata.message_type == "evaluate":
-            return Message(RecordDict({"metrics": metrics}), reply_to=message)
-        if node == 1:
-            self.rounds_trained.append(current_round)
-        trained = {
-            name: Array(np.asarray((value - lr * np.sin(value * node + current_round)).astype(value.dtype)))
-            for name, value in values.items()
-        }
-        return Message(RecordDict({"arrays": ArrayRecord(trained), "metrics": metrics}), reply_to=message)
-
-
-class XgbNodes(Nodes):
-    """The same with trees, of which a model gets one more per node and round."""
-
-    def _answer(self, message: Message) -> Message:
-        node = message.metadata.dst_node_id
-        metrics = MetricRecord({"loss": 1 / node, "num-examples": node})
-        if message.metadata.message_type == "evaluate":
-            return Message(RecordDict({"metrics": metrics}), reply_to=message)
-        tree = {"id": 0, "leaf": node * int(str(message.content.config_records["config"]["server-round"]))}
-        booster = {
-            "gbtree_model_param": {"num_trees": "1", "num_parallel_tree": "1"},
-            "iteration_indptr": [0, 1],
-            "trees": [tree],
-            "tree_info": [0],
-        }
-        model = json.dumps({"learner": {"gradient_booster": {"model": booster}}}).encode()
-        arrays = ArrayRecord([np.frombuffer(model, dtype=np.uint8)])
-        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+        by_node = {message.metadata.dst_node_id: message for message in messages}
+        self.requests += bool(by_node)
+        if self.requests == self.kill_at:
+            raise Killed
+        return [answer(by_node[node], Context(1, node, {"partition-id": node}, RecordDict(), {})) for node in sorted(by_node)]
 
 
 class Inventive(FedAvg):
@@ -171,9 +170,7 @@ STRATEGIES: dict[str, Callable[[], Strategy]] = {
     "Bulyan": lambda: strategy.Bulyan(num_malicious_nodes=0),
     "QFedAvg": lambda: strategy.QFedAvg(client_learning_rate=0.5),
     "fixed clipping": lambda: strategy.DifferentialPrivacyServerSideFixedClipping(strategy.FedAdam(), 0.0, 0.5, NODES),
-    "client-side fixed clipping": lambda: strategy.DifferentialPrivacyClientSideFixedClipping(
-        FedAvg(), 0.0, 0.5, NODES
-    ),
+    "client-side fixed clipping": lambda: strategy.DifferentialPrivacyClientSideFixedClipping(FedAvg(), 0.0, 0.5, NODES),
     "adaptive clipping": lambda: strategy.DifferentialPrivacyServerSideAdaptiveClipping(
         FedAvgM(server_momentum=0.8), 0.0, NODES
     ),
@@ -193,234 +190,358 @@ def outcome(result: Result) -> tuple[Any, ...]:
     return (arrays, *(repr(getattr(result, name)) for name in vars(result) if name != "arrays"))
 
 
-class ReplicatedTest(DaemonTest):
+def start(one: Strategy | Replicated, grid: Grid, rounds: int = ROUNDS, arrays: Any = None) -> Result:
+    settings = ConfigRecord({"lr": 0.4, "token": b"\xff"})
+    return one.start(grid, arrays or model(), rounds, train_config=settings, evaluate_fn=evaluate)
+
+
+@dataclasses.dataclass
+class Best:
+    round: int
+    path: Path
+
+
+@dataclasses.dataclass
+class Momentum:
+    values: Any
+
+
+class FlowerTest(unittest.TestCase):
     def setUp(self) -> None:
         super().setUp()
         logging.getLogger("flwr").setLevel(logging.CRITICAL)
-        # Messages carry these, and only Flower's own processes set them.
-        TaskIdentity.run_id = TaskIdentity.task_id = TaskIdentity.node_id = 1
-        self.cluster.elect(1)
-        for job in ("job", "job.evaluated"):
-            self.cluster.store(job).forget()
-        for change in (
-            patch.dict("os.environ", {"CHECKPOINT_STORE_URL": self.proxy.url}),
-            # Flower shuffles the nodes, and sums of floats depend on their order.
-            patch("random.sample", lambda nodes, count: sorted(nodes)[:count]),
-            # Flower collects garbage after some messages, which would take half of the time.
-            patch("gc.collect"),
-            patch("checkpoint_store.flower.DISK_FULL_PAUSE_S", 0.01),
-        ):
-            change.start()
-            self.addCleanup(change.stop)
+        # Flower collects garbage after some messages, which would take half of the time.
+        self.enterContext(patch("gc.collect"))
+        self.output = self.enterContext(redirect_stdout(io.StringIO()))
 
-    def newest(self, job: str) -> int:
-        """The newest stored round, or 0."""
-        return max((entry.round for entry in self.cluster.store(job).history()), default=0)
 
-    def start(self, one: Strategy | Replicated, nodes: Grid, rounds: int = ROUNDS, arrays: Any = None) -> Result:
-        """What an app does, the same with and without a store."""
-        config = ConfigRecord({"lr": 0.4, "token": b"\xff"})
-        return one.start(nodes, arrays or model(), rounds, train_config=config, evaluate_fn=evaluate)
-
-    def test_a_job_that_is_killed_anywhere_ends_as_if_it_had_not_been(self) -> None:
+class RuntimeTest(FlowerTest):
+    def test_every_strategy_ends_as_without_the_runtime_wherever_it_is_killed(self) -> None:
         for name, make in STRATEGIES.items():
-            arrays = model()
-            if name == "QFedAvg":
-                del arrays["batches"]  # It cannot average integers.
-            expected = outcome(self.start(make(), Nodes(), arrays=arrays))
-            # Every round asks twice: for training, and for evaluation once the round is saved.
-            for kill_at in range(1, 2 * ROUNDS + 1):
-                with self.subTest(strategy=name, kill_at=kill_at):
-                    job = f"{name.replace(' ', '-')}-{kill_at}"
-                    with self.assertRaises(Killed):
-                        self.start(Replicated(make(), job), Nodes(kill_at), arrays=arrays)
-                    successor = Nodes()
-                    result = self.start(Replicated(make(), job), successor, arrays=arrays)
-                    self.assertEqual(outcome(result), expected)
-                    self.assertEqual(successor.rounds_trained, list(range(kill_at // 2 + 1, ROUNDS + 1)))
-                    # What was done is done, but for the evaluation from which a strategy has learned.
-                    learns_anew = name == "Inventive" and kill_at % 2 == 1 and kill_at > 1
-                    self.assertEqual(successor.requests, 2 * ROUNDS + 1 - kill_at + learns_anew)
+            # It subtracts in place, which integers do not allow.
+            arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
 
-    def test_trees_grow_on(self) -> None:
-        for make in (strategy.FedXgbBagging, strategy.FedXgbCyclic):
-            empty = ArrayRecord([np.zeros(0, dtype=np.uint8)])
-            expected = outcome(self.start(make(), XgbNodes(), arrays=empty))
-            with self.assertRaises(Killed):
-                self.start(Replicated(make(), make.__name__), XgbNodes(6), arrays=empty)
-            self.assertEqual(outcome(self.start(Replicated(make(), make.__name__), XgbNodes(), arrays=empty)), expected)
+            def app(grid: Grid, _: Any = None) -> Any:
+                return outcome(start(make(), grid, arrays=ArrayRecord(arrays)))
 
-    def test_a_checkpoint_is_a_model_and_no_larger_than_it_has_to_be(self) -> None:
-        sizes = {}
-        for name in ("FedAvg", "FedAvgM", "FedAdam"):
-            large = ArrayRecord({"weight": Array(np.ones(20_000))})
-            result = self.start(Replicated(STRATEGIES[name](), name), Nodes(), arrays=large)
-            stored = Store(name).latest()
-            assert stored is not None
-            saved = load(stored.data)
-            np.testing.assert_array_equal(saved.pop("weight"), result.arrays["weight"].numpy())
-            self.assertTrue(all(key.startswith("strategy/") for key in saved), saved.keys())
-            sizes[name] = round(len(stored.data) / large["weight"].numpy().nbytes)
-        self.assertEqual(sizes, {"FedAvg": 1, "FedAvgM": 2, "FedAdam": 3})
+            expected = app(Plain())
+            for kill_at in [(), *zip(range(1, 3 * ROUNDS + 1)), (3, 5, 7, 9)]:
+                with self.subTest(name, kill_at=kill_at):
+                    self.assertEqual(Mortal(answer, kill_at=kill_at).finish(app), expected)
 
-    def test_a_job_that_is_done_returns_its_result_and_trains_on_if_told_to(self) -> None:
-        first = outcome(self.start(Replicated(FedAvg(), "job"), Nodes()))
-        nodes = Nodes()
-        with self.assertLogs("flwr", logging.INFO) as logs:
-            self.assertEqual(outcome(self.start(Replicated(FedAvg(), "job"), nodes)), first)
-        self.assertIn('raise num_rounds; to train anew, Store("job").forget()', "".join(logs.output))
-        self.assertEqual(nodes.rounds_trained, [])
-        more = outcome(self.start(Replicated(FedAvg(), "job"), nodes, rounds=ROUNDS + 2))
-        self.assertEqual(nodes.rounds_trained, [ROUNDS + 1, ROUNDS + 2])
-        self.assertEqual(more, outcome(self.start(FedAvg(), Nodes(), rounds=ROUNDS + 2)))
+    def test_every_kind_of_app_ends_the_same_wherever_it_is_killed(self) -> None:
+        # xgboost is not installed; compatibility.py runs it.
+        for kind in server.KINDS.keys() - {"xgboost"}:
+            expected = uninterrupted(kind=kind)
+            for kill_at in itertools.count(1, 3 if kind == "secagg-plus" else 1):
+                hosts = Mortal(client.app, 3, config(kind=kind), [kill_at])
+                got = server.summary(*hosts.finish(server.KINDS[kind]))
+                self.assertTrue(agree(kind, got, expected), f"{kind}, killed at {kill_at}: {got}, not {expected}")
+                self.assertEqual(list(hosts.checkpoints), [1, 2, 3, 4])
+                if hosts.requests < kill_at:
+                    break
 
-    def test_what_the_app_sets_anew_is_as_it_says(self) -> None:
-        with self.assertRaises(Killed):
-            self.start(Replicated(FedAvg(min_train_nodes=NODES), "job"), Nodes(4))
-        fewer = FedAvg(min_train_nodes=2)
-        self.start(Replicated(fewer, "job"), Nodes())
-        self.assertEqual(fewer.min_train_nodes, 2)
+    def test_a_client_counts_each_round_once_whether_its_message_is_repeated_or_changed(self) -> None:
+        def count(message: Message, context: Context) -> Message:
+            calls: Any = context.state.metric_records.get("calls", {"count": 0})
+            context.state["calls"] = MetricRecord({"count": calls["count"] + 1, "num-examples": 1})
+            executed.append(calls["count"] + 1)
+            return Message(RecordDict({"arrays": message.content["arrays"], "metrics": context.state["calls"]}), reply_to=message)
 
-    def test_checkpoints_of_another_job_are_refused(self) -> None:
-        self.start(Replicated(FedAvg(), "job"), Nodes())
-        other = ArrayRecord({"weight": Array(np.zeros(3))})
-        says = r"array weight is float32 \[3, 2\] there and float64 \[3\] here. Choose .*forget\(\)"
-        with self.assertRaisesRegex(OtherJob, says):
-            self.start(Replicated(FedAvg(), "job"), Nodes(), arrays=other)
-        with self.assertRaisesRegex(OtherJob, "strategy is FedAvg there and FedAvgM here"):
-            self.start(Replicated(FedAvgM(), "job"), Nodes())
-        Store("job").put(9, b"of a plain loop")
-        with self.assertRaisesRegex(OtherJob, "round 9 of job job cannot be continued: it was not written by a Flower"):
-            self.start(Replicated(FedAvg(), "job"), Nodes())
+        def app(grid: Grid, _: Context) -> list[Any]:
+            settings = ConfigRecord({"attempt": next(attempts)})
+            result = FedAvg(min_train_nodes=1, min_available_nodes=1, fraction_evaluate=0).start(grid, model(), 4, train_config=settings)
+            return [metrics["count"] for metrics in result.train_metrics_clientapp.values()]
 
-    def test_what_cannot_be_kept_is_refused_before_anything_is_trained(self) -> None:
-        class Careless(FedAvg):
-            def __init__(self) -> None:
+        attempts: Any
+        for attempts, calls in [(itertools.repeat(0), [1, 2, 3, 4]), (itertools.count(), [1, 2, 3, 3, 3, 4])]:
+            executed: list[int] = []
+            self.assertEqual((Mortal(count, 1, kill_at=[5, 6]).finish(app), executed), ([1, 2, 3, 4], calls))
+
+    def test_seeded_noise_is_neither_drawn_again_nor_stored(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            random.seed(0)
+            np.random.seed(0)
+            own = np.random.default_rng(0)
+
+            class Noisy(FedAvg):
+                def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                    draws.extend([np.random.normal(), random.random(), own.normal(), self.rng.normal()])
+                    return super().aggregate_train(server_round, replies)
+
+                rng: Any
+
+            noisy = Noisy()
+            noisy.rng = np.random.RandomState(1)
+            strategy.DifferentialPrivacyServerSideFixedClipping(noisy, 1.0, 1.0, NODES).start(grid, ArrayRecord([np.zeros(3)]), 4)
+
+        draws: list[float] = []
+        hosts = Mortal(answer, kill_at=[6])
+        hosts.finish(app)
+        self.assertEqual(len(set(draws)), 16)
+        # The state of one Mersenne Twister has 2,500 bytes.
+        self.assertLess(len(hosts.checkpoints[4]["state.safetensors"]), 1000)
+
+    def test_the_privacy_budget_counts_the_rounds_of_all_servers(self) -> None:
+        def app(grid: Grid, _: Context) -> Any:
+            budget = PrivacyConfig(1e-5, NODES, NeighboringRelation.ADD_OR_REMOVE_ONE, SamplingMethod.NO_AMPLIFICATION)
+            private = strategy.DifferentialPrivacyServerSideFixedClipping(FedAvg(fraction_evaluate=0), 1.0, 1.0, NODES, accountant=RdpAccountant(budget))
+            private.start(grid, ArrayRecord([np.zeros(3)]), ROUNDS)
+            return private.privacy_spent()
+
+        with np.errstate(all="ignore"), patch("flwr.serverapp.strategy.dp_fixed_clipping.compute_clip_model_update"):
+            self.assertEqual(Mortal(echo, kill_at=[5]).finish(app), Mortal(echo).finish(app))
+
+    def test_changed_attributes_are_restored_and_unchanged_ones_are_the_new_servers(self) -> None:
+        class Keeper(FedAvg):
+            def __init__(self, host: str, shared: list[int]) -> None:
                 super().__init__()
-                self.folder = Path("/tmp")
+                self.folder, self.shared, self.lock = Path(host), shared, threading.Lock()
+                self.seen: dict[str, Any] = collections.defaultdict(lambda: collections.deque(maxlen=2))
+                self.order: dict[int, Any] = collections.OrderedDict()
 
-        class Scheduled(FedAvg):
-            def __init__(self) -> None:
-                super().__init__()
-                self.next_rate = iter([0.1, 0.01]).__next__
-
-        class Headstrong(FedAvg):
-            def start(self, *_: Any, **__: Any) -> Result:
-                raise NotImplementedError
-
-        nodes = Nodes()
-        with self.assertRaisesRegex(CannotKeep, r'folder of Careless has pathlib.*ignore=\("folder",\)'):
-            self.start(Replicated(Careless(), "job"), nodes)
-        self.start(Replicated(Careless(), "job", ignore=("folder",)), Nodes())
-        with self.assertRaisesRegex(CannotKeep, r'next_rate of Scheduled has .*ignore=\("next_rate",\)'):
-            self.start(Replicated(Scheduled(), "job"), nodes)
-        with self.assertRaisesRegex(CannotKeep, "Headstrong has a start"):
-            Replicated(Headstrong(), "job")
-        dates = ArrayRecord({"when": Array(np.array(["2026-01-01"], dtype="datetime64[D]"))})
-        with self.assertRaisesRegex(CannotKeep, "datetime64"):
-            self.start(Replicated(FedAvg(), "job"), nodes, arrays=dates)
-        self.assertEqual(nodes.requests, 0)
-        with self.assertRaisesRegex(ValueError, "longer than 54 characters; choose"):
-            Replicated(FedAvg(), "j" * 55)
-
-    def test_what_appears_in_the_first_round_and_cannot_be_kept_is_refused_at_its_end(self) -> None:
-        class Late(FedAvg):
-            def __init__(self, when: str, what: Any) -> None:
-                super().__init__()
-                self.when = when
-                self.appear: Callable[[str], None] = lambda now: setattr(self, "late", what) if now == when else None
-
-            def configure_train(self, *given: Any) -> Any:
-                self.appear("configure_train")
-                return super().configure_train(*given)
-
-            def aggregate_train(self, *given: Any) -> Any:
-                self.appear("aggregate_train")
-                return super().aggregate_train(*given)
-
-            def aggregate_evaluate(self, *given: Any) -> Any:
-                self.appear("aggregate_evaluate")
-                return super().aggregate_evaluate(*given)
-
-        for when, requests, kept in [("configure_train", 1, 0), ("aggregate_train", 1, 0), ("aggregate_evaluate", 2, 1)]:
-            # The state of a strategy that was not there at the start would be lost without a word.
-            for what in (Path("/tmp"), FedAvgM()):
-                with self.subTest(when=when, what=type(what).__name__):
-                    job, nodes = f"{when}-{type(what).__name__}", Nodes()
-                    with self.assertRaisesRegex(CannotKeep, r'late of Late has .*ignore=\("late",\)'):
-                        self.start(Replicated(Late(when, what), job), nodes)
-                    self.assertEqual((nodes.requests, self.newest(job)), (requests, kept))
-
-    def test_another_version_of_flower_is_refused(self) -> None:
-        with patch("flwr.__version__", "1.43.0"), self.assertRaisesRegex(ImportError, r"flwr 1.42 .* flwr 1.43.0: pip"):
-            importlib.reload(checkpoint_store.flower)
-
-    def test_without_a_daemon_nothing_is_trained(self) -> None:
-        nodes = Nodes()
-        with self.assertRaisesRegex(NoDaemon, "checkpoint-store serve"):
-            self.start(Replicated(FedAvg(), "job", "http://127.0.0.1:1"), nodes)
-        self.assertEqual(nodes.requests, 0)
-
-    def test_a_round_that_a_successor_took_over_does_not_count(self) -> None:
-        class Partition(FedAvg):
-            def aggregate_train(partitioned, server_round: int, replies: Iterable[Message]) -> Any:
-                if server_round == 3:
-                    self.cluster.elect(2)
+            def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                self.seen["rounds"].append(server_round)
+                self.order[server_round] = Best(server_round, Path("best"))
+                self.shared.append(server_round)
                 return super().aggregate_train(server_round, replies)
 
-        with self.assertRaisesRegex(NotLeader, "round 3 does not count, because this host no longer leads"):
-            self.start(Replicated(Partition(), "job"), Nodes())
-        self.assertEqual(self.cluster.rounds("job", node=2), [2, 1])
+        def app(grid: Grid, _: Context) -> Any:
+            shared: list[int] = []
+            start(keeper := Keeper(next(names), shared), grid)
+            return keeper, shared
 
-    def test_nobody_waits_for_nodes_that_have_gone_over_to_a_successor(self) -> None:
-        class Gone(Nodes):
-            def pull_messages(nodes, message_ids: Iterable[str]) -> Iterable[Message]:
-                self.cluster.elect(2)
-                return []
+        names = iter("ab")
+        with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
+            keeper, shared = Mortal(answer, kill_at=[6]).finish(app)
+        self.assertEqual((keeper.folder, shared, list(keeper.seen["rounds"]), list(keeper.seen["new"])), (Path("b"), [1, 2, 3], [2, 3], []))
+        self.assertEqual(keeper.order, collections.OrderedDict((at, Best(at, Path("best"))) for at in (1, 2, 3)))
+        self.assertRegex(logs.output[0], "Keeper.lock will not survive a failover: it holds a lock")
 
-        with self.assertRaisesRegex(NotLeader, "node 2 leads now"):
-            self.start(Replicated(FedAvg(), "job"), Gone())
+    def assert_resumes_anywhere(self, app: Callable[[Grid, Context], Any]) -> None:
+        expected = (hosts := Mortal(answer)).finish(app)
+        for kill_at in range(1, hosts.requests):
+            self.assertEqual(Mortal(answer, kill_at=[kill_at]).finish(app), expected, f"killed at {kill_at}")
 
-    def test_nobody_waits_for_nodes_from_which_this_host_is_cut_off(self) -> None:
-        cluster = self.enterContext(Cluster(3))
+    def test_replaced_objects_shared_arrays_and_deleted_keys_are_restored(self) -> None:
+        class Intricate(FedAvg):
+            def __init__(self) -> None:
+                super().__init__()
+                self.momentum = Momentum(np.zeros(2))
+                self.flat = np.zeros(4)
+                self.layers = [self.flat[:2], self.flat[2:]]
+                self.by_round = dict.fromkeys(range(1, ROUNDS + 1), np.zeros(2))
 
-        class CutOff(Nodes):
-            def pull_messages(nodes, message_ids: Iterable[str]) -> Iterable[Message]:
-                cluster.kill(2)
-                cluster.kill(3)
-                return []
+            def configure_train(self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid) -> Any:
+                if server_round == 1:
+                    del config["lr"]
+                return super().configure_train(server_round, arrays, config, grid)
 
-        with patch("checkpoint_store.store.LEADERLESS_S", 0.0), self.assertRaisesRegex(NotLeader, "cut off"):
-            self.start(Replicated(FedAvg(), "job", cluster.url(1)), CutOff())
+            def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                arrays: Any
+                arrays, metrics = super().aggregate_train(server_round, replies)
+                self.momentum = Momentum(self.momentum.values / 2 + arrays["bias"].numpy())
+                self.layers[0] += 1
+                self.by_round[server_round] = self.momentum.values
+                arrays["bias"] = Array(sum(self.by_round.values()) + self.flat.sum())
+                return arrays, metrics
 
-    def test_a_full_disk_is_waited_for_and_an_unknown_outcome_is_not_a_round(self) -> None:
-        expected = outcome(self.start(FedAvg(), Nodes()))
+        self.assert_resumes_anywhere(lambda grid, _: outcome(start(Intricate(), grid)))
 
-        class Interrupted(Nodes):
-            def push_messages(nodes, messages: Iterable[Message]) -> Iterable[str]:
-                self.proxy.refusals = [failure] * times if nodes.requests == 2 else []
-                return super().push_messages(messages)
+    def test_a_fit_that_ends_by_an_exception_passes_its_context_on_to_the_next(self) -> None:
+        def app(grid: Grid, context: Context) -> Any:
+            class Stop(Exception):
+                pass
 
-        failure, times = (507, "disk_full"), 3
-        self.assertEqual(outcome(self.start(Replicated(FedAvg(), "full"), Interrupted())), expected)
-        failure, times = (503, "unavailable"), 1000
-        with self.assertRaises(Unavailable):
-            self.start(Replicated(FedAvg(), "cut-off", timeout_s=0.05), Interrupted())
-        self.assertEqual(self.newest("cut-off"), 1)
+            def watch(server_round: int, arrays: ArrayRecord) -> None:
+                context.state["best"] = MetricRecord({"rate": 1 / (server_round + 1)})
+                if server_round == 2:
+                    raise Stop
 
-    def test_a_standby_goes_on_once_its_host_leads(self) -> None:
-        expected = outcome(self.start(FedAvg(), Nodes()))
-        with self.assertRaises(Killed):
-            self.start(Replicated(FedAvg(), "job"), Nodes(5))
-        self.cluster.elect(2)
-        results: list[Result] = []
-        with patch.dict("os.environ", {"CHECKPOINT_STORE_STANDBY": "1"}):
-            standby = threading.Thread(target=lambda: results.append(self.start(Replicated(FedAvg(), "job"), Nodes())))
-            standby.start()
-            wait_until(lambda: self.proxy.count("GET /v1/leader?follow"), "the standby to wait")
-            self.cluster.elect(1)
-            standby.join(60)
-        self.assertEqual(outcome(results[0]), expected)
+            with suppress(Stop):
+                FedAvg().start(grid, model(), 50, evaluate_fn=watch)
+            best: Any = context.state["best"]
+            return outcome(start(FedAvgM(server_learning_rate=best["rate"]), grid))
+
+        self.assert_resumes_anywhere(app)
+
+    def test_a_loop_may_run_two_strategies_at_once_and_change_their_aggregates(self) -> None:
+        def app(grid: Grid, _: Context) -> Any:
+            strategies, models = [FedAvg(), FedAvgM(server_momentum=0.5)], [np.ones(2), np.zeros(2)]
+            for server_round in range(1, 5):
+                sent = [one.configure_train(server_round, ArrayRecord([own]), ConfigRecord(), grid) for one, own in zip(strategies, models)]
+                for at in (1, 0):
+                    average: Any = strategies[at].aggregate_train(server_round, grid.send_and_receive(sent[at]))[0]
+                    models[at] = (models[at] + average["0"].numpy()) / 2
+            return np.array(models).tolist()
+
+        self.assert_resumes_anywhere(app)
+
+    def test_a_failed_round_gets_another_sample(self) -> None:
+        def fail(message: Message, context: Context) -> Message:
+            raise ValueError
+
+        def app(grid: Grid, _: Context) -> None:
+            random.seed(0)
+            FedAvg(fraction_train=0.1, min_train_nodes=1).start(grid, model())
+
+        hosts, reasons = Loopback(fail, NODES, {}), set()
+        for failures in range(5):
+            with self.assertRaisesRegex(RoundFailed, rf"\(sample {failures + 1}\)") as failed:
+                hosts.run(app, failures)
+            reasons.add(str(failed.exception).partition("(")[0])
+        self.assertGreater(len(reasons), 1)
+
+    def test_the_legacy_api_samples_alike_in_whichever_order_clients_have_connected(self) -> None:
+        def sample(order: Iterable[int]) -> list[str]:
+            def app(*_: Any) -> Any:
+                random.seed(0)
+                manager = flwr.server.SimpleClientManager()
+                for node in order:
+                    manager.register(Mock(cid=str(node)))
+                chosen = flwr.server.strategy.FedAvg(fraction_fit=0.5).configure_fit(1, Parameters([], ""), manager)
+                return [proxy.cid for proxy, _ in chosen]
+
+            cids: list[str] = Mortal(answer).finish(app)
+            return cids
+
+        self.assertEqual(sample(range(8)), sample(reversed(range(8))))
+
+    def test_a_client_that_has_lost_its_state_is_reported(self) -> None:
+        hosts = Mortal(client.app, 3, config(), kill_at=[3])
+        with suppress(Killed):
+            hosts.run(server.app)
+        hosts.clients[2] = Client(client.app, {}, None)
+        with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
+            hosts.finish(server.app)
+        self.assertEqual([record.getMessage() for record in logs.records], ["The ClientApp on node 2 has lost its Context.state, and continues with an empty one"])
+
+    def test_a_fit_that_stopped_early_stops_there_again(self) -> None:
+        class Impatient(FedAvg):
+            is_done = False
+
+            def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                self.is_done = server_round == 2
+                return super().aggregate_train(server_round, replies)
+
+        def app(grid: Grid, _: Context) -> Any:
+            first, arrays, rounds = Impatient(), model(), itertools.count(1)
+            while not first.is_done:
+                server_round = next(rounds)
+                arrays, _metrics = first.aggregate_train(server_round, grid.send_and_receive(first.configure_train(server_round, arrays, ConfigRecord(), grid)))
+            return outcome(start(FedAvg(), grid, arrays=arrays))
+
+        self.assertEqual(Mortal(answer, kill_at=[7]).finish(app), Mortal(answer).finish(app))
+
+    def test_a_checkpoint_is_the_model_plus_the_state_and_does_not_grow_with_the_calls_of_start(self) -> None:
+        size = 400_000
+
+        def sizes(make: Callable[[], Strategy], calls: int) -> tuple[int, str]:
+            def app(grid: Grid, _: Context) -> None:
+                arrays = ArrayRecord({"weight": Array(np.ones(size // 4, np.float32))})
+                for _call in range(calls):
+                    arrays = make().start(grid, arrays, 2).arrays
+
+            (hosts := Mortal(answer, 2)).finish(app)
+            files = hosts.checkpoints[2 * calls]
+            return round(sum(map(len, files.values())) / size), load(files[MODEL])["weight"].dtype.name
+
+        self.assertEqual(sizes(FedAvg, 1), (1, "float32"))
+        # With NumPy 2, FedAdam multiplies by a float64 scalar, and its moments follow the model.
+        self.assertEqual(sizes(strategy.FedAdam, 1), (6, "float64"))
+        self.assertEqual(sizes(FedAvg, 12), (9, "float32"))
+
+    def test_another_job_is_refused_before_anything_is_trained(self) -> None:
+        hosts = Mortal(answer)
+        hosts.finish(lambda grid, _: start(FedAvg(), grid))
+        requests = hosts.requests
+        apps: list[tuple[Callable[[Grid], Any], str]] = [
+            (lambda grid: start(FedAvgM(), grid), "it has FedAvg where the app has FedAvgM"),
+            (lambda grid: start(FedAvg(), grid, arrays=ArrayRecord([np.zeros(2)])), "other names or shapes"),
+            (lambda grid: start(FedAvg(), grid, 2), "the app ends after round 2"),
+        ]
+        for app, reason in apps:
+            with self.assertRaisesRegex(OtherJob, f"{reason}.*`checkpoint-store rm"):
+                hosts.finish(lambda grid, _: app(grid))
+        self.assertEqual(hosts.requests, requests)
+
+    def test_a_round_without_results_is_not_stored(self) -> None:
+        for kind in ("message-api", "legacy-api", "secagg-plus"):
+            hosts = Mortal(client.app, 3, config(kind=kind, fault="raise"))
+            with self.subTest(kind), self.assertRaisesRegex(RoundFailed, "round 2 .* node 1: ValueError: no data"):
+                hosts.finish(server.KINDS[kind])
+            self.assertEqual(list(hosts.checkpoints), [1])
+
+    def test_a_malformed_reply_is_an_error_of_its_client(self) -> None:
+        hosts = Mortal(answer)
+        replies = itertools.cycle([("[", {}), ('{"content":1}', {}), (json.dumps({"content": {"path": "/"}}), {MODEL: b"x"})])
+        with patch.object(hosts.clients[1], "answer", lambda *_: next(replies)):
+            hosts.finish(lambda grid, _: start(FedAvg(), grid))
+        self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
+
+    def test_an_own_loop_without_checkpoints_is_warned_of(self) -> None:
+        with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
+            Mortal(echo).finish(lambda grid, _: grid.send_and_receive([Message(RecordDict({"arrays": model()}), 1001, "train")] * 2))
+        self.assertRegex("".join(logs.output), "^WARNING[^.]*.[^.]*nothing is stored, and a failover starts it again from round 1")
+
+    def test_a_newer_flwr_gets_a_warning_and_a_self_check(self) -> None:
+        with patch.object(compat, "VERSION", (1, 99)):
+            with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
+                main._check_version()
+            self.assertIn("has passed a short self-check", logs.output[-1])
+            with patch.object(compat, "make_message", side_effect=TypeError), self.assertRaisesRegex(Refused, "fails the runtime's self-check"):
+                main._check_version()
+
+
+class ReplicatedTest(FlowerTest, DaemonTest):
+    def setUp(self) -> None:
+        super().setUp()
+        self.addCleanup(replicated._jobs.clear)
+
+    def replicated(self, one: Any) -> Replicated:
+        return Replicated(one, self.job, self.proxy.url)
+
+    def test_several_calls_of_start_continue_after_a_kill(self) -> None:
+        def app(one: Any, grid: Grid) -> Any:
+            arrays = model()
+            for _ in range(3):
+                arrays = (result := start(one, grid, 2, arrays)).arrays
+            return outcome(result)
+
+        with suppress(Killed):
+            app(self.replicated(Inventive()), Plain(kill_at=7))
+        self.assertEqual(self.cluster.rounds(self.job)[0], 3)
+        self.assertEqual(app(self.replicated(Inventive()), rest := Plain()), app(Inventive(), Plain()))
+        self.assertEqual((self.cluster.rounds(self.job)[0], rest.requests), (6, 7))
+
+    def test_a_server_that_has_lost_its_lease_stores_nothing(self) -> None:
+        class Overtaken(FedAvg):
+            def aggregate_train(overtaken, server_round: int, replies: Iterable[Message]) -> Any:
+                if server_round == 3:
+                    self.cluster.store(self.job).rollback(1)
+                return super().aggregate_train(server_round, replies)
+
+        with self.assertRaises(LeaseLost):
+            start(self.replicated(Overtaken()), Plain())
+        self.assertEqual(self.cluster.rounds(self.job), [1])
+
+    def test_a_full_disk_is_waited_for(self) -> None:
+        class Filling(FedAvg):
+            def aggregate_train(filling, server_round: int, replies: Iterable[Message]) -> Any:
+                self.proxy.refusals = [(507, "disk_full")] * 3
+                return super().aggregate_train(server_round, replies)
+
+        with patch.object(replicated, "DISK_FULL_PAUSE_S", 0.01):
+            self.assertEqual(outcome(start(self.replicated(Filling()), Plain())), outcome(start(FedAvg(), Plain())))
+
+    def test_without_a_daemon_nothing_is_trained(self) -> None:
+        with self.assertRaisesRegex(NoDaemon, "checkpoint-store serve"):
+            start(Replicated(FedAvg(), "job", "http://127.0.0.1:1"), nodes := Plain())
+        self.assertEqual(nodes.requests, 0)
+
+    def test_a_legacy_strategy_is_pointed_to_the_runtime(self) -> None:
+        with self.assertRaisesRegex(Refused, "legacy API.* serve --flower"):
+            self.replicated(flwr.server.strategy.FedAvg())
 
 
 if __name__ == "__main__":

@@ -165,8 +165,6 @@ class LeadershipTest(DaemonTest):
         self.store.lead()
         self.store.put(1, b"")
         self.cluster.elect(2)
-        with self.assertRaisesRegex(NotLeader, "node 2 leads now"):
-            self.store.check_leadership()
         self.cluster.elect(1)
         with self.assertRaises(NotLeader) as caught:
             self.store.put(2, b"")

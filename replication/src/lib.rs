@@ -108,4 +108,4 @@ pub use store::{
 pub use supervisor::Supervisor;
 pub use suspicion::Suspicion;
 pub use timers::Timers;
-pub use transfer::swarm;
+pub use transfer::{BlobRef, Courier, swarm};

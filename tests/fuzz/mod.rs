@@ -78,6 +78,6 @@ macro_rules! targets {
 }
 
 targets! {
-    frame replication_plane gossip_state learning_plane keyvalue storage cifar tensors rest control relay manifest results tables
+    frame replication_plane gossip_state learning_plane keyvalue storage cifar tensors rest control flower manifest results tables
     inventory_ini inventory_yaml cluster_file experiment link words packet etcd node_status
 }

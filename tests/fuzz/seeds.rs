@@ -401,10 +401,7 @@ fn of_the_key_value_store() {
 
 #[test]
 #[ignore = "writes fuzz/corpus"]
-fn of_the_relay_and_files_of_parameters() {
-    let headers = vec![("content-type", &b"application/x-protobuf"[..])];
-    write("relay", "request", &head::encode(&("/v1/fleet/pull-messages", &headers)));
-    write("relay", "answer", &head::encode(&(200_u16, &headers)));
+fn of_files_of_parameters() {
     let folder = tempfile::tempdir().unwrap();
     let array = |name: &str, shape: &[usize], bytes: Vec<u8>| Tensor {
         name: name.into(),

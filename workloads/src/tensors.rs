@@ -1,6 +1,6 @@
 //! Parameters as files that other programs read: `.safetensors`, and NumPy's `.npz`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io::{Cursor, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
@@ -10,7 +10,7 @@ use replication::MAX_PARAMETER_BYTES;
 pub use safetensors::Dtype;
 use safetensors::tensor::TensorView;
 use safetensors::{SafeTensors, serialize};
-use serde_json::Value;
+
 use tempfile::NamedTempFile;
 use zip::write::FileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
@@ -21,8 +21,6 @@ use crate::federated::model::{self, TENSORS};
 const NPY_MAGIC: &[u8] = b"\x93NUMPY";
 /// The arrays of an `.npy` file begin at a multiple of this.
 const NPY_ALIGNMENT: usize = 64;
-/// The key of the Python package's notes in the metadata of a checkpoint.
-const NOTES: &str = "checkpoint_store";
 
 /// NumPy's names of types, little-endian.
 const TYPES: [(Dtype, &str); 13] = [
@@ -94,14 +92,12 @@ impl Format {
     }
 }
 
-/// The parameters in the bytes of a checkpoint. Those of a Flower job come without the state of its strategy. What has no names is one
+/// The parameters in the bytes of a checkpoint. What has no names is one
 /// array, `parameters`.
 #[must_use]
 pub fn of_checkpoint(bytes: &[u8]) -> Vec<Tensor> {
     if let Ok(file) = SafeTensors::deserialize(bytes) {
-        let model = model_of(bytes);
-        let is_model = |name: &String| model.as_ref().is_none_or(|model| model.contains(name));
-        return tensors_of(&file).into_iter().filter(|tensor| is_model(&tensor.name)).collect();
+        return tensors_of(&file);
     }
     let floats = |name: &str, shape: Vec<usize>, bytes: &[u8]| Tensor {
         name: name.into(),
@@ -125,14 +121,6 @@ pub fn of_checkpoint(bytes: &[u8]) -> Vec<Tensor> {
         shape: vec![bytes.len()],
         bytes: bytes.into(),
     }]
-}
-
-/// The names of the model's arrays in a checkpoint of the Python package, which notes how its values refer to arrays.
-fn model_of(bytes: &[u8]) -> Option<BTreeSet<String>> {
-    let (_, header) = SafeTensors::read_metadata(bytes).ok()?;
-    let notes: Value = serde_json::from_str(header.metadata().as_ref()?.get(NOTES)?).ok()?;
-    let arrays = notes["model"]["ArrayRecord"].as_object()?;
-    arrays.values().map(|array| Some(array["Array"][0].as_str()?.to_owned())).collect()
 }
 
 fn tensors_of(file: &SafeTensors<'_>) -> Vec<Tensor> {

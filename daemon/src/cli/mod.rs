@@ -1,6 +1,7 @@
 //! The command line of `checkpoint-store`.
 
 mod checkpoints;
+mod flower;
 mod operate;
 mod recover;
 mod run;
@@ -16,7 +17,7 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
-pub use self::serve::{ClusterArgs, Prepared, ServeArgs};
+pub use self::serve::{ClusterArgs, ServeArgs};
 use crate::BadInput;
 use crate::client::{Client, NoAnswer, code_of};
 use crate::http::{Code, Endpoint};
@@ -32,6 +33,7 @@ const AFTER_HELP: &str = "\
 Examples:
   checkpoint-store serve                   a single local node, to begin with
   checkpoint-store run --job plates --dir ckpt -- python train.py
+  checkpoint-store serve --flower my_app   a Flower app that survives its server
   checkpoint-store member add 10.0.0.2     grow the cluster while the job runs
 
 Exit codes: 0 done, 1 failed, 2 bad input, 3 the cluster is unavailable.";
@@ -46,8 +48,8 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the daemon of this host.
-    Serve(ServeArgs),
+    /// Run the daemon of this host, and optionally a Flower app.
+    Serve(Box<ServeArgs>),
     /// Write the cluster file of a new cluster.
     Cluster(ClusterArgs),
     /// Run a command on one host at a time, from the newest checkpoint.
@@ -74,6 +76,9 @@ enum Command {
     /// List, add, remove or replace hosts.
     #[command(subcommand)]
     Member(operate::MemberCommand),
+    /// List, add or remove machines that only train a Flower app.
+    #[command(subcommand)]
+    Trainer(flower::TrainerCommand),
     /// Replace the cluster's secret on all hosts.
     RotateSecret(Connection),
     /// Continue from this host alone, after a majority is lost for good.
@@ -115,7 +120,7 @@ impl Command {
         match self {
             Self::Status(args) => return block_on(args.run()),
             Self::Run(args) => return block_on(args.run()),
-            Self::Serve(args) => args.prepare()?.run(async |_| std::future::pending().await),
+            Self::Serve(args) => args.run(|_| Ok(())),
             Self::Cluster(args) => args.run("checkpoint-store"),
             Self::Ls(args) => block_on(args.run()),
             Self::Get(args) => block_on(args.run()),
@@ -126,6 +131,7 @@ impl Command {
             Self::Retain(args) => block_on(args.run()),
             Self::Rm(args) => block_on(args.delete()),
             Self::Member(command) => block_on(command.run()),
+            Self::Trainer(command) => block_on(command.run()),
             Self::RotateSecret(connection) => block_on(operate::rotate_secret(connection.client())),
             Self::Recover(args) => block_on(args.run()),
         }

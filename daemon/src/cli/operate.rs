@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Connection, EXIT_FAILED, EXIT_UNAVAILABLE, PATIENCE, say, say_json, say_table};
 use crate::client::{Client, RETRY_INTERVAL, patiently};
-use crate::cluster::{Address, Health, Host, HostStatus, Status};
+use crate::cluster::{Address, Health, Host, HostStatus, Status, Trainers};
 use crate::http::{NewMember, size};
 
 /// How long `status` waits for a daemon that accepts the connection but hangs.
@@ -176,5 +176,8 @@ pub(super) async fn rotate_secret(client: Client) -> anyhow::Result<()> {
     patiently(PATIENCE, async || client.call::<()>(Method::POST, "/v1/secret/rotate", &json!({})).await)
         .await?;
     say("every host has the new secret in its cluster file; older copies no longer work");
+    if !client.get::<Trainers>("/v1/trainers").await?.numbers.is_empty() {
+        say("Trainers cannot reconnect until each has a new file from `checkpoint-store trainer renew N`.");
+    }
     Ok(())
 }

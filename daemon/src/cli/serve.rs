@@ -3,8 +3,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 use clap::builder::PossibleValuesParser;
 use futures_util::FutureExt as _;
@@ -12,11 +14,14 @@ use replication::suitability::Resources;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::EnvFilter;
 
+use super::flower::{FlowerArgs, run_beside, trainer_file_name};
 use super::{say, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
-use crate::cluster::{Address, ClusterFile, Host, Roster, StoreOptions};
-use crate::daemon::{Daemon, REJOIN, Running, store_file};
+use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, StoreOptions, TrainerFile, Trainers};
+use crate::daemon::{Daemon, REJOIN, store_file};
+use crate::flower::App;
+use crate::flower::trainer::Trainer;
 use crate::http::{DEFAULT_PORT, Endpoint};
 
 const CLUSTER_FILE: &str = "cluster.toml";
@@ -33,6 +38,9 @@ pub struct ClusterArgs {
     /// How checkpoints are replicated. Only raft can change its hosts later [default: raft].
     #[arg(long, value_parser = PossibleValuesParser::new(StoreOptions::backends()))]
     pub backend: Option<String>,
+    /// Also write trainer-1.toml to trainer-N.toml beside it, for machines that only train a Flower app.
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=MAX_TRAINERS as i64))]
+    pub trainers: u32,
     /// The file to write. It must not exist.
     #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE)]
     pub out: PathBuf,
@@ -44,10 +52,20 @@ impl ClusterArgs {
     /// # Errors
     /// [`BadInput`].
     pub fn run(&self, program: &str) -> anyhow::Result<()> {
-        let file = ClusterFile::new(
+        let mut file = ClusterFile::new(
             self.hosts.clone(),
             StoreOptions { backend: self.backend.clone(), ..StoreOptions::default() },
         )?;
+        file.roster.trainers = Trainers { numbers: (1..=self.trainers).collect(), last: self.trainers };
+        let trainer_files: Vec<PathBuf> =
+            (1..=self.trainers).map(|number| self.out.with_file_name(trainer_file_name(number))).collect();
+        if let Some(taken) = trainer_files.iter().find(|path| path.exists()) {
+            return Err(BadInput(format!(
+                "{} exists; remove it, or use --out in another folder",
+                taken.display()
+            ))
+            .into());
+        }
         let out = self.out.display();
         file.write(&self.out, false).map_err(|error| {
             BadInput(format!("--out {out}: cannot be written ({error}); name another file"))
@@ -55,6 +73,13 @@ impl ClusterArgs {
         say(format_args!(
             "{out}: copy it to every host, then start `{program} serve --cluster {out}` on each"
         ));
+        for (number, path) in (1..).zip(trainer_files) {
+            let (issued, shown) = (TrainerFile::issue(&file, number)?, path.display());
+            issued.write(&path, false).with_context(|| format!("cannot write {shown}"))?;
+            say(format_args!(
+                "{shown}: move it to trainer {number}, for `serve --flower APP_DIR --trainer {shown}`"
+            ));
+        }
         Ok(())
     }
 }
@@ -144,23 +169,29 @@ pub struct ServeArgs {
     /// Checkpoints that none of them has are lost.
     #[arg(long, conflicts_with = "bootstrap")]
     recover: bool,
-}
-
-/// A daemon whose options are valid. Nothing has been written yet.
-#[derive(Debug)]
-pub struct Prepared {
-    /// Its configuration.
-    pub daemon: Daemon,
-    /// Whether the cluster file is new or has changed.
-    writes_file: bool,
+    #[command(flatten)]
+    flower: FlowerArgs,
 }
 
 impl ServeArgs {
-    /// Reads the cluster file, and checks the options against it. Without a file, the host becomes a cluster of its own.
+    /// Runs the daemon, or a trainer, until SIGINT or SIGTERM. `configure` may change the daemon's options first.
     ///
     /// # Errors
-    /// [`BadInput`].
-    pub fn prepare(&self) -> anyhow::Result<Prepared> {
+    /// [`BadInput`]; the node cannot start, its store fails or is fenced; the Flower app was given up on this host.
+    pub fn run(&self, configure: impl FnOnce(&mut Daemon) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        if let Some(file) = &self.flower.trainer {
+            let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
+            return self.flower.app(&dir)?.map_or(Ok(()), |app| block_on(train(app, file.clone())));
+        }
+        let (mut daemon, writes_file) = self.prepare()?;
+        configure(&mut daemon)?;
+        check(&daemon)?;
+        block_on(serve(&daemon, writes_file, self.flower.app(&daemon.store_dir)?))
+    }
+
+    /// Reads the cluster file, and checks the options against it. Without a file, the host becomes a cluster of its own.
+    /// Also returns whether the file is new or has changed.
+    fn prepare(&self) -> anyhow::Result<(Daemon, bool)> {
         let (file_path, store_dir) = (self.host.file_path(), self.host.store_dir());
         // Any sign that a file was expected makes its absence an error: a host must not split off by accident.
         let is_new = self.host.cluster.is_none()
@@ -196,7 +227,7 @@ impl ServeArgs {
             node,
             store_dir,
         };
-        Ok(Prepared { daemon, writes_file: is_new || moves })
+        Ok((daemon, is_new || moves))
     }
 
     /// Applies `--advertise`. Returns whether that has changed the roster.
@@ -244,48 +275,67 @@ fn check(daemon: &Daemon) -> Result<(), BadInput> {
     Err(BadInput(wrong))
 }
 
-fn create_private_dir(dir: &Path) -> std::io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)
+fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
+        BadInput(format!(
+            "--store {}: cannot be created ({error}); name a folder that can be written",
+            dir.display()
+        ))
+    })
 }
 
-impl Prepared {
-    /// Runs the daemon until SIGINT or SIGTERM; see [`Daemon::run`].
-    ///
-    /// # Errors
-    /// [`BadInput`], or as [`Daemon::run`].
-    pub fn run(self, application: impl AsyncFnOnce(Running) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let Self { daemon, writes_file } = self;
-        check(&daemon)?;
-        let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
-        tracing_subscriber::fmt()
-            .with_env_filter(filter)
-            .with_ansi(false)
-            .with_target(false)
-            .without_time()
-            .with_writer(std::io::stderr)
-            .init();
-        create_private_dir(&daemon.store_dir).map_err(|error| {
-            BadInput(format!(
-                "--store {}: cannot be created ({error}); name a folder that can be written",
-                daemon.store_dir.display()
-            ))
+async fn serve(daemon: &Daemon, writes_file: bool, app: Option<App>) -> anyhow::Result<()> {
+    let mut stop = pin!(stop_signal()?.map(drop));
+    let app = match app {
+        Some(app) => tokio::select! {
+            loaded = app.load() => Some(loaded?),
+            () = &mut stop => return Ok(()),
+        },
+        None => None,
+    };
+    create_store_dir(&daemon.store_dir)?;
+    if writes_file {
+        let path = daemon.file_path.display();
+        daemon.file.write(&daemon.file_path, true).map_err(|error| {
+            BadInput(format!("{path} cannot be written ({error}); start in a folder that can"))
         })?;
-        if writes_file {
-            let path = daemon.file_path.display();
-            daemon.file.write(&daemon.file_path, true).map_err(|error| {
-                BadInput(format!("{path} cannot be written ({error}); start in a folder that can"))
-            })?;
-            say(format_args!(
-                "wrote {path}: a cluster of this host alone; `checkpoint-store member add` grows it"
-            ));
-        }
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
-        let runtime = runtime.context("cannot start the runtime")?;
-        let outcome =
-            runtime.block_on(async { daemon.run(stop_signal()?.map(drop), say, application).await });
-        // A name lookup may still be running.
-        runtime.shutdown_timeout(std::time::Duration::from_secs(1));
-        outcome
+        say(format_args!(
+            "wrote {path}: a cluster of this host alone; `checkpoint-store member add` grows it"
+        ));
     }
+    let runtime = OnceLock::new();
+    let application = async |running| match app {
+        Some(app) => Box::pin(run_beside(running, app, &runtime)).await,
+        None => std::future::pending().await,
+    };
+    daemon.run(stop, say, application).await?;
+    let failure = runtime.get().and_then(|runtime| runtime.failure());
+    failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp was given up: {reason}")))
+}
+
+async fn train(app: App, file: PathBuf) -> anyhow::Result<()> {
+    let (mut stop, dir) = (pin!(stop_signal()?.map(drop)), app.state_dir.clone());
+    let trainer = tokio::select! {
+        loaded = Trainer::load(app, file) => loaded?,
+        () = &mut stop => return Ok(()),
+    };
+    create_store_dir(&dir)?;
+    Box::pin(trainer.run(stop, Arc::new(say))).await
+}
+
+fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(false)
+        .with_target(false)
+        .without_time()
+        .with_writer(std::io::stderr)
+        .init();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
+    let runtime = runtime.context("cannot start the runtime")?;
+    let outcome = runtime.block_on(serving);
+    // A name lookup may still be running.
+    runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    outcome
 }

@@ -24,6 +24,8 @@ const ROTATION_STEP_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) enum Operation {
     Add { address: Address, replaces: Option<NodeId> },
     Remove(NodeId),
+    AddTrainer(u32),
+    RemoveTrainer(u32),
     RotateSecret,
 }
 
@@ -35,6 +37,7 @@ impl Cluster {
             Operation::RotateSecret => backend
                 .stores_signatures
                 .then_some("rotate its secret, because its history is signed with it"),
+            Operation::AddTrainer(_) | Operation::RemoveTrainer(_) => None,
             _ => (!backend.removes_members).then_some("change its hosts; only raft can"),
         };
         if let Some(what) = unsupported {
@@ -74,6 +77,8 @@ impl Cluster {
                 node.store.remove(old).await?;
                 next
             }
+            Operation::AddTrainer(number) => roster.with_trainer(number)?,
+            Operation::RemoveTrainer(number) => roster.without_trainer(number)?,
             Operation::RotateSecret => return self.rotate_secret().await.map(|()| roster),
         };
         self.commit_roster(&node, epoch, version, next).await?;

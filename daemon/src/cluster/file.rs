@@ -8,7 +8,7 @@ use replication::transport::identity::{self, Authority, Identity, IdentityError}
 use replication::{Digest, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{Address, Host, Ports, Roster, StoreOptions};
+use super::{Address, Host, Ports, Roster, StoreOptions, Trainers};
 use crate::BadInput;
 
 /// The name of the authority in certificates. Clusters are told apart by their secrets.
@@ -94,6 +94,8 @@ struct Written {
     recoveries: u32,
     #[serde(default)]
     removed: Vec<NodeId>,
+    #[serde(default)]
+    trainers: Trainers,
     replication_port: Option<u16>,
     learning_port: Option<u16>,
     #[serde(default)]
@@ -140,21 +142,14 @@ impl ClusterFile {
     /// # Errors
     /// What is wrong with it.
     pub fn parse(text: &str) -> Result<Self, String> {
-        // The parser's own rendering quotes the line, which may be the secret.
-        let written: Written = toml::from_str(text).map_err(|error| {
-            let line = error
-                .span()
-                .and_then(|span| text.get(..span.start))
-                .map_or(0, |before| before.matches('\n').count());
-            format!("line {}: {}", line + 1, error.message().trim_end())
-        })?;
-        let Written { secret, version, recoveries, removed, store, .. } = written;
+        let written: Written = parse_secret_toml(text)?;
+        let Written { secret, version, recoveries, removed, trainers, store, .. } = written;
         let ports = Ports {
             replication: written.replication_port.unwrap_or(Ports::default().replication),
             learning: written.learning_port.unwrap_or(Ports::default().learning),
         };
         let hosts = [Roster::new(written.nodes).hosts, written.host].concat();
-        let roster = Roster { recoveries, version, ports, hosts, removed };
+        let roster = Roster { recoveries, version, ports, hosts, removed, trainers };
         roster.check()?;
         store.settings(roster.hosts.len())?;
         let secrets = Secrets { own: secret, accepted: written.accepted_secret };
@@ -164,15 +159,26 @@ impl ClusterFile {
     /// The file's text.
     #[must_use]
     pub fn text(&self) -> String {
-        let Self { id, secrets, roster: Roster { recoveries, version, ports, hosts, removed }, store } = self;
+        let Self {
+            id,
+            secrets,
+            roster: Roster { recoveries, version, ports, hosts, removed, trainers },
+            store,
+        } = self;
         let accepted =
             secrets.accepted.map(|secret| format!("accepted_secret = \"{}\"\n", String::from(secret)));
+        let Trainers { numbers, last } = trainers;
+        let trainers = if *last == 0 {
+            String::new()
+        } else {
+            format!("trainers = {{ numbers = {numbers:?}, last = {last} }}\n")
+        };
         let mut text = format!(
             "# A cluster of checkpoint-store. Keep this file secret: anyone who has it can act as any host.\n\
              # The daemon rewrites it when hosts or the secret change, so edit it only while the daemon is stopped.\n\
              id = {}\nsecret = \"{}\"\n{}\n\
-             # Maintained by `checkpoint-store member` and `checkpoint-store recover`.\n\
-             version = {version}\nrecoveries = {recoveries}\nremoved = {:?}\n\n\
+             # Maintained by the commands `member`, `trainer` and `recover`.\n\
+             version = {version}\nrecoveries = {recoveries}\nremoved = {:?}\n{trainers}\n\
              # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
              replication_port = {}\nlearning_port = {}\n\n\
              # The same on every host: backend, election_timeout_ms, heartbeat_ms, compression, fast_failover.\n\
@@ -198,15 +204,31 @@ impl ClusterFile {
     /// # Errors
     /// Its folder cannot be written, or the file exists and `replace` is false.
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
-        // A link stays a link.
-        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
-        let folder = path.parent().unwrap_or(Path::new("/"));
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        file.write_all(self.text().as_bytes())?;
-        file.as_file().sync_all()?;
-        if replace { file.persist(&path) } else { file.persist_noclobber(&path) }?;
-        std::fs::File::open(folder)?.sync_all()
+        write_secret(path, &self.text(), replace)
     }
+}
+
+/// Parses `text`. The parser's own errors would quote the line, which may be a secret.
+pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
+    toml::from_str(text).map_err(|error| {
+        let line = error
+            .span()
+            .and_then(|span| text.get(..span.start))
+            .map_or(0, |before| before.matches('\n').count());
+        format!("line {}: {}", line + 1, error.message().trim_end())
+    })
+}
+
+/// See [`ClusterFile::write`].
+pub(super) fn write_secret(path: &Path, text: &str, replace: bool) -> io::Result<()> {
+    // A link stays a link.
+    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+    let folder = path.parent().unwrap_or(Path::new("/"));
+    let mut file = tempfile::NamedTempFile::new_in(folder)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    if replace { file.persist(&path) } else { file.persist_noclobber(&path) }?;
+    std::fs::File::open(folder)?.sync_all()
 }
 
 #[cfg(test)]
@@ -224,6 +246,8 @@ mod tests {
         file.secrets = Secrets { own: Secret([0xab; 32]), accepted: Some(Secret([0xcd; 32])) };
         file.roster =
             file.roster.without(NodeId(2)).unwrap().with("pi-2".parse().unwrap(), Some(NodeId(1))).unwrap();
+        file.roster =
+            file.roster.with_trainer(1).unwrap().with_trainer(2).unwrap().without_trainer(1).unwrap();
         assert_eq!(ClusterFile::parse(&file.text()), Ok(file.clone()));
         assert!(!format!("{:?}", file.secrets).contains("171"));
         for (was, is, wrong) in [

@@ -5,6 +5,8 @@
 //!   changes   adds and removes hosts, and rotates the secret, on the leader
 //!   survey    asks all hosts how they are   health   the verdict (pure)
 //!   network   resolves names, and tells the transports who the peers are
+//!   trainer   the file of a machine that only trains
+
 //! ```
 //!
 //! The leader orders changes of the roster by writing them to the store. Hosts need the roster before their store is open,
@@ -18,6 +20,7 @@ pub(crate) mod network;
 mod options;
 mod roster;
 mod survey;
+mod trainer;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,7 +38,8 @@ pub(crate) use self::changes::Operation;
 pub use self::file::{ClusterFile, Secret, Secrets};
 pub use self::health::{Health, HostStatus, Role, Status};
 pub use self::options::StoreOptions;
-pub use self::roster::{Host, MAX_HOSTS, Roster};
+pub use self::roster::{Host, MAX_HOSTS, MAX_TRAINERS, Roster, Trainers};
+pub use self::trainer::{Directory, TrainerFile};
 use crate::Error;
 
 use crate::jobs::{self, Jobs, Readiness};
@@ -45,7 +49,7 @@ use crate::rpc::{self, Reply, reply};
 const REQUEST_TAG: u8 = 0x73;
 
 /// Receives lines for the operator. It must not block.
-pub(crate) type Log = Arc<dyn Fn(String) + Send + Sync>;
+pub type Log = Arc<dyn Fn(String) + Send + Sync>;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
@@ -94,6 +98,10 @@ impl Cluster {
 
     pub(crate) fn roster(&self) -> Roster {
         self.file.borrow().roster.clone()
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<ClusterFile> {
+        self.file.subscribe()
     }
 
     pub(crate) fn jobs(&self) -> Result<Arc<Jobs>, Error> {
@@ -180,6 +188,11 @@ impl Handler for Cluster {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let is_member = self.file.borrow().roster.host(from).is_some();
         match (request.tag, self.jobs(), self.application.get()) {
+            // Before all else: a trainer may neither change the roster nor use the store.
+            (.., application) if Trainers::number(from).is_some() => match application {
+                Some(application) => application.handle(from, request).await,
+                None => Err(Refusal("this host runs no Flower app".into())),
+            },
             (REQUEST_TAG, ..) => {
                 Ok(rpc::encode(REQUEST_TAG, &self.answer(from, rpc::decode(request)?).await))
             }
@@ -187,7 +200,7 @@ impl Handler for Cluster {
             (jobs::REQUEST_TAG, Ok(jobs), _) => jobs.handle(from, request).await,
             (_, Err(error), _) => Err(Refusal(error.to_string())),
             (_, _, Some(application)) => application.handle(from, request).await,
-            (tag, ..) => Err(Refusal(format!("this node runs nothing that handles request {tag:#x}"))),
+            _ => Err(Refusal("it runs without --flower".into())),
         }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
 }
 
 /// Of both IP versions, if this machine has both.
-fn any_interface() -> IpAddr {
+pub(crate) fn any_interface() -> IpAddr {
     if is_local(Ipv6Addr::UNSPECIFIED.into()) {
         Ipv6Addr::UNSPECIFIED.into()
     } else {

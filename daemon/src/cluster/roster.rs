@@ -12,6 +12,39 @@ pub const MAX_HOSTS: usize = 100;
 /// How many of the most recently removed hosts are still told so when they connect.
 const MAX_REMOVED: usize = 32;
 
+/// Limit on the trainers of a cluster.
+pub const MAX_TRAINERS: usize = 1000;
+/// The node ids of trainers follow this one, which is above those of all hosts.
+const TRAINER_BASE: u64 = 10_000_000_000;
+
+/// The machines that only train. They may connect to the hosts on the learning plane, and are no part of the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Trainers {
+    /// Their numbers, in ascending order.
+    pub numbers: Vec<u32>,
+    /// The highest number so far. None is used twice, so that the credential of a removed trainer stays useless.
+    pub last: u32,
+}
+
+impl Trainers {
+    /// The node id in the certificate of trainer `number`.
+    #[must_use]
+    pub fn node(number: u32) -> NodeId {
+        NodeId(TRAINER_BASE + u64::from(number))
+    }
+
+    /// The number of the trainer with the id `node`; `None` for the id of a host.
+    #[must_use]
+    pub fn number(node: NodeId) -> Option<u32> {
+        node.0.checked_sub(TRAINER_BASE)?.try_into().ok()
+    }
+
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.numbers.iter().copied().map(Self::node)
+    }
+}
+
 /// One host of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -44,6 +77,9 @@ pub struct Roster {
     pub hosts: Vec<Host>,
     /// Former hosts, in ascending order. The highest id is always kept.
     pub removed: Vec<NodeId>,
+    /// The machines that only train.
+    #[serde(default)]
+    pub trainers: Trainers,
 }
 
 impl Roster {
@@ -57,6 +93,7 @@ impl Roster {
             ports: Ports::default(),
             hosts: (1..).zip(addresses).map(host).collect(),
             removed: Vec::new(),
+            trainers: Trainers::default(),
         }
     }
 
@@ -86,6 +123,12 @@ impl Roster {
             return Err(format!("{} hosts; a cluster has 1 to {MAX_HOSTS}", self.hosts.len()));
         } else if replication == learning || replication == 0 || learning == 0 {
             return Err("learning_port and replication_port must be two different ports".into());
+        }
+        let Trainers { numbers, last } = &self.trainers;
+        if numbers.len() > MAX_TRAINERS {
+            return Err(format!("a cluster has at most {MAX_TRAINERS} trainers"));
+        } else if !numbers.is_sorted_by(|one, next| one < next) || numbers.last() > Some(last) {
+            return Err("trainers must be listed in ascending order, up to `last`".into());
         }
         let mut previous = NodeId(0);
         for (index, Host { node, address, replaces, .. }) in self.hosts.iter().enumerate() {
@@ -119,10 +162,11 @@ impl Roster {
         NodeId(highest.unwrap_or_default().0.saturating_add(1))
     }
 
-    /// The nodes that may connect only to exchange rosters: removed ones, and those that a newer roster may have.
+    /// The other nodes that may connect on the learning plane: trainers and, only to exchange rosters, removed hosts and those
+    /// that a newer roster may have.
     pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
         let later = (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId);
-        self.removed.iter().copied().chain(later)
+        self.removed.iter().copied().chain(later).chain(self.trainers.nodes())
     }
 
     fn member(&self, node: NodeId) -> Result<&Host, Error> {
@@ -174,6 +218,33 @@ impl Roster {
             )));
         }
         Ok(self.retaining(|host| host.node != node))
+    }
+
+    /// The roster with trainer `number`, which must be the next one. It is unchanged if that was added before.
+    pub(super) fn with_trainer(&self, number: u32) -> Result<Self, Error> {
+        let mut next = self.clone();
+        if Some(number) == self.trainers.last.checked_add(1) {
+            next.trainers.numbers.push(number);
+            next.trainers.last = number;
+        } else if !self.trainers.numbers.contains(&number) {
+            return Err(Error::Invalid(format!(
+                "trainer {number} cannot be added; use the number after {}",
+                self.trainers.last
+            )));
+        }
+        next.check().map_err(Error::Refused).map(|()| next)
+    }
+
+    /// The roster without trainer `number`. It is unchanged if that was removed before.
+    pub(super) fn without_trainer(&self, number: u32) -> Result<Self, Error> {
+        if !(1..=self.trainers.last).contains(&number) {
+            return Err(Error::Invalid(format!(
+                "there is no trainer {number}; see `checkpoint-store trainer list`"
+            )));
+        }
+        let mut next = self.clone();
+        next.trainers.numbers.retain(|other| *other != number);
+        Ok(next)
     }
 
     /// The roster after a recovery from `survivor` alone.

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use super::extract::{Empty, Json, Path, Problem};
 use super::page;
-use crate::cluster::{Address, Cluster, Health, Host, HostStatus, Operation, Role, Status};
+use crate::cluster::{Address, Cluster, Health, Host, HostStatus, Operation, Role, Status, Trainers};
 use crate::jobs::Catalog;
 
 type Shared = State<Arc<Cluster>>;
@@ -25,6 +25,7 @@ pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
     OpenApiRouter::default()
         .routes(routes!(status))
         .routes(routes!(members))
+        .routes(routes!(trainers))
         .routes(routes!(health))
         .routes(routes!(metrics))
         .routes(routes!(status_page))
@@ -34,6 +35,7 @@ pub(super) fn changing_routes() -> OpenApiRouter<Arc<Cluster>> {
     OpenApiRouter::default()
         .routes(routes!(add_member))
         .routes(routes!(remove_member))
+        .routes(routes!(add_trainer, remove_trainer))
         .routes(routes!(rotate_secret))
 }
 
@@ -81,6 +83,24 @@ async fn add_member(
 #[utoipa::path(delete, path = "/v1/members/{node}", params(("node" = u64, Path)), responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
 async fn remove_member(State(cluster): Shared, Path(node): Path<NodeId>) -> Result<Json<Vec<Host>>, Problem> {
     Ok(Json(cluster.operate(Operation::Remove(node)).await?.hosts))
+}
+
+/// The machines that only train.
+#[utoipa::path(get, path = "/v1/trainers", responses((status = 200, body = Trainers)))]
+async fn trainers(State(cluster): Shared) -> Json<Trainers> {
+    Json(cluster.roster().trainers)
+}
+
+/// Admit the trainer with the number after `last`. Its credential is made from the cluster file, by `checkpoint-store trainer`.
+#[utoipa::path(put, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers), (status = "default", body = Problem)))]
+async fn add_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
+    Ok(Json(cluster.operate(Operation::AddTrainer(number)).await?.trainers))
+}
+
+/// Disconnect a trainer, and refuse its credential from now on.
+#[utoipa::path(delete, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers), (status = "default", body = Problem)))]
+async fn remove_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
+    Ok(Json(cluster.operate(Operation::RemoveTrainer(number)).await?.trainers))
 }
 
 /// Replace the secret in the cluster files of all hosts, which must be reachable.

@@ -203,8 +203,13 @@ impl Leader {
             Some((report, at)) => {
                 at.elapsed() < limit && report.claims.iter().any(|claim| claim.id == holder.claim)
             }
-            // A host reports as soon as it learns of a new leader, and has had the election's time to be heard.
-            None => self.since.elapsed() < limit / 2,
+            // A host reports as soon as it learns of a new leader, and has had the election's time to be heard. If its process
+            // has ended, the election's requests have closed its connection, and it is not waited for.
+            None => {
+                let is_connected = holder.node == self.node.id()
+                    || self.node.planes.replication.connected().borrow().contains(&holder.node);
+                is_connected && self.since.elapsed() < limit / 2
+            }
         }
     }
 

@@ -122,7 +122,7 @@ enum Request {
 /// The newest checkpoint of any job whose bytes are on the node of `store`, for tools that follow a single job.
 #[must_use]
 pub fn held(store: &dyn CheckpointStore) -> Option<Held> {
-    let is_checkpoint = |catalog: Catalog| !catalog.job.is_auxiliary() && catalog.newest().is_some();
+    let is_checkpoint = |catalog: Catalog| catalog.newest().is_some();
     let records = store.known().into_iter();
     let held =
         records.filter(|record| store.holds(record.digest) && Catalog::of(record).is_some_and(is_checkpoint));

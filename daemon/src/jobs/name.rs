@@ -55,10 +55,4 @@ impl JobName {
     pub fn slot(&self) -> Slot {
         Slot::named(&self.0)
     }
-
-    /// Whether the Python package keeps another job's evaluations under this name.
-    #[must_use]
-    pub fn is_auxiliary(&self) -> bool {
-        self.0.ends_with(".evaluated")
-    }
 }

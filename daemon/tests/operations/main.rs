@@ -6,3 +6,4 @@ mod cluster;
 mod hosts;
 mod run;
 mod runbook;
+mod trainer;

@@ -67,7 +67,7 @@ fn index_of(bytes: &Bytes) -> usize {
     usize::from_le_bytes(*bytes.first_chunk().unwrap())
 }
 
-/// Behaves like `python/examples/plain_loop.py`, or without a lease like a Flower app, which trains on the leader.
+/// Behaves like `python/examples/plain_loop.py`, or without a lease like a trainer that uses `Store.lead()`.
 struct Trainer {
     cluster: Cluster,
     node: NodeId,

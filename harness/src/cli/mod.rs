@@ -30,7 +30,7 @@ use replication::NodeId;
 pub use run::RunArgs;
 use runner::workload::kv::prompt::Action;
 use schema::exit::Usage;
-pub use serve::{AppArgs, ServeArgs};
+pub use serve::ServeArgs;
 pub use values::{Part, PartitionArg, PolicyArg, Size, Span, Thousandths, Window};
 pub use watch::WatchArgs;
 pub use workload::{DeliveryArg, FlowerArgs, KeysArg, ReadsArg, ServiceArgs, WorkloadArg, WorkloadArgs};
@@ -128,7 +128,7 @@ pub enum Command {
     /// Keep the checkpoints of your own jobs on several hosts, so that a job survives its host.
     ///
     /// Runs beside the jobs of a host until Ctrl-C, on each host of a cluster. Jobs use it over HTTP on loopback, or with the Python
-    /// package in python/. With --flower it also keeps a Flower app running, on whichever host leads. docs/JOBS.md explains it.
+    /// package in python/. With --flower it also runs a Flower app. docs/JOBS.md and docs/FLOWER.md explain it.
     #[command(mut_arg("policy", |argument| argument.hide(true)))]
     #[command(mut_arg("stateless", |argument| argument.hide(true)))]
     #[command(mut_arg("backend", |argument| argument.value_parser(backends(|backend| backend.elects))))]

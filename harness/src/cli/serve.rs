@@ -1,6 +1,4 @@
-//! Options of `harness serve`, and those that say which Flower app runs.
-
-use std::path::{Path, PathBuf};
+//! Options of `harness serve`.
 
 use checkpoint_store::cluster::StoreOptions;
 use checkpoint_store::daemon::Daemon;
@@ -8,7 +6,7 @@ use clap::{Args, FromArgMatches as _};
 use schema::exit::Usage;
 use schema::link::Link;
 use schema::plan::validate_suitability;
-use schema::plan::workload::flower::{FLEET_PORT, FlowerApp, SUPERLINK_PORT};
+
 use workloads::federated::Policy;
 
 use super::BackendArgs;
@@ -20,58 +18,9 @@ pub struct ServeArgs {
     /// The options of `checkpoint-store serve`.
     #[command(flatten)]
     pub daemon: checkpoint_store::cli::ServeArgs,
-    /// Run this Flower app on whichever host leads: the folder with its pyproject.toml, the same on every host.
-    #[arg(long, value_name = "APP_DIR", help_heading = "Jobs")]
-    pub flower: Option<PathBuf>,
-    /// TCP port, on loopback, that the SuperNodes of this host are given as their SuperLink.
-    #[arg(long, value_name = "PORT", default_value_t = FLEET_PORT, requires = "flower", help_heading = "Jobs")]
-    pub fleet_port: u16,
-    /// TCP port, on loopback, of this host's own SuperLink.
-    #[arg(long, value_name = "PORT", default_value_t = SUPERLINK_PORT, requires = "flower", help_heading = "Jobs")]
-    pub superlink_port: u16,
-    /// How the app is run.
-    #[command(flatten)]
-    pub app: AppArgs,
     /// The store, if the cluster file has no options for it; the same on every host.
     #[command(flatten)]
     pub store: BackendArgs,
-}
-
-/// How a Flower app is run.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
-pub struct AppArgs {
-    /// The Python that has the packages flwr and checkpoint-store, on each host [default: python3].
-    #[arg(long, value_name = "PROGRAM", help_heading = "Flower")]
-    pub python: Option<PathBuf>,
-    /// Change the app's run config, as with `flwr run`, for example "num-server-rounds=10". Repeatable.
-    #[arg(long, value_name = "KEY=VALUE", help_heading = "Flower")]
-    pub run_config: Vec<String>,
-}
-
-/// A path that is right in any working directory. A mere name stays one: each host looks for it on its own PATH.
-fn absolute(program: &Path) -> Result<PathBuf, Usage> {
-    if program.components().count() < 2 {
-        return Ok(program.to_path_buf());
-    }
-    std::path::absolute(program)
-        .map_err(|error| Usage::option("--python", program.display(), error, "name a program"))
-}
-
-impl AppArgs {
-    /// The app in `dir`.
-    ///
-    /// # Errors
-    /// A path that cannot be one.
-    pub(super) fn to_plan(&self, dir: PathBuf, supernodes: bool) -> Result<FlowerApp, Usage> {
-        Ok(FlowerApp {
-            dir,
-            python: absolute(self.python.as_deref().unwrap_or(Path::new("python3")))?,
-            run_config: self.run_config.clone(),
-            fleet_port: FLEET_PORT,
-            superlink_port: SUPERLINK_PORT,
-            supernodes,
-        })
-    }
 }
 
 impl ServeArgs {
@@ -112,18 +61,5 @@ impl ServeArgs {
         let unset = BackendArgs::augment_args(clap::Command::new("serve")).try_get_matches_from(["serve"]);
         let unset = unset.and_then(|matches| BackendArgs::from_arg_matches(&matches));
         unset.is_ok_and(|unset| unset != BackendArgs { suitability: Vec::new(), ..self.store.clone() })
-    }
-
-    /// The Flower app, if there is one.
-    ///
-    /// # Errors
-    /// An invalid path.
-    pub fn app(&self) -> Result<Option<FlowerApp>, Usage> {
-        let Some(dir) = &self.flower else { return Ok(None) };
-        let dir = std::path::absolute(dir).map_err(|error| {
-            Usage::option("--flower", dir.display(), error, "name the folder that `flwr run` takes")
-        })?;
-        let app = self.app.to_plan(dir, false)?;
-        Ok(Some(FlowerApp { fleet_port: self.fleet_port, superlink_port: self.superlink_port, ..app }))
     }
 }

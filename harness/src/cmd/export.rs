@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
-use checkpoint_store::jobs::{Catalog, JobName};
+use checkpoint_store::flower::MODEL_FILE;
+use checkpoint_store::jobs::Catalog;
 use futures_util::TryStreamExt as _;
 use replication::{CheckpointId, PinnedBlob, Slot, Storage, StorageError, Survivor};
 use runner::http::client;
@@ -94,6 +95,9 @@ async fn copy(blob: &PinnedBlob, range: Range<u64>, path: &Path) -> anyhow::Resu
 
 /// The bytes of a model. Profile `prototype` stores each array by itself, and `blob` is their index.
 async fn parameters(blob: &PinnedBlob, survivor: &Survivor) -> anyhow::Result<Bytes> {
+    if let Some(model) = blob.range_of(MODEL_FILE) {
+        return Ok(blob.read(model).try_collect::<Vec<_>>().await?.concat().into());
+    }
     ensure!(blob.files().is_none(), Usage("the checkpoint is a folder; add --raw".into()));
     let (bytes, mut parts) = (blob.load().await?.bytes().clone(), BTreeMap::new());
     for record in survivor.records() {
@@ -206,10 +210,9 @@ async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slo
     Some(places.into_iter().filter_map(newest).collect())
 }
 
-/// The only one of `jobs` that is no other one's evaluations.
+/// The only one of `jobs`.
 fn only_one_of<'a>(args: &ExportArgs, jobs: impl Iterator<Item = &'a str>) -> anyhow::Result<&'a str> {
-    match jobs.filter(|name| name.parse().is_ok_and(|job: JobName| !job.is_auxiliary())).collect::<Vec<_>>()[..]
-    {
+    match jobs.collect::<Vec<_>>()[..] {
         [] => Err(refuse(args, "it has no job yet", "name another one")),
         [job] => Ok(job),
         ref several => {
@@ -248,7 +251,10 @@ async fn served(args: &ExportArgs, host: &str) -> anyhow::Result<(String, Bytes)
         Some(job) => job.clone(),
         None => only_job(args, address).await?,
     };
-    let checkpoint = get(args, address, &format!("/v1/jobs/{job}/checkpoints/latest")).await?;
+    let history = format!("/v1/jobs/{job}/checkpoints");
+    let retained: Value = serde_json::from_slice(&get(args, address, &history).await?.body)?;
+    let file = if retained[0]["folder"] == true { format!("/files/{MODEL_FILE}") } else { String::new() };
+    let checkpoint = get(args, address, &format!("{history}/latest{file}")).await?;
     let round =
         checkpoint.headers.get("checkpoint-round").and_then(|round| round.to_str().ok()).unwrap_or("?");
     Ok((format!("round {round} of job {job}"), checkpoint.body))

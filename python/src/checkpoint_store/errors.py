@@ -7,9 +7,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from .store import Leader
 
-# The message of a `Refused` begins with it. Flower passes on nothing else of an exception in an app.
-REFUSED = "refused until something is changed: "
-
 
 class StoreError(Exception):
     """Whatever the store refuses or cannot do. Its subclasses say what to do about it."""
@@ -19,7 +16,7 @@ class Refused(StoreError, ValueError):
     """Trying again is of no use before somebody has changed something: `reason` says what."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(REFUSED + reason)
+        super().__init__(reason)
         self.reason = reason
 
 

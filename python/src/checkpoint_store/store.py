@@ -41,8 +41,6 @@ from .transport import DEFAULT_URL, RETRY_PAUSE_S, SILENCE_S, Deadline, Transpor
 Data = bytes | bytearray | memoryview | os.PathLike[str]
 
 MAX_ROUND = 1 << 53
-# For so long nobody may lead before a host that led counts as cut off. An election is over sooner.
-LEADERLESS_S = 5.0
 
 _log = logging.getLogger("checkpoint_store")
 
@@ -101,7 +99,6 @@ class Store:
         self._saving: threading.Thread | None = None
         self._save_error: BaseException | None = None
         self._epoch: str | None = None
-        self._leaderless_since: float | None = None
 
     @property
     def timeout_s(self) -> float:
@@ -254,11 +251,11 @@ class Store:
         self._change("DELETE", "")
         self._drop_lease()
 
-    # Leadership of the cluster. Flower's server has to run on the leader; other jobs use a lease instead.
+    # Leadership of the cluster. Most jobs use a lease instead.
 
     def lead(self) -> Leader:
         """Make this host the leader, and write in its epoch from now on."""
-        return self.write_in(self._leadership("POST", "/v1/leader/claim", {}))
+        return self._write_in(self._leadership("POST", "/v1/leader/claim", {}))
 
     def wait_until_leading(self) -> Leader:
         """Wait, for as long as it takes, until this host leads. Then write in its epoch."""
@@ -270,7 +267,7 @@ class Store:
                         deadline = Deadline(self.timeout_s)
                         leader = _leader(json.loads(line))
                         if leader.here:
-                            return self.write_in(leader)
+                            return self._write_in(leader)
                     raise Unavailable(f"{self.url} no longer says who leads")
             except NotReady:
                 # The daemon runs, but waits for other hosts or for its refill.
@@ -290,28 +287,7 @@ class Store:
         """Who leads now."""
         return self._leadership("GET", "/v1/leader")
 
-    def check_leadership(self) -> None:
-        """Raise `NotLeader` once what is written in this host's epoch will be refused. To be called again and again.
-
-        That is when another host leads, or when this one has been cut off from the others for some seconds.
-        """
-        try:
-            leader = self.leader()
-        except Unavailable:
-            return
-        if leader.epoch is not None:
-            self._leaderless_since = None
-            if leader.epoch != self._epoch:
-                raise NotLeader(f"node {leader.node} leads now", leader)
-            return
-        # For a moment nobody may be known to lead, and this host may still have the last word.
-        now = time.monotonic()
-        if self._leaderless_since is None:
-            self._leaderless_since = now
-        elif now - self._leaderless_since > LEADERLESS_S:
-            raise NotLeader("this host is cut off from the others, which may follow another one by now", leader)
-
-    def write_in(self, leader: Leader) -> Leader:
+    def _write_in(self, leader: Leader) -> Leader:
         """Make all writes from now on belong to the epoch of `leader`."""
         self._epoch = leader.epoch
         return leader
@@ -352,9 +328,7 @@ class Store:
         return partial(self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data)
 
     def _put(self, path: str, data: Data) -> CheckpointInfo:
-        stored = _info(json.loads(self._transport.request("PUT", path, data)))
-        self._leaderless_since = None
-        return stored
+        return _info(json.loads(self._transport.request("PUT", path, data)))
 
     def _read_path(self, round: int | None) -> str:
         """With the lease's token, the daemon never answers with an outdated checkpoint."""

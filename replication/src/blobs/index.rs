@@ -310,6 +310,15 @@ impl Index {
         }
     }
 
+    /// The blob of the last write to `slot` that this node has heard of.
+    pub(super) fn newest_write(&self, slot: Slot) -> Option<Digest> {
+        let undecided = self.staged.iter().filter_map(|staged| match staged.purpose {
+            Purpose::Write(id) if id.slot == slot => Some((id, staged.digest)),
+            _ => None,
+        });
+        undecided.chain(self.newest.get(&slot).copied()).max_by_key(|(id, _)| *id).map(|(_, digest)| digest)
+    }
+
     fn is_decided(&self, write: CheckpointId) -> bool {
         self.newest.get(&write.slot).is_some_and(|(newest, _)| write <= *newest)
     }

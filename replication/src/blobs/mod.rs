@@ -274,6 +274,12 @@ impl Blobs {
         self.index().pin(digest).map(|entry| Incoming(PinnedBlob::new(self, digest, entry)))
     }
 
+    /// The newest checkpoint of `slot`, decided or not, if only some of its chunks are here.
+    pub(crate) fn arriving(&self, slot: Slot) -> Option<Incoming> {
+        let digest = self.index().newest_write(slot)?;
+        self.incoming(digest).filter(|_| !self.holds(digest))
+    }
+
     fn begin(&self, manifest: Arc<Manifest>) -> Incoming {
         let digest = manifest.digest();
         self.incoming(digest).unwrap_or_else(|| {

@@ -15,7 +15,7 @@ pub use self::network::{Addresses, Faults, IdleTimeouts, LearningPlane, Network,
 use crate::admission::{Bootstrap, ClusterId, admit, cluster_of};
 use crate::backend::{StoreConfig, open};
 use crate::blobs::PinnedBlob;
-use crate::checkpoint::{NodeId, Record};
+use crate::checkpoint::{NodeId, Record, Slot};
 use crate::config::{ConfigError, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, Silent};
@@ -25,7 +25,7 @@ use crate::storage::{SimulatedDisk, Storage, StorageError};
 use crate::store::AnyStore;
 use crate::suitability::Resources;
 use crate::supervisor::Supervisor;
-use crate::transfer::Transfers;
+use crate::transfer::{Courier, Transfers};
 use crate::transport::identity::{self, IdentityError};
 use crate::transport::quic::BindError;
 
@@ -206,6 +206,12 @@ impl Node {
             self.store.blobs().require_space(record.bytes)?;
             self.transfers.fetch(record, holders).await
         })
+    }
+
+    /// A courier on this node's learning plane, for blobs that share chunks with the checkpoints of `slot`.
+    #[must_use]
+    pub fn courier(&self, slot: Slot) -> Courier {
+        Courier::beside(self.transfers.clone(), slot, self.planes.learning.clone())
     }
 
     /// Waits until a task that the store depends on has failed, and returns the reason. The store is then closed, and the

@@ -5,6 +5,7 @@
 //!   push       from one node to another                  rate    how fast the link to each peer is (pure)
 //!   swarm      from one node to many, which relay        turns   which chunks go to whom next (pure)
 //!   pull       from whichever node has the blob          distribution   until a quorum has it
+//!   courier    an application's own blobs, on the learning plane
 //! ```
 //!
 //! Every transfer begins with the blob's root. A small blob is its own root, so it takes one round trip. Otherwise
@@ -14,6 +15,7 @@
 //! This module knows no backend, and not which checkpoints are acknowledged.
 
 mod codec;
+mod courier;
 mod distribution;
 pub(crate) mod protocol;
 mod pull;
@@ -29,6 +31,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+pub use self::courier::{BlobRef, Courier};
 pub(crate) use self::distribution::{Distribution, Known};
 pub(crate) use self::pull::PullError;
 use self::rate::Rates;
@@ -177,14 +180,15 @@ impl Transfers {
         if !self.blobs.is_on_disk() {
             return;
         }
-        let expire_leases = async {
-            loop {
-                tokio::time::sleep(REPAIR_INTERVAL).await;
-                locked(&self.leases).retain(|_, (_, until)| Instant::now() < *until);
-            }
-        };
         let repair = self.blobs.repair_with(REPAIR_INTERVAL, |damaged| self.repair(damaged));
-        tokio::join!(self.blobs.maintain(), repair, expire_leases);
+        tokio::join!(self.blobs.maintain(), repair, self.expire_leases());
+    }
+
+    async fn expire_leases(&self) {
+        loop {
+            tokio::time::sleep(REPAIR_INTERVAL).await;
+            locked(&self.leases).retain(|_, (_, until)| Instant::now() < *until);
+        }
     }
 
     /// Ends all transfers that run in the background.

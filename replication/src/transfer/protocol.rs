@@ -115,6 +115,14 @@ pub(super) enum BadPiece {
     NoBase,
 }
 
+impl Pull {
+    /// The first request for the blob `digest` of `bytes`.
+    pub(super) fn root(digest: Digest, bytes: u64, insist: bool) -> Self {
+        let is_last = bytes <= MAX_CHUNK_BYTES as u64;
+        Self { digest, chunks: Vec::new(), compress: false, base: None, left_bytes: bytes, is_last, insist }
+    }
+}
+
 impl Holding {
     fn missing(indices: &[u32], has_base: bool) -> Self {
         let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES);

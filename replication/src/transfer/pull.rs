@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use super::protocol::{BadPiece, Pull, Pulled, pieces};
 use super::{HEDGE_AFTER, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, processing_time};
 use crate::blobs::{Incoming, PinnedBlob};
-use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record};
 use crate::error::StoreError;
 use crate::storage::StorageError;
 use crate::transport::Frame;
@@ -109,44 +109,28 @@ impl Transfers {
         (id, digest, bytes): (CheckpointId, Digest, u64),
         insist: bool,
     ) -> Result<PinnedBlob, PullError> {
-        let is_last = bytes <= MAX_CHUNK_BYTES as u64;
-        let pull = Pull {
-            digest,
-            chunks: Vec::new(),
-            compress: false,
-            base: None,
-            left_bytes: bytes,
-            is_last,
-            insist,
-        };
-        let incoming = match self.blobs.incoming(digest) {
-            Some(incoming) => incoming,
-            None => {
-                let (Pulled::Root, response) = self.ask(peer, &pull).await? else {
-                    return Err(PullError::Corrupt);
-                };
-                let root = self.verify_root(peer, digest, response.into_body()).ok_or(PullError::Corrupt)?;
-                self.blobs.room().await;
-                self.blobs.receive(root).await.ok_or(PullError::NotHere)?
-            }
-        };
+        let pull = Pull::root(digest, bytes, insist);
+        let incoming = self.pull_root(peer, &pull).await?;
         incoming.stage(Some(id));
         let base = incoming.manifest().and_then(|_| self.blobs.base(id.slot, digest));
         self.pull_chunks(peer, &incoming, Pull { base: base.as_ref().map(PinnedBlob::digest), ..pull }).await
     }
 
+    /// Begins or resumes to receive the blob that `pull` names.
+    pub(super) async fn pull_root(&self, peer: NodeId, pull: &Pull) -> Result<Incoming, PullError> {
+        if let Some(incoming) = self.blobs.incoming(pull.digest) {
+            return Ok(incoming);
+        }
+        let (Pulled::Root, response) = self.ask(peer, pull).await? else { return Err(PullError::Corrupt) };
+        let root = self.verify_root(peer, pull.digest, response.into_body()).ok_or(PullError::Corrupt)?;
+        self.blobs.room().await;
+        self.blobs.receive(root).await.ok_or(PullError::NotHere)
+    }
+
     /// Pulls the missing chunks of a damaged blob from any peer.
     pub(super) async fn repair(&self, damaged: Incoming) {
         let Some(digest) = damaged.manifest().map(|manifest| manifest.digest()) else { return };
-        let pull = Pull {
-            digest,
-            chunks: Vec::new(),
-            compress: false,
-            base: None,
-            left_bytes: 0,
-            is_last: true,
-            insist: true,
-        };
+        let pull = Pull::root(digest, 0, true);
         let peers = self.transport.connected().borrow().clone();
         for peer in peers {
             if self.pull_chunks(peer, &damaged, pull.clone()).await.is_ok()
@@ -158,7 +142,7 @@ impl Transfers {
     }
 
     /// Requests the missing chunks of `incoming`, in requests like `pull`.
-    async fn pull_chunks(
+    pub(super) async fn pull_chunks(
         &self,
         peer: NodeId,
         incoming: &Incoming,

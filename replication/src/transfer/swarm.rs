@@ -200,7 +200,7 @@ impl Transfers {
         Carrier::Caller
     }
 
-    fn start_swarm(self: &Arc<Self>, outgoing: Outgoing, receivers: Vec<NodeId>) -> Transfer {
+    pub(super) fn start_swarm(self: &Arc<Self>, outgoing: Outgoing, receivers: Vec<NodeId>) -> Transfer {
         let (digest, (reached, watching)) = (outgoing.blob.digest(), watch::channel(BTreeSet::new()));
         let idle = stall_timeout(outgoing.blob.size()) * receivers.len() as u32;
         let transfers = self.clone();

@@ -155,16 +155,6 @@ impl Node {
         outbox: &Outbox,
         commands: &mut mpsc::Receiver<Command>,
     ) -> anyhow::Result<Option<Self>> {
-        Self::open_observed(start, outbox, commands, |observer| observer).await
-    }
-
-    /// Like [`open`](Self::open), with the observer of the store wrapped by `observing`.
-    pub(crate) async fn open_observed(
-        start: &Start,
-        outbox: &Outbox,
-        commands: &mut mpsc::Receiver<Command>,
-        observing: impl FnOnce(Arc<dyn Observer>) -> Arc<dyn Observer>,
-    ) -> anyhow::Result<Option<Self>> {
         let plan = &start.plan;
         let simulation = Simulation::current();
         let resources = resources_of(start).await?;
@@ -188,11 +178,11 @@ impl Node {
             },
             resources,
             carries_checkpoints: matches!(plan.workload, WorkloadPlan::Federated(_)),
-            observer: observing(Arc::new(Changes {
+            observer: Arc::new(Changes {
                 outbox: outbox.clone(),
                 without_batches: plan.service().is_some(),
                 observed: observed.clone(),
-            })),
+            }),
             // This generator is seeded in simulations.
             nonce: Some(rand::random()),
         };
@@ -344,8 +334,15 @@ impl Node {
         }
         // By name: that needs no majority, which may have ended by now.
         let Some(held) = self.held() else { return Ok(()) };
-        let newest = self.store.get(held.id).await?.context("the newest checkpoint is gone")?;
-        tensors::write(file, &tensors::of_checkpoint(newest.parameters()))?;
+        let newest = self
+            .store
+            .open(replication::Query::Named(held.id))
+            .await?
+            .context("the newest checkpoint is gone")?;
+        let model =
+            newest.blob().range_of(checkpoint_store::flower::MODEL_FILE).unwrap_or(0..newest.blob().size());
+        let bytes = newest.blob().load().await?.bytes().slice(model.start as usize..model.end as usize);
+        tensors::write(file, &tensors::of_checkpoint(&bytes))?;
         Ok(())
     }
 

@@ -3,14 +3,14 @@
 //!
 //! ```text
 //!   federated   rounds of federated learning
-//!   flower      jobs of other frameworks, which survive their server
+//!   flower      a Flower app
 //!   kv          clients of a key-value store, of a leaderboard, or of another system
 //!   elections   an idle cluster, whose aggregator is killed or stopped again and again
 //! ```
 
 pub mod elections;
 pub mod federated;
-pub mod flower;
+mod flower;
 pub mod kv;
 
 use std::path::PathBuf;

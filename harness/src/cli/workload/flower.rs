@@ -4,30 +4,33 @@ use std::path::PathBuf;
 
 use clap::Args;
 use schema::exit::Usage;
-use schema::plan::workload::flower::{Flower, HTTP_PORT};
+use schema::plan::workload::flower::{Flower, FlowerApp, HTTP_PORT};
 use workloads::federated::model::ENCODED_BYTES;
 
 use super::WorkloadArg;
-use crate::cli::{AppArgs, RunArgs};
+use crate::cli::RunArgs;
 
 /// Options of the workload `flower`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct FlowerArgs {
-    /// The folder of the Flower app, whose strategy is a `Replicated` one and which trains as many rounds as --rounds says [default: a built-in app, which trains the paper's
-    /// network on generated pictures; what --parameter-bytes is more is sent along]. On other hosts, its path on each of them.
+    /// The folder of a Flower app that trains at least --rounds rounds; on other hosts, its path there [default: a built-in app
+    /// with the paper's CNN, padded to --parameter-bytes].
     #[arg(long, value_name = "APP_DIR", help_heading = "Flower")]
     pub app: Option<PathBuf>,
-    /// How it is run.
-    #[command(flatten)]
-    pub how: AppArgs,
+    /// The Python that has the packages flwr and checkpoint-store, on each host [default: python3].
+    #[arg(long, value_name = "PROGRAM", help_heading = "Flower")]
+    pub python: Option<PathBuf>,
+    /// Change the app's run config, as with `flwr run`, for example "local-epochs=10". Repeatable.
+    #[arg(long, value_name = "KEY=VALUE", help_heading = "Flower")]
+    pub run_config: Vec<String>,
 }
 
 impl FlowerArgs {
     /// Checks that options of the workload come with it.
     pub(super) fn check_use(&self, kind: WorkloadArg) -> Result<(), Usage> {
-        let AppArgs { python, run_config } = &self.how;
+        let Self { app, python, run_config } = self;
         let given = [
-            ("--app", self.app.as_ref().map(|dir| dir.display().to_string())),
+            ("--app", app.as_ref().map(|dir| dir.display().to_string())),
             ("--python", python.as_ref().map(|program| program.display().to_string())),
             ("--run-config", run_config.first().cloned()),
         ];
@@ -43,9 +46,14 @@ impl FlowerArgs {
 
 impl RunArgs {
     pub(super) fn flower(&self, seed: u64) -> Result<Flower, Usage> {
-        let FlowerArgs { app, how } = &self.workload.flower;
-        let dir = app.clone().unwrap_or_default();
-        let mut app = how.to_plan(dir, true)?;
+        let FlowerArgs { app, python, run_config } = self.workload.flower.clone();
+        // A mere name stays one: each host looks for it on its own PATH.
+        let python = match python {
+            Some(path) if path.components().count() > 1 => std::path::absolute(&path)
+                .map_err(|error| Usage::option("--python", path.display(), error, "name a program"))?,
+            name => name.unwrap_or_else(|| "python3".into()),
+        };
+        let mut app = FlowerApp { dir: app.unwrap_or_default(), python, run_config };
         let bytes = self.effective_parameter_bytes();
         if app.is_built_in() {
             let Some(more) = bytes.checked_sub(ENCODED_BYTES as u64) else {
@@ -54,6 +62,6 @@ impl RunArgs {
             };
             app.run_config.insert(0, format!("num-server-rounds={} parameter-bytes={more}", self.rounds));
         }
-        Ok(Flower { job: Flower::job(self.rounds, bytes, seed), http_port: HTTP_PORT, app: Some(app) })
+        Ok(Flower { job: Flower::job(self.rounds, bytes, seed), http_port: HTTP_PORT, app })
     }
 }

@@ -13,7 +13,8 @@ app = ClientApp()
 @app.train()
 def train_here(message: Message, context: Context) -> Message:
     """Improve the global model with this node's examples."""
-    model = train(_model(message), _partition(context), float(context.run_config["learning-rate"]))
+    config = context.run_config
+    model = train(_model(message), _partition(context), int(config["local-epochs"]), float(config["learning-rate"]))
     arrays = ArrayRecord({name: Array(values) for name, values in model.items()})
     metrics = MetricRecord({"num-examples": EXAMPLES})
     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
@@ -32,5 +33,4 @@ def _model(message: Message) -> dict[str, Floats]:
 
 
 def _partition(context: Context) -> int:
-    # Simulations set it; on real nodes it is --node-config "partition-id=3". Otherwise the node's own number will do.
-    return int(context.node_config.get("partition-id", context.node_id % 1000))
+    return int(context.node_config["partition-id"])

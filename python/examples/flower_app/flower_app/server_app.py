@@ -1,11 +1,10 @@
-"""The server's side. `Replicated` is all that is different from an app whose training dies with its host."""
+"""The server's side. It is an ordinary ServerApp: nothing here knows of the store."""
 
 from __future__ import annotations
 
 import hashlib
 from logging import INFO
 
-from checkpoint_store.flower import Replicated
 from flwr.app import Array, ArrayRecord, Context
 from flwr.common import log
 from flwr.serverapp import Grid, ServerApp
@@ -20,7 +19,8 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train, and say what came out."""
     config = context.run_config
-    strategy = Replicated(getattr(strategies, str(config["strategy"]))(), job=str(config["job"]))
+    nodes = int(config["min-nodes"])
+    strategy = getattr(strategies, str(config["strategy"]))(min_train_nodes=nodes, min_evaluate_nodes=nodes, min_available_nodes=nodes)
     model = initial_model(int(config["parameter-bytes"]))
     result = strategy.start(
         grid=grid,

@@ -24,7 +24,7 @@ Model = dict[str, Floats]
 def initial_model(parameter_bytes: int) -> Model:
     """The network, and ballast: parameters that cost bytes and no time."""
     rng = np.random.default_rng(0)
-    model: Model = {"ballast": np.zeros(parameter_bytes // 4, dtype=np.float32)}
+    model: Model = {"ballast": np.random.default_rng(1).random(parameter_bytes // 4, dtype=np.float32)}
     for name, shape in LAYERS.items():
         bound = np.prod(shape[1:]) ** -0.5
         model[f"{name}.weight"] = rng.uniform(-bound, bound, shape).astype(np.float32)
@@ -41,11 +41,12 @@ def examples(partition: int) -> tuple[Floats, Integers]:
     return pictures.astype(np.float32), classes
 
 
-def train(model: Model, partition: int, learning_rate: float) -> Model:
-    """Once over the node's pictures. The ballast changes, too, on each node to another one, so that nobody can save bytes."""
+def train(model: Model, partition: int, epochs: int, learning_rate: float) -> Model:
+    """Train on the node's pictures. The ballast is replaced by random numbers, so that deduplication saves nothing."""
     pictures, classes = examples(partition)
-    model = {**model, "ballast": model["ballast"] + np.float32(partition + 1)}
-    for start in range(0, EXAMPLES, BATCH):
+    rng = np.random.default_rng([partition, *(model["ballast"][:2] * 1000).astype(np.uint32)])
+    model = {**model, "ballast": rng.random(model["ballast"].shape, dtype=np.float32)}
+    for start in epochs * [*range(0, EXAMPLES, BATCH)]:
         slopes = _slopes(model, pictures[start : start + BATCH], classes[start : start + BATCH])
         model |= {name: model[name] - np.float32(learning_rate) * slope for name, slope in slopes.items()}
     return model

@@ -73,7 +73,7 @@ pub(super) fn ended_unused(connection: &Connection) -> bool {
 impl Shared {
     /// Whether connections for bulk data are made when there is some.
     pub(super) fn bulk_on_demand(&self) -> bool {
-        self.peers().len() > MAX_BULK_MESH
+        !self.config.keeps_bulk && self.peers().len() > MAX_BULK_MESH
     }
 
     /// To be held by a request with bulk data from before it looks for a connection until its end.

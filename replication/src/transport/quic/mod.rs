@@ -102,6 +102,8 @@ pub struct QuicConfig {
     /// With more than [`MAX_BULK_MESH`] peers a connection for bulk data ends after this long without a request, instead of
     /// after as long as it may be quiet.
     pub bulk_unused_after: Option<Duration>,
+    /// Whether connections for bulk data are kept however many peers there are. For an endpoint that its peers cannot dial.
+    pub keeps_bulk: bool,
     /// Seed of the random pauses between attempts to connect.
     pub seed: u64,
     /// Whether clients ([`identity::CLIENT`]) may connect. Any number of them is served, on the control lane
@@ -131,6 +133,7 @@ impl QuicConfig {
             socket_buffer_bytes: SOCKET_BUFFER_BYTES,
             bulk_window_bytes: None,
             bulk_unused_after: None,
+            keeps_bulk: false,
             wrap_socket: None,
             corruption: Corruption::default(),
         }
@@ -151,6 +154,7 @@ impl fmt::Debug for QuicConfig {
             .field("socket_buffer_bytes", &self.socket_buffer_bytes)
             .field("bulk_window_bytes", &self.bulk_window_bytes)
             .field("bulk_unused_after", &self.bulk_unused_after)
+            .field("keeps_bulk", &self.keeps_bulk)
             .field("seed", &self.seed)
             .field("clients", &self.clients)
             .field("wrap_socket", &self.wrap_socket.is_some())

@@ -1,5 +1,4 @@
-//! What a job of another framework does, as events of a federated job. A ServerApp tells nothing but its checkpoints; the rest is
-//! seen in what SuperNodes are sent.
+//! What a Flower app does, as events of a federated job: its checkpoints, and the messages that it sends.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
@@ -25,11 +24,11 @@ pub(crate) struct Course {
 
 #[derive(Default)]
 struct Seen {
-    /// The last epoch in which a SuperNode was served here.
+    /// The last epoch in which this node has sent a message.
     serving: Option<Epoch>,
-    /// The round in which SuperNodes train, and in which epoch.
+    /// The round in which nodes train, and in which epoch.
     training: Option<(u64, Epoch)>,
-    /// The nodes whose SuperNodes were sent a message to train in it.
+    /// The nodes that were sent a message to train in it.
     workers: BTreeSet<NodeId>,
     /// The job of this host that used the store first; others are its helpers. A round is what lies between two uses.
     job: Option<JobName>,
@@ -54,9 +53,13 @@ impl Course {
         self.node.held().map_or(1, |held| held.id.round + 1)
     }
 
-    /// The SuperLink of this node, which leads in `epoch`, has answered a SuperNode of `worker`; `trains` if that was sent a
-    /// message to train.
-    pub(super) fn served(&self, epoch: Epoch, worker: NodeId, trains: bool) {
+    fn epoch(&self) -> Epoch {
+        self.node.store.aggregator().borrow().unwrap_or_default()
+    }
+
+    /// The ServerApp on this node sends `worker` a message; `trains` if that is to train.
+    pub(super) fn sent(&self, worker: NodeId, trains: bool) {
+        let epoch = self.epoch();
         let (mut seen, round) = (self.seen(), self.next_round());
         if seen.serving.replace(epoch) != Some(epoch) {
             self.outbox.federated(Event::Serving { epoch, worker });
@@ -71,8 +74,9 @@ impl Course {
         seen.workers.insert(worker);
     }
 
-    /// A SuperNode of this host was sent a message to train.
-    pub(super) fn trains(&self, epoch: Epoch) {
+    /// The ClientApp on this node is given a message to train.
+    pub(super) fn trains(&self) {
+        let epoch = self.epoch();
         self.begin();
         self.outbox.federated(Event::FitStarted { epoch, round: self.next_round() });
     }
@@ -92,7 +96,7 @@ impl Course {
             (seen.used.replace(Instant::now()), seen.workers.len())
         };
         self.begin();
-        // Flower by itself is not observed; it asks everybody.
+        // The messages of stock Flower are not observed; it asks every node.
         let fit_workers = if seen == 0 { self.everybody } else { seen };
         match used {
             Use::Resumed { from, .. } => {

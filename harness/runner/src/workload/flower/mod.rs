@@ -1,30 +1,14 @@
-//! Jobs of other frameworks, above all Flower's: beside its store every node serves the HTTP interface of [`checkpoint_store::jobs`], and
-//! runs what a Flower app needs to survive its server.
-//!
-//! ```text
-//!   host of a SuperNode                                     host that leads
-//!   SuperNode -- HTTP, loopback --> relay -- learning plane --> relay -- HTTP, loopback --> SuperLink, ServerApp
-//!                                                                                            | checkpoints
-//!                                                               store <-- HTTP, loopback ----+
-//! ```
-//!
-//! Every host has a SuperLink and a ServerApp that waits until its host leads. SuperNodes know one address, that of the relay on their
-//! own host, which holds their requests while nobody leads. Nothing of Flower is reached from another host but through the relays,
-//! whose connections both ends authenticate.
-//!
+//! A Flower app on the runtime of [`checkpoint_store::flower`] or, with a backend that has no failover, on stock Flower.
 //! The controller sees a federated job like any other.
 //!
 //! ```text
-//!   service    what a host runs for the app            relay      requests of SuperNodes, to whoever leads
-//!   processes  the programs of Flower                 course     what happens, as events of a federated job
-//!   node       jobs and the app under a controller; `harness serve` runs the app beside a daemon
+//!   node    the app beside a node's store     course   what happens, as events of a federated job
+//!   stock   the programs of stock Flower
 //! ```
 
 mod course;
 pub(super) mod node;
-mod processes;
-pub mod relay;
-pub mod service;
+mod stock;
 
 use schema::plan::workload::flower::Flower;
 use tokio::sync::mpsc;
@@ -49,6 +33,9 @@ pub(super) async fn run(
     // Flower unpacks apps there, and a killed node does not tidy up.
     let scratch = tempfile::tempdir()?;
     let processes = Processes::of_this_program()?.with("TMPDIR", scratch.path().into());
+    // Nodes that share cores must not each have a spinning thread per core.
+    let processes =
+        processes.with("OMP_NUM_THREADS", std::env::var_os("OMP_NUM_THREADS").unwrap_or_else(|| "1".into()));
     let run = prepare(setup, processes, progress, stops).await?;
     Box::pin(run::carry_out(run, Federated::new(flower.job))).await
 }

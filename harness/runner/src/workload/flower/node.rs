@@ -1,53 +1,87 @@
 //! A node of `--workload flower`: the jobs of a daemon and a Flower app, followed by a controller.
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use async_trait::async_trait;
-use checkpoint_store::daemon::{jobs_on, with_remedy};
+use checkpoint_store::daemon::jobs_on;
+use checkpoint_store::flower::{self, App, Participants, Runtime};
 use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
+use replication::NodeId;
 use replication::transport::{Frame, Handler, Refusal};
-use replication::{NodeId, Observer, StoreEvent};
 use schema::plan::WorkloadPlan;
 use schema::plan::workload::flower::Flower;
 use tokio::runtime::Handle;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use workloads::federated::Event;
 
 use super::course::Course;
-use super::service::{Host, Service, loopback};
+use super::stock;
 use crate::control::Start;
 use crate::control::node_end::{Command, Outbox};
 use crate::node::Node;
 
+macro_rules! example {
+    ($($path:literal),*) => {
+        [$(($path, include_str!(concat!("../../../../../python/examples/flower_app/", $path)))),*]
+    };
+}
+
+/// The files of the built-in app, by path.
+const BUILT_IN: [(&str, &str); 5] = example!(
+    "pyproject.toml",
+    "flower_app/__init__.py",
+    "flower_app/client_app.py",
+    "flower_app/server_app.py",
+    "flower_app/task.py"
+);
+
+/// Writes the built-in app to `dir`. For stock Flower, its ServerApp is wrapped in one that reports the rounds.
+fn write_built_in(dir: PathBuf, is_stock: bool) -> std::io::Result<PathBuf> {
+    fs::create_dir_all(dir.join("flower_app"))?;
+    for (path, text) in BUILT_IN {
+        let server = if is_stock { "observed:app" } else { "server_app:app" };
+        fs::write(dir.join(path), text.replace("server_app:app", server))?;
+    }
+    if is_stock {
+        fs::write(dir.join("flower_app/observed.py"), include_str!("observed.py"))?;
+    }
+    Ok(dir)
+}
+
+fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<App> {
+    let app = &flower.app;
+    let dir =
+        if app.is_built_in() { write_built_in(home.join("built-in"), is_stock)? } else { app.dir.clone() };
+    let (python, run_config) = (app.python.clone(), app.run_config.clone());
+    Ok(App {
+        dir,
+        python,
+        job: None,
+        run_config,
+        node_config: Vec::new(),
+        trains: true,
+        state_dir: home.into(),
+    })
+}
+
 /// Answers other nodes.
 struct Peer {
     jobs: Arc<Jobs>,
-    service: Option<Arc<Service>>,
+    runtime: Arc<Runtime>,
 }
 
 #[async_trait]
 impl Handler for Peer {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
-        match (request.tag, &self.service) {
-            (jobs::REQUEST_TAG, _) => self.jobs.handle(from, request).await,
-            (_, Some(service)) => service.handle(from, request).await,
-            (_, None) => Err(Refusal("this node runs no Flower app".into())),
+        match request.tag {
+            jobs::REQUEST_TAG => self.jobs.handle(from, request).await,
+            _ => self.runtime.handle(from, request).await,
         }
-    }
-}
-
-/// Makes the responses of a starting node say what it waits for.
-struct Admission(Readiness, Arc<dyn Observer>);
-
-impl Observer for Admission {
-    fn observe(&self, event: StoreEvent) {
-        if let StoreEvent::Admission { state } = &event {
-            self.0.wait_for(with_remedy(state));
-        }
-        self.1.observe(event);
     }
 }
 
@@ -62,40 +96,49 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let plan = &start.plan;
     let WorkloadPlan::Flower(flower) = &plan.workload else { bail!("the plan is of another workload") };
-    let host = Host {
-        node: start.node,
-        members: plan.members.clone(),
-        partitions: plan.founders,
-        jobs: Endpoint::Tcp(loopback(&plan.members, start.node, flower.http_port)),
-        plain_port: Flower::is_plain(plan).then_some(plan.learning_port),
-    };
-    let (readiness, mut tasks) = (Readiness::default(), JoinSet::new());
-    tasks.spawn(host.jobs.bind().await?.serve(http::jobs(readiness.clone())));
-    let service = flower.app.clone().map(|app| Service::new(host, app)).transpose()?;
-    let observing = |observer| Arc::new(Admission(readiness.clone(), observer)) as _;
-    let Some(node) = Node::open_observed(&start, &outbox, &mut commands, observing).await? else {
-        return Ok(());
-    };
+    let (home, is_stock) =
+        (tempfile::tempdir().context("no temporary folder for Flower")?, Flower::is_stock(plan));
+    let app = app_in(home.path(), flower, is_stock)?;
+    let loaded = if is_stock { None } else { Some(app.clone().load().await?) };
+    let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     let course = Arc::new(Course::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
-    let observer = course.clone();
+    let (observer, mut tasks) = (course.clone(), JoinSet::new());
     let jobs = jobs_on(&node, &plan.backend, Arc::new(move |used| observer.used(used)))?;
-    readiness.open(jobs.clone());
-    node.planes.learning.serve(Arc::new(Peer { jobs: jobs.clone(), service: service.clone() }));
-    tasks.spawn(async move { match jobs.maintain_leases().await {} });
+    let leases = jobs.clone();
+    tasks.spawn(async move { match leases.maintain_leases().await {} });
     outbox.federated(Event::Ready {
         train_examples: 0,
         test_examples: 0,
         synthetic: false,
         engine: "flower".into(),
     });
-    let own = (*node).clone();
-    let app = async {
-        match &service {
-            Some(service) => service.run(&own, Some(course)).await,
-            None => std::future::pending().await,
-        }
+    let job = async {
+        let Some(loaded) = loaded else {
+            let (http, readiness) =
+                (stock::loopback(plan, start.node, flower.http_port), Readiness::default());
+            readiness.open(jobs);
+            tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
+            return stock::run(plan, start.node, &app, http).await;
+        };
+        let nodes = plan.members.iter().map(|member| member.node).collect();
+        let (_participants, watched) = watch::channel(Participants { nodes, ..Participants::default() });
+        let (log, gave_up) = (Arc::new(|line: String| tracing::info!("{line}")), Arc::new(Notify::new()));
+        let giving_up = gave_up.clone();
+        let observer = Arc::new(move |event| match event {
+            flower::Event::Sent { to, trains } => course.sent(to, trains),
+            flower::Event::Training => course.trains(),
+            flower::Event::GaveUp => giving_up.notify_one(),
+        });
+        let (runtime, running) = loaded.start(jobs.clone(), watched, log, observer);
+        node.planes.learning.serve(Arc::new(Peer { jobs, runtime: runtime.clone() }));
+        let report = async {
+            gave_up.notified().await;
+            let epoch = node.store.aggregator().borrow().unwrap_or_default();
+            let reason = format!("the ServerApp was given up: {}", runtime.failure().unwrap_or_default());
+            outbox.federated(Event::JobFailed { epoch, reason });
+        };
+        match tokio::join!(running, report).0 {}
     };
-    node.work(plan, &outbox, commands, |_| {}, app).await?;
-    service.map_or(Ok(()), |service| service.outcome())
+    node.clone().work(plan, &outbox, commands, |_| {}, Box::pin(job)).await
 }

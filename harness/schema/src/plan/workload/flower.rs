@@ -1,4 +1,4 @@
-//! Jobs of other frameworks as a part of a plan: what a node serves beside its store, and the Flower app that runs over it.
+//! A Flower app as a part of a plan.
 
 use std::path::PathBuf;
 
@@ -11,15 +11,15 @@ use crate::exit::Usage;
 use crate::plan::options::Options;
 use crate::plan::{Plan, Trial, estimate};
 
-/// Flower cuts arrays into pieces of 5 MiB, and a request holds one of them.
-const MAX_RELAYED_BYTES: u64 = 32 * 1024 * 1024;
-/// What jobs and Flower's relay need of the learning plane.
+/// What the Flower runtime needs of the learning plane, as in the daemon.
 pub const LEARNING_PLANE: LearningPlane =
-    LearningPlane { peers: true, clients: false, max_body_bytes: MAX_RELAYED_BYTES, detects_failures: false };
-/// What a round of Flower takes at least: nodes and server look for messages every few seconds.
-const ROUND_NS: u64 = 4_000_000_000;
-/// Processor time of a node in a round: each of two messages has a process of its own.
-const NODE_NS: u64 = 6_000_000_000;
+    LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
+/// What a round of stock Flower takes at least: nodes and server look for messages every few seconds.
+const STOCK_ROUND_NS: u64 = 4_000_000_000;
+/// Processor time of a node in a round of stock Flower: each of two messages has a process of its own.
+const STOCK_NODE_NS: u64 = 6_000_000_000;
+/// The same in the runtime, for the built-in app.
+const NODE_NS: u64 = 200_000_000;
 /// How long Flower waits for the replies of a round.
 pub const ROUND_DEADLINE_MS: u64 = 3_600_000;
 /// What its processes need to start.
@@ -27,20 +27,16 @@ const START_NS: u64 = 15_000_000_000;
 
 /// TCP port of the HTTP interface for jobs, unless told otherwise.
 pub const HTTP_PORT: u16 = 9465;
-/// TCP port for the SuperNodes of a host.
-pub const FLEET_PORT: u16 = 9092;
-/// TCP port of a host's SuperLink, as Flower has it.
-pub const SUPERLINK_PORT: u16 = 8000;
 
-/// What is served to jobs beside every node, and the job.
+/// The workload `flower`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Flower {
     /// The job, as far as the suite has to know it: its rounds and the size of its parameters. Nothing of it is trained here.
     pub job: Config,
     /// TCP port of the HTTP interface for jobs.
     pub http_port: u16,
-    /// The Flower app; none: jobs come by themselves.
-    pub app: Option<FlowerApp>,
+    /// The Flower app.
+    pub app: FlowerApp,
 }
 
 /// A Flower app, and what it takes to run it.
@@ -52,12 +48,6 @@ pub struct FlowerApp {
     pub python: PathBuf,
     /// Changes of its run config, as `flwr run --run-config` takes them.
     pub run_config: Vec<String>,
-    /// TCP port for the SuperNodes of the same host.
-    pub fleet_port: u16,
-    /// TCP port of the SuperLink of this host; nobody but the node asks it.
-    pub superlink_port: u16,
-    /// Whether every node also starts a SuperNode.
-    pub supernodes: bool,
 }
 
 impl FlowerApp {
@@ -69,7 +59,7 @@ impl FlowerApp {
 }
 
 impl Flower {
-    /// What the suite has to know of a job of somebody else: nothing of it is trained here, and a SuperNode is on every host.
+    /// What the suite has to know of a job of somebody else: nothing of it is trained here, and every node runs the ClientApp.
     #[must_use]
     pub fn job(rounds: u64, parameter_bytes: u64, seed: u64) -> Config {
         Config {
@@ -95,9 +85,9 @@ impl Flower {
         }
     }
 
-    /// Whether Flower runs by itself, to compare with: one SuperLink, which every SuperNode reaches directly.
+    /// Whether stock Flower runs the app, to compare with: one SuperLink, which every SuperNode reaches directly.
     #[must_use]
-    pub fn is_plain(plan: &Plan) -> bool {
+    pub fn is_stock(plan: &Plan) -> bool {
         !plan.backend.description().elects
     }
 }
@@ -130,16 +120,25 @@ impl WorkloadSettings for Flower {
             let wrong = "nobody takes over, which is what this is for";
             return Err(Usage::option("--backend", backend.name, wrong, "use for example raft"));
         }
-        if !Self::is_plain(&trial.plan) {
+        if !Self::is_stock(&trial.plan) {
             return Ok(());
+        }
+        if !self.app.is_built_in() {
+            let wrong = "stock Flower is measured with the built-in app only";
+            return Err(Usage::option(
+                "--app",
+                self.app.dir.display(),
+                wrong,
+                "leave it out, or use --backend raft",
+            ));
         }
         // One SuperLink, of whose death and life nothing is known here.
         if let Some(fault) = trial.faults.first() {
-            let wrong = "a run of Flower by itself ends with its server";
+            let wrong = "a run of stock Flower ends with its server";
             return Err(Usage::option("--fault", fault, wrong, "leave it out, or use a backend that elects"));
         }
         if trial.plan.placement.is_remote() {
-            let wrong = "Flower by itself lets everybody in who reaches the boards";
+            let wrong = "stock Flower lets everybody in who reaches the boards";
             return Err(Usage::option("--backend", backend.name, wrong, "use one that elects"));
         }
         Ok(())
@@ -149,9 +148,9 @@ impl WorkloadSettings for Flower {
         LEARNING_PLANE
     }
 
-    /// Flower by itself keeps its model to itself.
+    /// Stock Flower keeps its model to itself.
     fn learns_model(&self, trial: &Trial) -> bool {
-        !Self::is_plain(&trial.plan)
+        !Self::is_stock(&trial.plan)
     }
 
     fn factors(&self, trial: &Trial) -> Vec<Factor> {
@@ -162,18 +161,19 @@ impl WorkloadSettings for Flower {
         options.add("workload", self.name());
         options.add("rounds", self.job.rounds);
         options.add("parameter-bytes", self.job.parameter_bytes);
-        if let Some(app) = &self.app {
-            options.maybe("app", (!app.is_built_in()).then(|| app.dir.display()));
-            options.add("python", app.python.display());
-            // The first of the built-in app follows from the other options.
-            for change in app.run_config.iter().skip(usize::from(app.is_built_in())) {
-                options.add("run-config", change);
-            }
+        let app = &self.app;
+        options.maybe("app", (!app.is_built_in()).then(|| app.dir.display()));
+        options.add("python", app.python.display());
+        // The first of the built-in app follows from the other options.
+        for change in app.run_config.iter().skip(usize::from(app.is_built_in())) {
+            options.add("run-config", change);
         }
     }
 
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {
-        let round = ROUND_NS + NODE_NS * trial.plan.founders / cores.max(1) as u64;
+        let (least_ns, node_ns) =
+            if Self::is_stock(&trial.plan) { (STOCK_ROUND_NS, STOCK_NODE_NS) } else { (0, NODE_NS) };
+        let round = least_ns + node_ns * trial.plan.founders / cores.max(1) as u64;
         estimate::around_ns(&trial.plan) + START_NS + self.job.rounds * round + estimate::faults_ns(trial)
     }
 }

@@ -1,0 +1,84 @@
+//! The file of a machine that only trains. It has a certificate for that trainer alone, and not the cluster's secret.
+
+use std::io;
+use std::path::Path;
+
+use replication::NodeId;
+use replication::transport::identity::Identity;
+use serde::{Deserialize, Serialize};
+
+use super::file::{parse_secret_toml, write_secret};
+use super::{Address, ClusterFile, Ports, Roster, Trainers};
+use crate::BadInput;
+
+/// Where a trainer finds the hosts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Directory {
+    /// The [position](Roster::position) of the roster from which it was made.
+    pub position: (u32, u64),
+    /// The ports of hosts whose address has none.
+    pub ports: Ports,
+    /// The hosts.
+    pub hosts: Vec<(NodeId, Address)>,
+}
+
+impl From<&Roster> for Directory {
+    fn from(roster: &Roster) -> Self {
+        let hosts = roster.hosts.iter().filter(|host| !roster.is_displaced(host));
+        let hosts = hosts.map(|host| (host.node, host.address.clone())).collect();
+        Self { position: roster.position(), ports: roster.ports, hosts }
+    }
+}
+
+/// All that a trainer needs to take part.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TrainerFile {
+    /// The hosts. The trainer keeps this up to date.
+    pub directory: Directory,
+    /// Its certificate and private key. They are valid until the trainer is removed or the secret is rotated.
+    pub identity: Identity,
+}
+
+impl TrainerFile {
+    /// A new credential for trainer `number` of `cluster`.
+    ///
+    /// # Errors
+    /// The system provides no random numbers.
+    pub fn issue(cluster: &ClusterFile, number: u32) -> anyhow::Result<Self> {
+        let identity = cluster.secrets.identity(Trainers::node(number), &Roster::new(Vec::new()))?;
+        Ok(Self { directory: Directory::from(&cluster.roster), identity })
+    }
+
+    /// Reads the file at `path`.
+    ///
+    /// # Errors
+    /// What is wrong with it. No message contains the key.
+    pub fn read(path: &Path) -> Result<Self, BadInput> {
+        let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
+        text.and_then(|text| Self::parse(&text)).map_err(|wrong| {
+            let remedy = "name a file that `checkpoint-store trainer add` has written";
+            BadInput(format!("--trainer {}: {wrong}; {remedy}", path.display()))
+        })
+    }
+
+    /// Parses the text of a file.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let file: Self = parse_secret_toml(text)?;
+        Trainers::number(file.identity.node()).map(|_| file).ok_or_else(|| "it is not of a trainer".into())
+    }
+
+    /// Writes the file; see [`ClusterFile::write`].
+    ///
+    /// # Errors
+    /// Its folder cannot be written, or the file exists and `replace` is false.
+    pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
+        let text = toml::to_string(self).map_err(io::Error::other)?;
+        let heading = "# A trainer of checkpoint-store. Keep this file secret: anyone who has it can train in its name.";
+        write_secret(path, &format!("{heading}\n{text}"), replace)
+    }
+}

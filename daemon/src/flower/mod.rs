@@ -1,0 +1,188 @@
+//! Runs an unchanged Flower app on the hosts of a cluster, so that it survives the loss of its server.
+//!
+//! ```text
+//!   host that holds the job's lease                               every host that trains
+//!   ServerApp <-socket-> server --- learning plane: messages ---> worker <-socket-> ClientApp
+//!                          | checkpoints                            ^ arrays
+//!                          '-----------> chunk store ---------------'
+//! ```
+//!
+//! ```text
+//!   server    stands by, holds the lease, restarts the ServerApp      session   one run of the ServerApp
+//!   worker    gives the ClientApp one message at a time               trainer   a machine that has only a worker
+//!   process   a Python process and its socket                         protocol  what all of them say
+//! ```
+//!
+//! This module moves messages and checkpoints, and looks into neither. What they mean is in the Python package
+//! `checkpoint_store.flower`.
+
+mod process;
+pub mod protocol;
+mod server;
+mod session;
+pub(crate) mod trainer;
+mod worker;
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use replication::transport::{Frame, Handler, Refusal};
+use replication::{Courier, NodeId};
+use tokio::sync::watch;
+
+use self::process::{Process, Role};
+use self::server::Server;
+use self::worker::Worker;
+use crate::cluster::{Directory, Log, Trainers};
+use crate::jobs::{JobName, Jobs};
+use crate::{BadInput, rpc};
+
+/// The file with the global model, in the folder that is a checkpoint of a Flower app.
+pub const MODEL_FILE: &str = "model.safetensors";
+
+/// A Flower app, and how one host runs it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct App {
+    /// The folder with its `pyproject.toml`.
+    pub dir: PathBuf,
+    /// The Python that has flwr and checkpoint_store.
+    pub python: PathBuf,
+    /// The name of its checkpoints; by default that of the project.
+    pub job: Option<JobName>,
+    /// Changes of the run config, as `flwr run --run-config` takes them.
+    pub run_config: Vec<String>,
+    /// This host's node config, as `flower-supernode --node-config` takes it.
+    pub node_config: Vec<String>,
+    /// Whether this host runs the ClientApp.
+    pub trains: bool,
+    /// The folder in which this host keeps the ClientApp's `Context.state`. It must exist when the first message arrives.
+    pub state_dir: PathBuf,
+}
+
+/// The machines that take part.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Participants {
+    /// The hosts, then the trainers, each in ascending order.
+    pub nodes: Vec<NodeId>,
+    /// What trainers are told about the hosts.
+    pub directory: Directory,
+}
+
+/// What happens on this host, for measurements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Event {
+    /// The ServerApp sends a message.
+    Sent {
+        /// Its receiver.
+        to: NodeId,
+        /// Whether its type is `train`.
+        trains: bool,
+    },
+    /// The ClientApp is given a message of the type `train`.
+    Training,
+    /// The ServerApp is not started again on this host.
+    GaveUp,
+}
+
+/// Receives events. It must not block.
+pub type Observer = Arc<dyn Fn(Event) + Send + Sync>;
+
+/// How logs name a host or a trainer.
+fn name_of(node: NodeId) -> String {
+    Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
+}
+
+/// An app whose Python processes have imported it and wait.
+#[derive(Debug)]
+pub struct Loaded {
+    app: App,
+    server: Process,
+    client: Option<Process>,
+}
+
+impl App {
+    /// Starts the processes of a host, and waits until they have imported the app. Nothing is written.
+    ///
+    /// # Errors
+    /// Why the app cannot run, with the remedy.
+    pub async fn load(self) -> Result<Loaded, BadInput> {
+        let client = async {
+            if self.trains { Process::start(&self, Role::Client).await.map(Some) } else { Ok(None) }
+        };
+        // Not `try_join`: if both fail, the message should not depend on which is faster.
+        let (server, client) = tokio::join!(Process::start(&self, Role::Server), client);
+        Ok(Loaded { server: server?, client: client?, app: self })
+    }
+}
+
+/// A Flower app on one host of a cluster. Pass it the requests on the learning plane that are not the daemon's.
+pub struct Runtime {
+    courier: Arc<Courier>,
+    worker: Arc<Worker>,
+    server: Arc<Server>,
+}
+
+impl std::fmt::Debug for Runtime {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Runtime").field("courier", &self.courier).finish_non_exhaustive()
+    }
+}
+
+impl Loaded {
+    /// The runtime on the node of `jobs`, and the future that runs it. Dropping that kills the Python processes.
+    pub fn start(
+        self,
+        jobs: Arc<Jobs>,
+        participants: watch::Receiver<Participants>,
+        log: Log,
+        observer: Observer,
+    ) -> (Arc<Runtime>, impl Future<Output = Infallible> + Send) {
+        let Self { app, server: process, client } = self;
+        let courier = Arc::new(jobs.node().courier(process.code.job.slot()));
+        let (code, run_config) = (process.code.clone(), Some(process.run_config.clone()));
+        let (worker, working) = Worker::new(
+            app.clone(),
+            code,
+            run_config,
+            client,
+            courier.clone(),
+            log.clone(),
+            observer.clone(),
+        );
+        let server = Server::new(app, jobs, courier.clone(), worker.clone(), participants, log, observer);
+        let runtime = Arc::new(Runtime { courier: courier.clone(), worker, server: server.clone() });
+        let running = async move {
+            tokio::select! {
+                never = courier.maintain() => never,
+                never = Box::pin(working) => never,
+                never = Box::pin(server.run(process)) => never,
+            }
+        };
+        (runtime, running)
+    }
+}
+
+impl Runtime {
+    /// Why this host has given the ServerApp up, if it has.
+    #[must_use]
+    pub fn failure(&self) -> Option<&str> {
+        self.server.failure.get().map(String::as_str)
+    }
+}
+
+#[async_trait]
+impl Handler for Runtime {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        if Trainers::number(from).is_some() {
+            let read = Courier::restrict(&request, |digest| self.server.has_sent(from, digest));
+            let read = read
+                .ok_or_else(|| Refusal("a trainer may only read the messages that were sent to it".into()))?;
+            return self.courier.handle(from, read).await;
+        } else if Courier::takes(&request) {
+            return self.courier.handle(from, request).await;
+        }
+        Ok(rpc::encode(protocol::REQUEST_TAG, &self.worker.answer(from, rpc::decode(request)?).await))
+    }
+}

@@ -1,0 +1,191 @@
+//! A Python process that has imported the app, and the socket to it.
+//!
+//! A frame on the socket is a line of JSON, `[message, [[path, size], ...]]`, and then the bytes of those files. The socket
+//! is the process's standard input, so nothing else on the machine can reach it. Python ends when it is closed.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures_util::TryStreamExt as _;
+use replication::{Blobs, PinnedBlob};
+use rustix::process::{Pid, Signal, kill_process_group};
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use super::App;
+use super::protocol::{Code, FromPython, ToPython, VERSION};
+use crate::BadInput;
+
+/// Limit on the JSON of a frame. The headers of all messages of one broadcast are in it.
+const MAX_LINE_BYTES: u64 = 256 << 20;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
+/// How long a process that has closed its socket may take to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The exit code of [`BOOTSTRAP`] if the packages are missing.
+const NOT_INSTALLED: i32 = 86;
+/// Keeps the working directory off the path, and a missing package from printing a traceback.
+const BOOTSTRAP: &str = "\
+import sys
+sys.path[:] = filter(None, sys.path)
+from importlib.util import find_spec
+if not all(map(find_spec, ('checkpoint_store', 'flwr', 'safetensors'))): sys.exit(86)
+from checkpoint_store.flower.main import main
+main()";
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Role {
+    Server,
+    Client,
+}
+
+/// The process with all that it has started. Dropping it kills them.
+#[derive(Debug)]
+pub(super) struct Group {
+    child: Child,
+    id: Option<Pid>,
+}
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        // Fails if they have all ended.
+        self.id.inspect(|id| _ = kill_process_group(*id, Signal::KILL));
+    }
+}
+
+impl Group {
+    /// How the process has ended, for example "signal: 11 (SIGSEGV)"; `None` if it still runs.
+    pub(super) async fn exit(&mut self) -> Option<std::process::ExitStatus> {
+        timeout(EXIT_TIMEOUT, self.child.wait()).await.ok()?.ok()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Process {
+    pub(super) group: Group,
+    pub(super) reader: Reader,
+    pub(super) writer: Writer,
+    pub(super) code: Code,
+    pub(super) run_config: String,
+}
+
+impl Process {
+    /// Starts Python, and waits until it has imported the app.
+    pub(super) async fn start(app: &App, role: Role) -> Result<Self, BadInput> {
+        let refuse = |wrong: &dyn std::fmt::Display| {
+            let remedy = "install the package checkpoint-store[flower] there, or name another one";
+            BadInput(format!("--python {}: {wrong}; {remedy}", app.python.display()))
+        };
+        let (mut group, socket) = spawn(app, role).map_err(|error| refuse(&error))?;
+        let (reader, writer) = socket.into_split();
+        let mut reader = Reader(BufReader::with_capacity(READ_BUFFER_BYTES, reader));
+        match reader.read(&Blobs::default()).await {
+            Ok((FromPython::Ready { protocol: VERSION, code, run_config }, _)) => {
+                Ok(Self { group, reader, writer: Writer(writer), code, run_config })
+            }
+            Ok((FromPython::Failed { reason, details }, _)) => {
+                Err(BadInput(format!("{reason}\n{details}").trim_end().into()))
+            }
+            Err(error) if is_closed(&error) => Err(match group.exit().await {
+                Some(status) if status.code() != Some(NOT_INSTALLED) => BadInput(format!(
+                    "Python ended while it imported the app in {} ({status}); its output is above",
+                    app.dir.display()
+                )),
+                _ => refuse(&"it lacks checkpoint_store, flwr or safetensors"),
+            }),
+            _ => Err(refuse(&"its checkpoint_store is of another version than this program")),
+        }
+    }
+}
+
+fn spawn(app: &App, role: Role) -> io::Result<(Group, UnixStream)> {
+    let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+    ours.set_nonblocking(true)?;
+    let mut command = Command::new(&app.python);
+    let role = match role {
+        Role::Server => "server",
+        Role::Client => "client",
+    };
+    command.args(["-u", "-c", BOOTSTRAP, role]).arg(std::path::absolute(&app.dir)?);
+    command.arg(std::path::absolute(&app.state_dir)?);
+    command.args(app.job.iter().map(|job| format!("--job={job}")));
+    command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
+    command.args(app.node_config.iter().map(|change| format!("--node-config={change}")));
+    command.env("FLWR_TELEMETRY_ENABLED", "0");
+    // Under `harness run`, standard output belongs to the controller.
+    let child = command.stdin(OwnedFd::from(theirs)).stdout(io::stderr()).process_group(0).spawn()?;
+    let id = child.id().and_then(|id| Pid::from_raw(id as i32));
+    Ok((Group { child, id }, UnixStream::from_std(ours)?))
+}
+
+/// Whether `error` says that the process has closed its socket, as opposed to a failure of the chunk store.
+pub(super) fn is_closed(error: &anyhow::Error) -> bool {
+    error.chain().next().is_some_and(|first| first.is::<io::Error>())
+}
+
+/// After an error or a cancelled call, the process must be dropped.
+#[derive(Debug)]
+pub(super) struct Reader(BufReader<OwnedReadHalf>);
+
+impl Reader {
+    /// The next message. Its files, if it has any, are streamed into `blobs` as a folder.
+    pub(super) async fn read(&mut self, blobs: &Blobs) -> anyhow::Result<(FromPython, Option<PinnedBlob>)> {
+        let mut line = Vec::new();
+        (&mut self.0).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await?;
+        ensure!(
+            (line.len() as u64) < MAX_LINE_BYTES,
+            "the records of a message are too large; send arrays instead"
+        );
+        ensure!(line.ends_with(b"\n"), io::Error::from(io::ErrorKind::UnexpectedEof));
+        let (message, files): (FromPython, Vec<(String, u64)>) =
+            serde_json::from_slice(&line).context("Python sent a malformed message")?;
+        if files.is_empty() {
+            return Ok((message, None));
+        }
+        let mut upload = blobs.upload_folder();
+        for (path, size) in files {
+            upload.next_file(&path).await?;
+            let mut file = (&mut self.0).take(size);
+            while file.limit() > 0 {
+                let bytes = file.fill_buf().await?;
+                let length = bytes.len();
+                ensure!(length > 0, io::Error::from(io::ErrorKind::UnexpectedEof));
+                upload.write(bytes).await?;
+                file.consume(length);
+            }
+        }
+        Ok((message, Some(upload.finish().await?)))
+    }
+}
+
+/// After an error or a cancelled call, the process must be dropped.
+#[derive(Debug)]
+pub(super) struct Writer(OwnedWriteHalf);
+
+impl Writer {
+    /// Sends `message`, with the files of `folder`.
+    pub(super) async fn write(
+        &mut self,
+        message: &ToPython,
+        folder: Option<&PinnedBlob>,
+    ) -> anyhow::Result<()> {
+        let files = folder.and_then(PinnedBlob::files).unwrap_or_default();
+        let listed: Vec<_> = files.iter().map(|file| (&file.path, file.bytes)).collect();
+        let mut line = serde_json::to_vec(&(message, listed))?;
+        line.push(b'\n');
+        self.0.write_all(&line).await?;
+        if let Some(folder) = folder.filter(|_| !files.is_empty()) {
+            let mut chunks = pin!(folder.read(0..u64::MAX));
+            while let Some(bytes) = chunks.try_next().await? {
+                self.0.write_all(&bytes).await?;
+            }
+        }
+        Ok(())
+    }
+}

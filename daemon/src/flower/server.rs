@@ -1,0 +1,183 @@
+//! Keeps a ServerApp imported and waiting, and runs it while this host holds the job's lease.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use replication::{Courier, Digest, NodeId};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::process::{Process, Role};
+use super::session::{self, Ending, Failures, Host};
+use super::worker::Worker;
+use super::{App, Event, Observer, Participants};
+use crate::cluster::Log;
+use crate::jobs::{JobName, Jobs, LeaseClaim, LeaseState};
+use crate::{BadInput, lock};
+
+/// How long after its start a host expects other machines to be starting too.
+const START_UP: Duration = Duration::from_secs(30);
+/// How long a host that does not lead must be without a server before it claims the lease. The leader always claims it:
+/// its checkpoints take the shortest way, and only one host has to report a claim four times a second.
+const SERVERLESS: Duration = Duration::from_secs(5);
+/// Pause after this host could not run the ServerApp, in which another one gets the lease.
+const YIELD: Duration = Duration::from_secs(15);
+/// How often a finished job is checked for a rollback or a deletion.
+const FINISHED_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the ServerApp may fail in the same way from the same checkpoint.
+const MAX_IDENTICAL_FAILURES: usize = 3;
+/// How often it may fail from the same checkpoint at all: its message may contain a time, or a sample of clients.
+const MAX_FAILURES: usize = 10;
+
+pub(super) struct Server {
+    app: App,
+    host: Arc<Host>,
+    started: Instant,
+    /// Why the ServerApp is not started again.
+    pub(super) failure: OnceLock<String>,
+}
+
+impl Server {
+    pub(super) fn new(
+        app: App,
+        jobs: Arc<Jobs>,
+        courier: Arc<Courier>,
+        worker: Arc<Worker>,
+        participants: watch::Receiver<Participants>,
+        log: Log,
+        observer: Observer,
+    ) -> Arc<Self> {
+        let sent = Mutex::default();
+        let host =
+            Arc::new(Host { jobs, courier, worker, participants, log, observer, trains: app.trains, sent });
+        Arc::new(Self { app, host, started: Instant::now(), failure: OnceLock::new() })
+    }
+
+    /// Whether the arrays `digest` are those of a recent message to `node`.
+    pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {
+        lock(&self.host.sent).get(&node).is_some_and(|digests| digests.contains(&digest))
+    }
+
+    pub(super) async fn run(&self, process: Process) -> Infallible {
+        let job = process.code.job.clone();
+        let reason = self.keep_running(process).await;
+        (self.host.log)(format!(
+            "giving up on the ServerApp of job {job}: {reason}. The store keeps running and has every finished round; correct the cause and restart"
+        ));
+        self.failure.get_or_init(|| reason);
+        (self.host.observer)(Event::GaveUp);
+        std::future::pending().await
+    }
+
+    /// Returns why that is of no use any more.
+    async fn keep_running(&self, mut process: Process) -> String {
+        let (code, log) = (process.code.clone(), &self.host.log);
+        let mut failures = Failures::default();
+        // Whether this host has seen the job run. Until then, absent machines are probably starting too.
+        let mut has_run = false;
+        loop {
+            let (mut claim, token) = self.acquire(&code.job, &mut has_run).await;
+            let start_up = Some(self.started + START_UP).filter(|_| !std::mem::replace(&mut has_run, true));
+
+            let ending = tokio::select! {
+                biased;
+                state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. })) => match state.as_deref() {
+                    Ok(LeaseState::Lost { reason }) => Ending::LeaseLost(reason.clone()),
+                    _ => Ending::LeaseLost("it has ended".into()),
+                },
+                ending = Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures)) => ending,
+            };
+            // Another host may take over while this one imports the app again.
+            drop(claim);
+            let mut pause = Duration::ZERO;
+            match ending {
+                Ending::Finished => {}
+                Ending::LeaseLost(reason) => {
+                    log(format!("the ServerApp is stopped, because its lease is lost: {reason}"))
+                }
+                Ending::Interrupted(reason) => {
+                    log(format!("{reason}; the ServerApp resumes from the last checkpoint"))
+                }
+                Ending::Unfit(reason) => {
+                    log(format!("this host leaves the ServerApp to another: {reason}"));
+                    pause = YIELD;
+                }
+                Ending::Failed { reason, details } => match failures.record(&reason) {
+                    (identical, all) if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
+                        return format!("it failed {all} times in a row: {reason}");
+                    }
+                    (1, _) => log(format!("the ServerApp failed, and is restarted: {reason}\n{details}")
+                        .trim_end()
+                        .into()),
+                    _ => log("the ServerApp failed again in the same way, and is restarted".into()),
+                },
+            }
+            process = match tokio::join!(Process::start(&self.app, Role::Server), sleep(pause)).0 {
+                Ok(process) if process.code == code => process,
+                Ok(_) => return "the app's code has changed since this host started".into(),
+                Err(BadInput(reason)) => return reason,
+            };
+        }
+    }
+
+    /// Waits for the lease, also while the job is finished.
+    async fn acquire(&self, job: &JobName, has_run: &mut bool) -> (LeaseClaim, u64) {
+        let mut is_finished = false;
+        loop {
+            self.until_needed(has_run).await;
+            let mut claim = self.host.jobs.claim(job.clone(), None);
+            let state = tokio::select! {
+                biased;
+                state = claim.state.wait_for(|state| *state != LeaseState::Waiting) => state.ok().as_deref().cloned(),
+                () = self.until_spare() => None,
+            };
+            match state {
+                Some(LeaseState::Held { token }) => return (claim, token),
+                Some(LeaseState::Finished) => {
+                    if !std::mem::replace(&mut is_finished, true) {
+                        (self.host.log)(format!(
+                            "job {job} is finished; `checkpoint-store get --job {job} DIR` gets its model, and `rm` lets it start again"
+                        ));
+                    }
+                    sleep(FINISHED_INTERVAL).await;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Waits until this host leads, or no server has been heard of for a while.
+    async fn until_needed(&self, has_run: &mut bool) {
+        let (mut epochs, mut watchers) =
+            (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
+        let serverless = async {
+            loop {
+                *has_run |= !watchers.borrow().is_empty();
+                let _ = watchers.wait_for(Vec::is_empty).await;
+                let patience = if *has_run { SERVERLESS } else { START_UP };
+                if timeout(patience, watchers.wait_for(|tokens| !tokens.is_empty())).await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = serverless => {}
+            true = async { epochs.wait_for(|epoch| self.host.jobs.leads_in(*epoch)).await.is_ok() } => {}
+        }
+    }
+
+    /// Waits until a server runs elsewhere, and this host does not lead.
+    async fn until_spare(&self) {
+        let (mut epochs, mut watchers) =
+            (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
+        while self.host.jobs.leads_in(*epochs.borrow_and_update()) || watchers.borrow_and_update().is_empty()
+        {
+            tokio::select! {
+                Ok(()) = epochs.changed() => {}
+                _ = watchers.changed() => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,471 @@
+//! One run of the ServerApp, under one lease: its checkpoints, the nodes that it sees, and its messages.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::swarm::Transfer;
+use replication::{BlobRef, Courier, Digest, NodeId, PinnedBlob, Timers};
+use serde::de::DeserializeOwned;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::process::{Process, Reader, Writer, is_closed};
+use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
+use super::worker::{Worker, fetch};
+use super::{Event, Observer, Participants, name_of};
+use crate::cluster::{Directory, Log, Trainers};
+use crate::jobs::{Fence, Jobs};
+use crate::{Error, lock, rpc};
+
+/// How long the start of the ServerApp waits for a connected node to answer. Long round trips extend it.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Pause before an absent node is asked again, unless a connection changes first.
+const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause before a request to the store is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Replies that wait for Python to read them. Their arrays are in the chunk store.
+const QUEUED_REPLIES: usize = 64;
+/// How many of the last arrays that a node was sent it may read: those of its message, and their base for compression.
+const READABLE: usize = 2;
+
+/// What the sessions of a host share.
+pub(super) struct Host {
+    pub(super) jobs: Arc<Jobs>,
+    pub(super) courier: Arc<Courier>,
+    pub(super) worker: Arc<Worker>,
+    pub(super) participants: watch::Receiver<Participants>,
+    pub(super) log: Log,
+    pub(super) observer: Observer,
+    pub(super) trains: bool,
+    /// The arrays that each node was sent last, oldest first.
+    pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
+}
+
+/// Why a session has ended.
+pub(super) enum Ending {
+    Finished,
+    LeaseLost(String),
+    /// Through no fault of the app or of this host.
+    Interrupted(String),
+    /// This host cannot run the app now, but another one may.
+    Unfit(String),
+    Failed {
+        reason: String,
+        details: String,
+    },
+}
+
+impl From<Error> for Ending {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::LeaseLost => Self::LeaseLost("another host has it, or the job was rolled back".into()),
+            Error::DiskFull(reason) | Error::Unavailable(reason) => Self::Unfit(reason),
+            error => Self::Failed { reason: error.to_string(), details: String::new() },
+        }
+    }
+}
+
+/// The failures of the ServerApp since the last checkpoint. Pure.
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    round: Option<u64>,
+    reasons: Vec<String>,
+}
+
+impl Failures {
+    /// Forgets the failures, unless `round` is that of the same checkpoint as before.
+    fn reached(&mut self, round: Option<u64>) {
+        if std::mem::replace(&mut self.round, round) != round {
+            self.reasons.clear();
+        }
+    }
+
+    /// Records a failure. Returns how many there have been for this reason, and in all.
+    pub(super) fn record(&mut self, reason: &str) -> (usize, usize) {
+        self.reasons.push(reason.into());
+        (self.reasons.iter().filter(|other| *other == reason).count(), self.reasons.len())
+    }
+}
+
+/// The last answer of each node, or why it gave none. Nodes that have not been asked to the end are missing.
+type Presences = BTreeMap<NodeId, Result<Presence, String>>;
+
+struct Session {
+    host: Arc<Host>,
+    token: u64,
+    code: Code,
+    run_config: String,
+    presences: watch::Sender<Presences>,
+    to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
+}
+
+/// Runs the ServerApp in `process` to its end. Until `start_up`, it is held back while machines are absent.
+pub(super) async fn run(
+    host: Arc<Host>,
+    process: Process,
+    token: u64,
+    start_up: Option<Instant>,
+    failures: &mut Failures,
+) -> Ending {
+    let Process { mut group, reader, writer, code, run_config } = process;
+    let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
+    let session =
+        Arc::new(Session { host, token, code, run_config, presences: watch::Sender::default(), to_python });
+    let ended = tokio::select! {
+        never = session.watch_nodes() => match never {},
+        ended = session.serve(reader, start_up, failures) => ended,
+        Err(error) = write_all(writer, queue) => Err(error),
+    };
+    match ended {
+        Ok(ending) => ending,
+        Err(error) if is_closed(&error) => {
+            let status = group.exit().await.map(|status| format!(" ({status})")).unwrap_or_default();
+            Ending::Failed { reason: format!("its process died{status}"), details: String::new() }
+        }
+        Err(error) => {
+            error.downcast::<Error>().map_or_else(|error| Ending::Unfit(format!("{error:#}")), Ending::from)
+        }
+    }
+}
+
+async fn write_all(
+    mut writer: Writer,
+    mut queue: mpsc::Receiver<(ToPython, Option<PinnedBlob>)>,
+) -> anyhow::Result<()> {
+    while let Some((message, files)) = queue.recv().await {
+        writer.write(&message, files.as_ref()).await?;
+    }
+    Ok(())
+}
+
+impl Session {
+    fn log(&self, line: String) {
+        (self.host.log)(line);
+    }
+
+    async fn tell(&self, message: ToPython, files: Option<PinnedBlob>) {
+        // Fails only while the session ends.
+        let _ = self.to_python.send((message, files)).await;
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Result<T, Error> {
+        let own = self.host.jobs.node();
+        rpc::typed(if node == own.id() {
+            self.host.worker.answer(node, request).await
+        } else {
+            rpc::send(&*own.planes.learning, node, rpc::encode(REQUEST_TAG, &request)).await?
+        })
+    }
+
+    async fn watch_nodes(&self) -> Infallible {
+        let mut participants = self.host.participants.clone();
+        loop {
+            let Participants { nodes, directory } = participants.borrow_and_update().clone();
+            self.presences.send_modify(|presences| presences.retain(|node, _| nodes.contains(node)));
+            tokio::select! {
+                Ok(()) = participants.changed() => {}
+                _ = join_all(nodes.iter().map(|node| self.watch_node(*node, &directory))) => {}
+            }
+        }
+    }
+
+    async fn watch_node(&self, node: NodeId, directory: &Directory) -> Infallible {
+        let mut connected = self.host.jobs.node().planes.learning.connected();
+        let mut known = None;
+        loop {
+            connected.mark_unchanged();
+            let request = Request::Watch {
+                token: self.token,
+                code: self.code.clone(),
+                run_config: self.run_config.clone(),
+                directory: if Trainers::number(node).is_some() {
+                    directory.clone()
+                } else {
+                    Directory::default()
+                },
+                known,
+            };
+            let answer = self.ask(node, request).await.map_err(|error| error.to_string());
+            known = answer.clone().ok();
+            self.record(node, answer);
+            if known.is_none() {
+                let _ = timeout_at(Instant::now() + ABSENT_INTERVAL, connected.changed()).await;
+            }
+        }
+    }
+
+    fn record(&self, node: NodeId, now: Result<Presence, String>) {
+        let before = self.presences.borrow().get(&node).cloned();
+        let name = name_of(node);
+        match (&before, &now) {
+            (Some(before), now) if before.as_ref().ok() == now.as_ref().ok() => {}
+            (_, Ok(Presence::Differs(what))) => {
+                self.log(format!(
+                    "{name} is refused: its {what} differs from this host's; make them equal and restart it"
+                ));
+            }
+            (_, Ok(Presence::Broken(reason))) => self.log(format!("{name} cannot train: {reason}")),
+            (Some(_), Ok(Presence::Ready)) => self.log(format!("{name} is ready to train")),
+            (Some(Ok(Presence::Ready)), Err(_)) => {
+                self.log(format!("{name} is unreachable, and trains no more"))
+            }
+            _ => {}
+        }
+        self.presences.send_modify(|presences| drop(presences.insert(node, now)));
+    }
+
+    /// The nodes that train or are expected to, and those of them that take messages now.
+    fn nodes(&self) -> (Vec<NodeId>, Vec<NodeId>) {
+        let (presences, mut trainers) =
+            (self.presences.borrow(), self.host.participants.borrow().nodes.clone());
+        trainers.retain(|node| match presences.get(node) {
+            Some(Ok(Presence::ServesOnly)) => false,
+            Some(Ok(Presence::Ready | Presence::Broken(_))) => true,
+            // Hosts are usually started alike.
+            _ => self.host.trains || Trainers::number(*node).is_some(),
+        });
+        let ready = trainers
+            .iter()
+            .copied()
+            .filter(|node| presences.get(node) == Some(&Ok(Presence::Ready)))
+            .collect();
+        (trainers, ready)
+    }
+
+    /// Waits for the nodes, because strategies size their sample by those that are there when a round begins.
+    async fn gather(&self, start_up: Option<Instant>) -> Result<(), Ending> {
+        let (mut presences, nodes) =
+            (self.presences.subscribe(), self.host.participants.borrow().nodes.clone());
+        let answered =
+            async { drop(presences.wait_for(|all| nodes.iter().all(|node| all.contains_key(node))).await) };
+        let _ =
+            Timers::new(self.host.jobs.node().planes.learning.clone()).reply(ANSWER_TIMEOUT, answered).await;
+        let absent = |all: &Presences| -> Vec<String> {
+            nodes
+                .iter()
+                .filter(|node| !matches!(all.get(node), Some(Ok(_))))
+                .map(|node| name_of(*node))
+                .collect()
+        };
+        let awaited = absent(&presences.borrow());
+        if let Some(deadline) = start_up.filter(|deadline| !awaited.is_empty() && Instant::now() < *deadline)
+        {
+            let seconds = (deadline - Instant::now()).as_secs() + 1;
+            self.log(format!("waiting up to {seconds} s for {}", awaited.join(", ")));
+            let _ = timeout_at(deadline, presences.wait_for(|all| absent(all).is_empty())).await.map(drop);
+        }
+        let all = presences.borrow();
+        for (node, reason) in all.iter().filter_map(|(node, presence)| Some((node, presence.as_ref().err()?)))
+        {
+            self.log(format!("starting without {}: {reason}", name_of(*node)));
+        }
+        let hosts = all
+            .iter()
+            .filter(|(node, _)| Trainers::number(**node).is_none())
+            .flat_map(|(_, presence)| presence);
+        let (differ, agree): (Vec<_>, Vec<_>) =
+            hosts.partition(|presence| matches!(presence, Presence::Differs(_)));
+        match differ.first() {
+            Some(Presence::Differs(what)) if differ.len() > agree.len() => Err(Ending::Unfit(format!(
+                "its {what} differs from that of most hosts; make them equal and restart it"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Repeats a request to the store while its outcome is unknown or disks are full. The lease's end cuts that short.
+    async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, Error> {
+        let mut is_logged = false;
+        loop {
+            match Box::pin(request()).await {
+                Err(Error::DiskFull(reason) | Error::Unavailable(reason) | Error::NotReady(reason)) => {
+                    if !std::mem::replace(&mut is_logged, true) {
+                        self.log(format!("the ServerApp waits for the store: {reason}"));
+                    }
+                    sleep(RETRY_INTERVAL).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn serve(
+        self: &Arc<Self>,
+        reader: Reader,
+        start_up: Option<Instant>,
+        failures: &mut Failures,
+    ) -> anyhow::Result<Ending> {
+        let (jobs, job) = (&self.host.jobs, &self.code.job);
+        if let Err(ending) = self.gather(start_up).await {
+            return Ok(ending);
+        }
+        let checkpoint = match self.patiently(|| jobs.open(job, None, Some(self.token))).await {
+            Err(Error::NoCheckpoint(_)) => None,
+            opened => Some(opened?),
+        };
+        if checkpoint.as_ref().is_some_and(|(stored, _)| !stored.content.is_folder) {
+            let reason =
+                format!("job {job} has checkpoints that this runtime did not write; use another --job");
+            return Err(Error::Refused(reason).into());
+        }
+        failures.reached(checkpoint.as_ref().map(|(stored, _)| stored.round));
+        let mut presences = self.presences.subscribe();
+        let mut nodes = self.nodes();
+        let (trainers, ready) = nodes.clone();
+        self.tell(
+            ToPython::Start { token: self.token, failures: failures.reasons.len(), trainers, ready },
+            checkpoint.map(|(_, blob)| blob),
+        )
+        .await;
+        let updates = async {
+            while presences.changed().await.is_ok() {
+                let (trainers, ready) = self.nodes();
+                if std::mem::replace(&mut nodes, (trainers.clone(), ready.clone())) != nodes {
+                    self.tell(ToPython::Nodes { trainers, ready }, None).await;
+                }
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            ended = self.obey(reader, failures) => ended,
+            never = updates => never,
+        }
+    }
+
+    /// Carries out what Python asks for.
+    async fn obey(self: &Arc<Self>, mut reader: Reader, failures: &mut Failures) -> anyhow::Result<Ending> {
+        let (jobs, job) = (&self.host.jobs, &self.code.job);
+        let mut outbox = Outbox::default();
+        loop {
+            match reader.read(self.host.courier.blobs()).await? {
+                (FromPython::Send { messages, same_arrays }, arrays) => {
+                    let arrays = if same_arrays { outbox.arrays.back().cloned() } else { arrays };
+                    outbox.send(self, messages, arrays);
+                }
+                (FromPython::Cancel { ids }, _) => {
+                    ids.iter()
+                        .filter_map(|id| outbox.pending.remove(id))
+                        .for_each(|delivery| delivery.abort());
+                }
+                (FromPython::Save { round }, Some(folder)) => {
+                    self.patiently(|| jobs.commit(job, Some(round), Fence::Lease(self.token), &folder, None))
+                        .await?;
+                    failures.reached(Some(round));
+                    self.tell(ToPython::Saved, None).await;
+                }
+                (FromPython::Finished, _) => {
+                    self.patiently(|| jobs.finish(job, self.token)).await?;
+                    return Ok(Ending::Finished);
+                }
+                (FromPython::Failed { reason, details }, _) => return Ok(Ending::Failed { reason, details }),
+                (FromPython::Interrupted { reason }, _) => return Ok(Ending::Interrupted(reason)),
+                _ => anyhow::bail!("the ServerApp's process sent an unexpected message"),
+            }
+        }
+    }
+
+    /// Has `message` answered, and passes the reply to Python.
+    async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>) {
+        let Outgoing { id, node, trains, header } = message;
+        if let Some(digest) = arrays.as_ref().map(PinnedBlob::digest) {
+            let mut sent = lock(&self.host.sent);
+            let digests = sent.entry(node).or_default();
+            digests.retain(|other| *other != digest);
+            digests.push_back(digest);
+            digests.drain(..digests.len().saturating_sub(READABLE));
+        }
+        let letter = Letter { header, arrays: arrays.as_ref().map(BlobRef::from) };
+        let replied = async {
+            let request = Request::Deliver { token: self.token, code: self.code.clone(), trains, letter };
+            let reply: Letter = self.ask(node, request).await?;
+            Ok((reply.header, fetch(&self.host.courier, node, reply.arrays, arrays.as_ref()).await?))
+        };
+        match replied.await {
+            Ok((header, arrays)) => self.tell(ToPython::Reply { id, header }, arrays).await,
+            Err(error) => {
+                let (is_crash, reason) = (matches!(error, Error::Refused(_)), error.to_string());
+                self.tell(ToPython::NoReply { id, reason, is_crash }, None).await;
+            }
+        }
+    }
+}
+
+/// The messages that are on their way. Dropping it cancels them.
+#[derive(Default)]
+struct Outbox {
+    deliveries: JoinSet<u64>,
+    pending: BTreeMap<u64, AbortHandle>,
+    /// For each node, closed when its last message is answered. A node gets its messages in the order in which they were sent.
+    last: BTreeMap<NodeId, oneshot::Receiver<Infallible>>,
+    /// The last arrays that were sent, oldest first. Nodes ask for differences from those that they got before.
+    arrays: VecDeque<PinnedBlob>,
+}
+
+impl Outbox {
+    fn send(&mut self, session: &Arc<Session>, messages: Vec<Outgoing>, arrays: Option<PinnedBlob>) {
+        while let Some(ended) = self.deliveries.try_join_next() {
+            ended.ok().and_then(|id| self.pending.remove(&id));
+        }
+        self.arrays.extend(arrays.clone().filter(|arrays| self.arrays.back() != Some(arrays)));
+        self.arrays.drain(..self.arrays.len().saturating_sub(READABLE));
+        // Trainers do not reach each other, and no host accepts their chunks.
+        let (own, ready) = (session.host.jobs.node().id(), session.nodes().1);
+        let is_relay = |node: &NodeId| *node != own && Trainers::number(*node).is_none();
+        let relays: Vec<NodeId> = ready
+            .into_iter()
+            .filter(|node| is_relay(node) && messages.iter().any(|message| message.node == *node))
+            .collect();
+        let swarm: Option<Arc<Transfer>> = arrays
+            .as_ref()
+            .and_then(|arrays| session.host.courier.spread(arrays, relays.clone()))
+            .map(Arc::new);
+        for message in messages {
+            let (id, node, (answered, waiting)) = (message.id, message.node, oneshot::channel());
+            (session.host.observer)(Event::Sent { to: node, trains: message.trains });
+            let (session, arrays, previous) =
+                (session.clone(), arrays.clone(), self.last.insert(node, waiting));
+            let swarm = swarm.clone().filter(|_| relays.contains(&node));
+            let delivery = self.deliveries.spawn(async move {
+                let _answered = answered;
+                if let Some(swarm) = swarm {
+                    let mut presences = session.presences.subscribe();
+                    // The swarm waits for a node to return. The round does not.
+                    let is_gone = |all: &Presences| all.get(&node) != Some(&Ok(Presence::Ready));
+                    tokio::select! {
+                        () = swarm.reached(node) => {}
+                        () = async { drop(presences.wait_for(is_gone).await) } => {}
+                    }
+                }
+                if let Some(previous) = previous {
+                    let _ = previous.await;
+                }
+                Box::pin(session.deliver(message, arrays)).await;
+                id
+            });
+            self.pending.insert(id, delivery);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failures_are_counted_by_reason_until_the_next_checkpoint() {
+        let mut failures = Failures::default();
+        let counts = [(None, "a"), (None, "b"), (None, "a"), (Some(1), "a")].map(|(round, reason)| {
+            failures.reached(round);
+            failures.record(reason)
+        });
+        assert_eq!(counts, [(1, 1), (1, 2), (2, 3), (1, 1)]);
+    }
+}

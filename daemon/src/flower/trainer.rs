@@ -1,0 +1,153 @@
+//! A machine that only trains. It dials the hosts, so it needs no open port, and it has no replica of the store.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use async_trait::async_trait;
+use replication::transport::identity::Plane;
+use replication::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
+use replication::transport::{Frame, Handler, Refusal, Transport as _};
+use replication::{Courier, NodeId};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::process::{Process, Role};
+use super::protocol::{REQUEST_TAG, Request};
+use super::worker::Worker;
+use super::{App, name_of};
+use crate::cluster::network::{any_interface, resolve};
+use crate::cluster::{Directory, Log, TrainerFile};
+use crate::{BadInput, rpc};
+
+/// How often the names of disconnected hosts are resolved again.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
+/// Limit on a message without its arrays, as on the hosts.
+const MAX_BODY_BYTES: u64 = 32 * 1024 * 1024;
+
+/// A trainer whose ClientApp is imported and waits.
+pub(crate) struct Trainer {
+    app: App,
+    process: Process,
+    file: TrainerFile,
+    path: PathBuf,
+}
+
+/// Answers the hosts, which are its only peers.
+struct Endpoint {
+    courier: Arc<Courier>,
+    worker: Arc<Worker>,
+    directory: watch::Sender<Directory>,
+}
+
+#[async_trait]
+impl Handler for Endpoint {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        if Courier::takes(&request) {
+            return self.courier.handle(from, request).await;
+        }
+        let request = rpc::decode(request)?;
+        if let Request::Watch { directory, .. } = &request
+            && directory.position > self.directory.borrow().position
+        {
+            self.directory.send_replace(directory.clone());
+        }
+        Ok(rpc::encode(REQUEST_TAG, &self.worker.answer(from, request).await))
+    }
+}
+
+impl Trainer {
+    /// Reads the trainer's file at `path`, and imports the app. Nothing is written.
+    pub(crate) async fn load(app: App, path: PathBuf) -> Result<Self, BadInput> {
+        let file = TrainerFile::read(&path)?;
+        Ok(Self { process: Process::start(&app, Role::Client).await?, app, file, path })
+    }
+
+    /// Trains until `stop` completes.
+    pub(crate) async fn run(self, stop: impl Future<Output = ()>, log: Log) -> anyhow::Result<()> {
+        let Self { app, process, file, path } = self;
+        let (node, bind) = (file.identity.node(), SocketAddr::new(any_interface(), 0));
+        let transport = QuicTransport::bind(QuicConfig {
+            max_body_bytes: MAX_BODY_BYTES,
+            keeps_bulk: true,
+            ..QuicConfig::new(file.identity.clone(), Plane::Learning, bind)
+        })?;
+        let courier = Courier::standalone(transport.clone(), app.state_dir.join("messages.redb")).await;
+        let courier = Arc::new(courier.with_context(|| format!("cannot use {}", app.state_dir.display()))?);
+        let code = process.code.clone();
+        log(format!("{} of job {}: connecting to the hosts", name_of(node), code.job));
+        let (worker, working) =
+            Worker::new(app, code, None, Some(process), courier.clone(), log.clone(), Arc::new(|_| ()));
+        let directory = watch::Sender::new(file.directory.clone());
+        let dialling = dial(&transport, file, path, directory.subscribe(), log);
+        transport.serve(Arc::new(Endpoint { courier: courier.clone(), worker, directory }));
+        let ended = tokio::select! {
+            () = stop => Ok(()),
+            Err(error) = dialling => Err(error),
+            never = courier.maintain() => match never {},
+            never = Box::pin(working) => match never {},
+        };
+        transport.close().await;
+        ended
+    }
+}
+
+/// Keeps the addresses of the hosts current, in the transport and in the file, and says why none is reached.
+async fn dial(
+    transport: &QuicTransport,
+    mut file: TrainerFile,
+    path: PathBuf,
+    mut directory: watch::Receiver<Directory>,
+    log: Log,
+) -> anyhow::Result<Infallible> {
+    let is_dual_stack = transport.local_addr().ip() == Ipv6Addr::UNSPECIFIED;
+    let (mut peers, mut logged) = (BTreeMap::<NodeId, SocketAddr>::new(), None);
+    loop {
+        let current = directory.borrow_and_update().clone();
+        if std::mem::replace(&mut file.directory, current.clone()) != current {
+            let (file, written) = (file.clone(), path.clone());
+            if let Err(error) = spawn_blocking(move || file.write(&written, true)).await? {
+                log(format!(
+                    "cannot record the new hosts in {} ({error}); make its folder writable",
+                    path.display()
+                ));
+            }
+        }
+        let (connected, before) = (transport.connected().borrow().clone(), peers.clone());
+        peers.retain(|node, _| current.hosts.iter().any(|(host, _)| host == node));
+        for (node, address) in current.hosts.into_iter().filter(|(node, _)| !connected.contains(node)) {
+            let port = address.ports(current.ports).learning;
+            let mut found = spawn_blocking(move || resolve(address.host())).await?;
+            found.retain(|ip| is_dual_stack || ip.is_ipv4());
+            // The addresses of a name are tried in turn.
+            let tried = peers.get(&node).map(SocketAddr::ip);
+            let next = found.iter().find(|ip| Some(**ip) > tried).or(found.first());
+            peers.extend(next.map(|ip| (node, SocketAddr::new(*ip, port))));
+        }
+        if peers != before {
+            transport.set_peers(peers.clone())?;
+        }
+        let _ = timeout(RESOLVE_INTERVAL, directory.changed()).await;
+        let failures: Vec<_> = peers.keys().filter_map(|node| transport.failure(*node)).collect();
+        let problem = match failures.iter().find(|failure| **failure != ConnectFailure::NoAnswer) {
+            _ if !transport.connected().borrow().is_empty() => None,
+            Some(ConnectFailure::Certificate) => Some(
+                "the cluster has another secret now; get a new file with `checkpoint-store trainer renew`",
+            ),
+            Some(ConnectFailure::Protocol) => {
+                Some("the hosts run an incompatible version; install the same one here")
+            }
+            Some(_) => Some("the hosts do not know this trainer; see `checkpoint-store trainer list`"),
+            None => Some("none answers; check that they run, and that their UDP ports are open"),
+        };
+        if let Some(problem) = problem.filter(|_| problem != logged) {
+            log(format!("no host is reached: {problem}"));
+        }
+        logged = problem;
+    }
+}

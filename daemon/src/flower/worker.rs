@@ -1,0 +1,287 @@
+//! Gives the ClientApp of this machine the server's messages, one at a time.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::bail;
+use replication::{BlobRef, Courier, NodeId, PinnedBlob};
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+
+use super::process::{Process, Role, is_closed};
+use super::protocol::{Code, FromPython, Letter, MAX_ARRAY_BYTES, Presence, Request, ToPython};
+use super::{App, Event, Observer, name_of};
+use crate::cluster::Log;
+use crate::rpc::{Reply, reply};
+use crate::{BadInput, Error, lock};
+
+/// A server sends a node one message at a time. Others are those of servers that have gone.
+const QUEUED_MESSAGES: usize = 8;
+/// Pause before a ClientApp that cannot be imported is tried again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// How many replies stay in the chunk store, for the server to fetch.
+const KEPT_REPLIES: usize = 2;
+
+/// A message for the ClientApp.
+struct Task {
+    token: u64,
+    header: String,
+    arrays: Option<PinnedBlob>,
+    trains: bool,
+}
+
+type Queued = (Task, oneshot::Sender<Result<Letter, Error>>);
+
+pub(super) struct Worker {
+    app: App,
+    code: Code,
+    /// `None` on a trainer, which uses that of the server. Hosts must agree, because any of them may become the server.
+    run_config: Option<String>,
+    courier: Arc<Courier>,
+    log: Log,
+    observer: Observer,
+    presence: watch::Sender<Presence>,
+    /// The tokens of the servers that watch this worker now.
+    pub(super) watchers: watch::Sender<Vec<u64>>,
+    /// The last line that was logged about the server.
+    announced: Mutex<String>,
+    /// The last arrays that were received: often those of the next message too, and otherwise its base for compression.
+    received: Mutex<Option<PinnedBlob>>,
+    tasks: mpsc::Sender<Queued>,
+}
+
+/// Lists a server among the watchers until it is dropped.
+struct Watcher<'a>(&'a watch::Sender<Vec<u64>>, u64);
+
+impl Drop for Watcher<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|tokens| {
+            if let Some(at) = tokens.iter().position(|token| *token == self.1) {
+                tokens.swap_remove(at);
+            }
+        });
+    }
+}
+
+impl Worker {
+    /// A worker, and the future that runs its ClientApp in `process`. Without a process it takes no messages.
+    pub(super) fn new(
+        app: App,
+        code: Code,
+        run_config: Option<String>,
+        process: Option<Process>,
+        courier: Arc<Courier>,
+        log: Log,
+        observer: Observer,
+    ) -> (Arc<Self>, impl Future<Output = Infallible> + Send) {
+        let (tasks, queue) = mpsc::channel(QUEUED_MESSAGES);
+        let presence =
+            watch::Sender::new(if process.is_some() { Presence::Ready } else { Presence::ServesOnly });
+        let (watchers, announced, received) = Default::default();
+        let worker = Arc::new(Self {
+            app,
+            code,
+            run_config,
+            courier,
+            log,
+            observer,
+            presence,
+            watchers,
+            announced,
+            received,
+            tasks,
+        });
+        (worker.clone(), async move {
+            if process.is_some() {
+                worker.work(process, queue).await;
+            }
+            std::future::pending().await
+        })
+    }
+
+    /// Answers the server on `from`.
+    pub(super) async fn answer(&self, from: NodeId, request: Request) -> Reply {
+        match request {
+            Request::Watch { token, code, run_config, known, .. } => {
+                self.watchers.send_modify(|tokens| tokens.push(token));
+                let _watcher = Watcher(&self.watchers, token);
+                let difference = self.difference(&code, &run_config);
+                self.announce(from, difference);
+                let differs = difference.map(|what| Presence::Differs(what.into()));
+                let mut presence = self.presence.subscribe();
+                let is_news = |own: &Presence| Some(differs.as_ref().unwrap_or(own)) != known.as_ref();
+                let _ = presence.wait_for(is_news).await;
+                reply(differs.unwrap_or_else(|| presence.borrow().clone()))
+            }
+            Request::Deliver { token, code, trains, letter } => {
+                if code != self.code || *self.presence.borrow() != Presence::Ready {
+                    return Err(Error::Unavailable("it takes no messages".into()));
+                } else if self.watchers.borrow().iter().any(|other| *other > token) {
+                    return Err(Error::LeaseLost);
+                }
+                reply(self.deliver(from, token, letter, trains).await?)
+            }
+        }
+    }
+
+    fn difference(&self, code: &Code, run_config: &str) -> Option<&'static str> {
+        if code.digest != self.code.digest {
+            Some("app code")
+        } else if code.job != self.code.job {
+            Some("--job")
+        } else {
+            self.run_config.as_ref().is_some_and(|own| own != run_config).then_some("--run-config")
+        }
+    }
+
+    fn announce(&self, server: NodeId, difference: Option<&str>) {
+        let (server, job) = (name_of(server), &self.code.job);
+        let line = match difference {
+            Some(what) => format!(
+                "this machine is refused: its {what} differs from that of {server}, which runs the ServerApp; make them equal and restart"
+            ),
+            None => format!("{server} runs the ServerApp of job {job}"),
+        };
+        if std::mem::replace(&mut *lock(&self.announced), line.clone()) != line {
+            (self.log)(line);
+        }
+    }
+
+    async fn deliver(&self, from: NodeId, token: u64, letter: Letter, trains: bool) -> Result<Letter, Error> {
+        let base = lock(&self.received).clone();
+        let arrays = fetch(&self.courier, from, letter.arrays, base.as_ref()).await?;
+        *lock(&self.received) = arrays.clone().or(base);
+        let (reply, replied) = oneshot::channel();
+        let _ = self.tasks.send((Task { token, header: letter.header, arrays, trains }, reply)).await;
+        replied.await.unwrap_or_else(|_| Err(Error::Unavailable("its ClientApp is not running".into())))
+    }
+
+    async fn work(&self, mut process: Option<Process>, mut queue: mpsc::Receiver<Queued>) {
+        let (mut replies, mut next) = (VecDeque::new(), None);
+        loop {
+            if process.is_none() {
+                process = self.reload().await;
+            }
+            let queued = match (next.take(), &process) {
+                (Some(queued), _) => Some(queued),
+                (None, Some(_)) => queue.recv().await,
+                (None, None) => timeout(RELOAD_INTERVAL, queue.recv()).await.ok().flatten(),
+            };
+            // The server may have given it up while it was queued.
+            let Some((task, mut reply)) = queued.filter(|(_, reply)| !reply.is_closed()) else { continue };
+            if task.trains {
+                (self.observer)(Event::Training);
+            }
+            // A new server may want the result of this message. One that sends a further message has stopped waiting.
+            let overdue = async {
+                reply.closed().await;
+                let mut token = task.token;
+                while let Some(queued) = queue.recv().await {
+                    let sender = next.insert(queued).0.token;
+                    if std::mem::replace(&mut token, sender) == sender {
+                        break;
+                    }
+                }
+            };
+            let outcome = tokio::select! {
+                biased;
+                outcome = self.execute_with_retry(&mut process, &task) => outcome,
+                () = overdue => {
+                    (self.log)("the ClientApp is restarted: it still works on a message that has timed out".into());
+                    continue;
+                }
+            };
+            let _ = reply.send(outcome.map(|(header, blob)| {
+                let arrays = blob.as_ref().map(BlobRef::from);
+                replies.extend(blob);
+                replies.drain(..replies.len().saturating_sub(KEPT_REPLIES));
+                Letter { header, arrays }
+            }));
+        }
+    }
+
+    /// The ClientApp's state is on disk, so a crash that does not recur costs the round nothing.
+    async fn execute_with_retry(
+        &self,
+        process: &mut Option<Process>,
+        task: &Task,
+    ) -> Result<(String, Option<PinnedBlob>), Error> {
+        match self.execute(process, task).await {
+            Err(Error::Refused(crash)) => {
+                (self.log)(format!("{crash}; it is restarted, and gets the message once more"));
+                *process = self.reload().await;
+                self.execute(process, task).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn reload(&self) -> Option<Process> {
+        let process = Process::start(&self.app, Role::Client).await.and_then(|process| {
+            let changed =
+                || BadInput("the app's code has changed since this machine started; restart it".into());
+            (process.code == self.code).then_some(process).ok_or_else(changed)
+        });
+        let presence = match &process {
+            Ok(_) => Presence::Ready,
+            Err(BadInput(reason)) => Presence::Broken(reason.lines().next().unwrap_or_default().into()),
+        };
+        if self.presence.send_replace(presence.clone()) != presence
+            && let Err(reason) = &process
+        {
+            (self.log)(format!("the ClientApp cannot be restarted: {reason}"));
+        }
+        process.ok()
+    }
+
+    /// Takes the process away if it fails or is cancelled. [`Error::Refused`] says that it has crashed.
+    async fn execute(
+        &self,
+        process: &mut Option<Process>,
+        task: &Task,
+    ) -> Result<(String, Option<PinnedBlob>), Error> {
+        let mut running =
+            process.take().ok_or_else(|| Error::Unavailable("its ClientApp is not running".into()))?;
+        let exchange = async {
+            running
+                .writer
+                .write(&ToPython::Execute { header: task.header.clone() }, task.arrays.as_ref())
+                .await?;
+            match running.reader.read(self.courier.blobs()).await? {
+                (FromPython::Reply { header }, arrays) => Ok((header, arrays)),
+                _ => bail!("the ClientApp's process sent no reply"),
+            }
+        };
+        match exchange.await {
+            Ok(reply) => {
+                *process = Some(running);
+                Ok(reply)
+            }
+            Err(error) if is_closed(&error) => {
+                let status =
+                    running.group.exit().await.map(|status| format!(" ({status})")).unwrap_or_default();
+                Err(Error::Refused(format!("the ClientApp's process died{status}")))
+            }
+            Err(error) => Err(Error::Unavailable(format!("{error:#}"))),
+        }
+    }
+}
+
+/// The arrays of a message that `from` has sent.
+pub(super) async fn fetch(
+    courier: &Courier,
+    from: NodeId,
+    arrays: Option<BlobRef>,
+    base: Option<&PinnedBlob>,
+) -> Result<Option<PinnedBlob>, Error> {
+    match arrays {
+        Some(arrays) if arrays.bytes > MAX_ARRAY_BYTES => {
+            Err(Error::Invalid(format!("the arrays of a message have at most {MAX_ARRAY_BYTES} bytes")))
+        }
+        Some(arrays) => Ok(Some(Box::pin(courier.fetch(from, arrays, base)).await?)),
+        None => Ok(None),
+    }
+}

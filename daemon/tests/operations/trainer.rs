@@ -1,0 +1,78 @@
+//! What the credential of a trainer does not allow. The tests of the Python package run real apps.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use checkpoint_store::cluster::{ClusterFile, Directory, Ports, TrainerFile};
+use checkpoint_store::flower::protocol;
+use replication::transport::identity::{Authority, Identity, Plane};
+use replication::transport::quic::{QuicConfig, QuicTransport};
+use replication::transport::{Class, Frame, Transport};
+use replication::{BlobRef, Courier, Digest, NodeId};
+use serde_json::json;
+use tokio::time::timeout;
+
+use crate::hosts::Hosts;
+
+/// A Python whose app is imported, and never does anything.
+const PYTHON: &str = r#"#!/bin/sh
+echo '[{"type":"ready","protocol":1,"code":{"job":"app","digest":"0"},"run_config":""},[]]' >&0
+exec cat >/dev/null
+"#;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const HOST: NodeId = NodeId(1);
+
+fn dial(hosts: &Hosts, identity: Identity, plane: Plane) -> Arc<QuicTransport> {
+    let port =
+        if plane == Plane::Learning { Ports::default().learning } else { Ports::default().replication };
+    let peers = [(HOST, format!("{}1:{port}", hosts.network).parse().unwrap())].into();
+    let config = QuicConfig::new(identity, plane, "127.0.0.1:0".parse().unwrap());
+    QuicTransport::bind(QuicConfig { peers, ..config }).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent_to_it() {
+    let mut hosts = Hosts::three("--trainers 1");
+    let dir = hosts.dir(1);
+    fs::write(dir.join("python"), PYTHON).unwrap();
+    fs::set_permissions(dir.join("python"), fs::Permissions::from_mode(0o755)).unwrap();
+    hosts.ok(1, "touch pyproject.toml && printf update > update");
+    hosts.start(1, "--node 1 --bootstrap --flower . --python ./python");
+    hosts.start(2, "--node 2");
+    hosts.logs(1, "runs the ServerApp");
+    hosts.ok(1, "checkpoint-store put --job other update");
+
+    let cluster = ClusterFile::read(&dir.join("cluster.toml")).unwrap();
+    let trainer = TrainerFile::read(&dir.join("trainer-1.toml")).unwrap().identity;
+    // The same requests succeed with the identity of the third host, which is not running.
+    let member = Authority::shared("cluster", &cluster.secrets.own.0).unwrap().issue(NodeId(3)).unwrap();
+    let code = json!({"job": "app", "digest": "0"});
+    let directory = Directory::default();
+    let watch =
+        json!({"Watch": {"token": 0, "code": code, "run_config": "", "directory": directory, "known": null}});
+    let requests = [
+        (checkpoint_store::jobs::REQUEST_TAG, json!("List")),
+        (protocol::REQUEST_TAG, watch),
+        (0x73, json!({"Survey": cluster.roster})),
+    ];
+    for (identity, is_allowed) in [(member, true), (trainer.clone(), false)] {
+        let file = dir.join(format!("{is_allowed}.redb"));
+        let transport = dial(&hosts, identity, Plane::Learning);
+        timeout(TIMEOUT, transport.ready(&[HOST])).await.unwrap();
+        for (tag, request) in &requests {
+            let frame = Frame::new(*tag, "").with_segment(request.to_string().into());
+            let response = transport.request(HOST, Class::LearningControl, frame).await;
+            assert_eq!(response.is_ok(), is_allowed, "{request}: {response:?}");
+        }
+        let courier = Courier::standalone(transport.clone(), file).await.unwrap();
+        let fetched = courier.fetch(HOST, BlobRef { digest: Digest::of(b"update"), bytes: 6 }, None).await;
+        assert_eq!(fetched.is_ok(), is_allowed, "{fetched:?}");
+        transport.close().await;
+    }
+
+    let transport = dial(&hosts, trainer, Plane::Replication);
+    timeout(TIMEOUT, transport.refusals().wait_for(|refusals| refusals.by_peers > 0)).await.unwrap().unwrap();
+    assert!(transport.connected().borrow().is_empty());
+}

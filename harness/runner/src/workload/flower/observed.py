@@ -1,0 +1,31 @@
+"""The built-in ServerApp, under stock Flower. Each average is also put into this host's memory, which times the rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from checkpoint_store import Store
+from flwr.app import ArrayRecord, Context, Message, MetricRecord
+from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAvg
+
+from . import server_app
+
+app = ServerApp()
+
+
+@app.main()
+def main(grid: Grid, context: Context) -> None:
+    """Run the app."""
+    store, aggregate = Store("flower-app"), FedAvg.aggregate_train
+    store.wait_until_leading()
+    store.latest()
+
+    def observed(self: FedAvg, server_round: int, replies: Iterable[Message]) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        arrays, metrics = aggregate(self, server_round, replies)
+        if arrays is not None:
+            store.put(server_round, b"".join(array.data for array in arrays.values()))
+        return arrays, metrics
+
+    FedAvg.aggregate_train = observed
+    server_app.app(grid, context)

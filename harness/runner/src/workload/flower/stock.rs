@@ -1,0 +1,98 @@
+//! The control arm: stock Flower, with a SuperLink on the lowest node and a SuperNode on every node. Its programs end
+//! with the node, however that ends.
+
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use checkpoint_store::flower::App;
+use replication::NodeId;
+use schema::plan::Plan;
+use tokio::net::TcpStream;
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use crate::place::process::dependent_command;
+
+/// The port of a SuperNode for its own processes.
+const SUPERNODE_PORT: u16 = 9094;
+/// How often a SuperNode looks whether it has to start a process, in seconds. Flower's default is 1, so this favours it.
+const SUPERNODE_POLL_S: &str = "0.5";
+const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The loopback address at which `node` serves `port`. Nodes that share a machine each use their own.
+pub(super) fn loopback(plan: &Plan, node: NodeId, port: u16) -> SocketAddr {
+    let ip = plan.members.iter().find(|member| member.node == node).map(|member| member.ip);
+    SocketAddr::from((ip.filter(Ipv4Addr::is_loopback).unwrap_or(Ipv4Addr::LOCALHOST), port))
+}
+
+/// Runs this node's programs until one fails. They die with the thread that polls this. The ServerApp reports its rounds
+/// to the store at `http`.
+pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) -> anyhow::Result<()> {
+    let server = plan.members.iter().min_by_key(|member| member.node).context("no members")?;
+    // The port of the learning plane, so that captures count the traffic there.
+    let superlink = SocketAddr::from((server.ip, plan.learning_port));
+    // Flower starts its own programs by name.
+    let folder = app.python.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let others = std::env::var_os("PATH").unwrap_or_default();
+    let path: OsString = std::env::join_paths(
+        folder.map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&others)),
+    )?;
+    let flower = |script: &str| {
+        let mut command = dependent_command(&app.python, None);
+        command
+            .args(["-c", script])
+            .env("PATH", &path)
+            .env("FLWR_HOME", &app.state_dir)
+            .env("CHECKPOINT_STORE_URL", format!("http://{http}"))
+            .env("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", "1")
+            .env("FLWR_DISABLE_UPDATE_CHECK", "1")
+            .env("FLWR_TELEMETRY_ENABLED", "0")
+            .stdin(Stdio::null())
+            // A node's standard output is its controller's.
+            .stdout(std::io::stderr());
+        command
+    };
+    let listening = async || {
+        while TcpStream::connect(superlink).await.is_err() {
+            sleep(CONNECT_INTERVAL).await;
+        }
+    };
+    let supernode = async {
+        let place = plan.members.iter().position(|member| member.node == node).unwrap_or(0);
+        let mut command = flower("from flwr.supernode.cli import flower_supernode; flower_supernode()");
+        command.args(["--insecure", "--superlink", &superlink.to_string()]);
+        command.args(["--host", &http.ip().to_string(), "--port", &SUPERNODE_PORT.to_string()]);
+        command.args(["--node-config", &format!("partition-id={place} num-partitions={}", plan.founders)]);
+        command.env("FLWR_SUPEREXEC_TASK_POLL_INTERVAL", SUPERNODE_POLL_S);
+        listening().await;
+        keep("the SuperNode", command).await
+    };
+    if server.node != node {
+        return supernode.await;
+    }
+    let mut serve =
+        flower("from flwr.superlink.cli.flower_superlink import flower_superlink; flower_superlink()");
+    serve.args(["--insecure", "--host", &server.ip.to_string(), "--port", &superlink.port().to_string()]);
+    let submit = async {
+        let config = format!("[superlink.here]\naddress = \"{superlink}\"\ninsecure = true\n");
+        std::fs::write(app.state_dir.join("config.toml"), config)?;
+        let mut command = flower("from flwr.cli.app import app; app()");
+        command.arg("run").arg(&app.dir).arg("here");
+        // FedAvg sizes its sample before it waits for nodes, so the first round would have only two.
+        command.arg(format!("--run-config=min-nodes={}", plan.founders));
+        command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
+        listening().await;
+        ensure!(command.status().await?.success(), "`flwr run` failed; its output is in this node's log");
+        Ok(())
+    };
+    tokio::try_join!(keep("the SuperLink", serve), submit, supernode).map(drop)
+}
+
+async fn keep(name: &str, mut command: Command) -> anyhow::Result<()> {
+    let status = command.status().await.with_context(|| format!("cannot start {name}"))?;
+    bail!("{name} ended ({status}); its output is in this node's log")
+}

@@ -1,0 +1,54 @@
+"""The socket to the daemon. A frame is a line of JSON, `[message, [[name, size], ...]]`, and then the bytes of those files.
+
+The messages are listed in daemon/src/flower/protocol.rs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import threading
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import TypeAlias
+
+from .packing import Files, Json
+
+PROTOCOL = 1
+
+# Sends or takes one message with its files.
+Port: TypeAlias = Callable[[Json, Files], None]
+
+
+class Channel:
+    """Takes over standard input. When the daemon closes it, this process ends with all that it has started."""
+
+    def __init__(self) -> None:
+        socket, nothing = os.dup(0), os.open(os.devnull, os.O_RDWR)
+        os.dup2(nothing, 0)
+        # A forked data loader would otherwise keep the daemon from noticing the death of this process.
+        os.register_at_fork(after_in_child=lambda: os.dup2(nothing, socket))
+        self._reader, self._writer = open(socket, "rb", closefd=False), open(socket, "wb", closefd=False)
+        self._sending = threading.Lock()
+        self._inbox: SimpleQueue[tuple[Json, Files]] = SimpleQueue()
+        threading.Thread(target=self._read, name="checkpoint-store channel", daemon=True).start()
+
+    def send(self, message: Json, files: Files) -> None:
+        """Send a frame. Any thread may call this."""
+        line = json.dumps([message, [[name, len(data)] for name, data in files.items()]]).encode() + b"\n"
+        with self._sending:
+            self._writer.writelines([line, *files.values()])
+            self._writer.flush()
+
+    def receive(self) -> tuple[Json, Files]:
+        """Wait for the next frame."""
+        return self._inbox.get()
+
+    def _read(self) -> None:
+        try:
+            while line := self._reader.readline():
+                message, files = json.loads(line)
+                self._inbox.put((message, {name: self._reader.read(size) for name, size in files}))
+        finally:
+            os.killpg(0, signal.SIGKILL)

@@ -1,0 +1,100 @@
+"""All that the runtime needs of flwr beyond its public API. Tested with 1.22, 1.30 and 1.42."""
+
+from __future__ import annotations
+
+import importlib
+import logging
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import flwr
+from flwr.app import Error, Message, Metadata, RecordDict
+from flwr.common import config
+from flwr.server.history import History
+
+NEWEST_TESTED = (1, 42)
+VERSION = tuple(map(int, flwr.__version__.split(".")[:2]))
+
+SERVER_NODE_ID = 1
+# Values of `flwr.common.constant.ErrorCode`.
+CLIENT_APP_RAISED_EXCEPTION = 2
+MESSAGE_UNAVAILABLE = 3
+NODE_UNAVAILABLE = 5
+
+
+def read_project(app_dir: Path) -> dict[str, Any]:
+    """The app's validated pyproject.toml."""
+    return config.get_project_config(app_dir)
+
+
+def parse_config(changes: list[str]) -> dict[str, Any]:
+    """The values of `--run-config` or `--node-config`."""
+    return dict(config.parse_config_args(changes))
+
+
+def run_config(app_dir: Path, changes: list[str]) -> dict[str, Any]:
+    """The app's run config after `changes`."""
+    return dict(config.get_fused_config_from_dir(app_dir, parse_config(changes)))
+
+
+def set_identity(run_id: int, node_id: int) -> None:
+    """From flwr 1.38 on, a `Message` takes its sender from a global."""
+    with suppress(ImportError):
+        identity = importlib.import_module("flwr.supercore.task_identity").TaskIdentity
+        identity.task_id, identity.run_id, identity.node_id = 1, run_id, node_id
+
+
+def make_run(run_id: int) -> Any:
+    """The value of `Grid.run`."""
+    try:
+        module = importlib.import_module("flwr.supercore.run")
+    except ImportError:
+        module = importlib.import_module("flwr.common.typing")
+    return module.Run.create_empty(run_id)
+
+
+def make_message(
+    body: RecordDict | Error, run_id: int, route: tuple[int, int], ids: tuple[str, str], kind: str, group_id: str, ttl_s: float
+) -> Message:
+    """A message as it has arrived. `route` is its sender and receiver; `ids` are its own and that of the one it answers."""
+    metadata = Metadata(
+        run_id=run_id,
+        message_id=ids[0],
+        src_node_id=route[0],
+        dst_node_id=route[1],
+        reply_to_message_id=ids[1],
+        group_id=group_id,
+        # By this host's clock: that of a board may be off by years.
+        created_at=time.time(),
+        ttl=ttl_s,
+        message_type=kind,
+    )
+    create: Callable[..., Message] = Message
+    return create(body, metadata=metadata)
+
+
+def set_message_id(message: Message, message_id: str) -> None:
+    """As Flower's own `Grid` does when it sends a message."""
+    vars(message.metadata)["_message_id"] = message_id
+
+
+def on_new_history(callback: Callable[[History], None]) -> None:
+    """Pass every `History` to `callback`. The legacy server keeps its own in a local variable."""
+    initialize = History.__init__
+
+    def observed(history: History) -> None:
+        initialize(history)
+        callback(history)
+
+    History.__init__ = observed  # type: ignore[method-assign, assignment]
+
+
+def color_only_terminals() -> None:
+    """Flower also writes escape sequences to files."""
+    for handler in logging.getLogger("flwr").handlers:
+        if hasattr(handler, "colored"):
+            handler.colored = sys.stderr.isatty()

@@ -1,0 +1,74 @@
+"""Runs an app in one process, with the runtime's own server and clients but without a daemon."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import FedAvg
+
+from . import compat
+from .client import Client
+from .packing import Files, Json
+from .server import Server
+
+
+class Loopback:
+    """Stands in for the daemons of `nodes` hosts. `checkpoints` has all that were stored, by round."""
+
+    def __init__(self, client_app: Callable[[Message, Context], Message], nodes: int, run_config: dict[str, Any]) -> None:
+        self.checkpoints: dict[int, Files] = {}
+        self.clients = {node: Client(client_app, {}, None) for node in range(1, nodes + 1)}
+        self._run_config = run_config
+        self._tokens = itertools.count(1)
+        self._arrays: Files = {}
+        self._lock = threading.Lock()
+
+    def run(self, server_app: Callable[[Grid, Context], None], failures: int = 0) -> None:
+        """Run `server_app` from the newest checkpoint, as a new server would."""
+        start = {"token": next(self._tokens), "failures": failures, "trainers": list(self.clients), "ready": list(self.clients)}
+        checkpoint = self.checkpoints.get(max(self.checkpoints, default=0), {})
+        self.server = Server("loopback", "", self._run_config, start, checkpoint, self.send)
+        self.server.run_app(server_app)
+
+    def send(self, message: Json, files: Files) -> None:
+        """Do what the daemon would with a message of the server."""
+        with self._lock:
+            if message["type"] == "save":
+                self.checkpoints[message["round"]] = files
+                self.server.receive({"type": "saved"}, {})
+            elif message["type"] == "send":
+                arrays = self._arrays if message["same_arrays"] else files
+                self._arrays = arrays or self._arrays
+                for outgoing in message["messages"]:
+                    header, reply = self.clients[outgoing["node"]].answer(outgoing["header"], arrays)
+                    self.server.receive({"type": "reply", "id": outgoing["id"], "header": header}, reply)
+                compat.set_identity(self.server.run.run_id, compat.SERVER_NODE_ID)
+
+
+def self_check() -> None:
+    """Train one round with FedAvg, and resume for two more. Raises if the installed flwr does not work as expected."""
+    results = []
+
+    def add_one(message: Message, _: Context) -> Message:
+        (values,) = message.content.array_records["arrays"].to_numpy_ndarrays()
+        return Message(RecordDict({"arrays": ArrayRecord([values + 1]), "metrics": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    def train(rounds: int) -> Callable[[Grid, Context], None]:
+        return lambda grid, _: results.append(FedAvg().start(grid, ArrayRecord([np.zeros(2)]), rounds).arrays.to_numpy_ndarrays()[0][0])
+
+    hosts = Loopback(add_one, 2, {})
+    logging.disable(logging.INFO)
+    try:
+        hosts.run(train(1))
+        hosts.run(train(3))
+    finally:
+        logging.disable(logging.NOTSET)
+    if (results, list(hosts.checkpoints)) != ([1, 3], [1, 2, 3]):
+        raise RuntimeError(f"three rounds gave {results}, with checkpoints of the rounds {list(hosts.checkpoints)}")

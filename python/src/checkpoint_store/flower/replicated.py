@@ -1,0 +1,111 @@
+"""Checkpoints for an app that stays on a stock SuperLink. It uses only public API of flwr."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from flwr.serverapp.strategy import Result, Strategy
+
+from ..errors import DiskFull, Refused
+from ..lease import Lease
+from ..store import Store
+from . import recorder
+from .packing import Files
+from .recorder import METHODS, OtherJob, Recorder, log
+
+DISK_FULL_PAUSE_S = 10.0
+
+# The jobs whose lease this process holds, by URL and name. Their rounds are counted through all calls of `start()`.
+_jobs: dict[tuple[str, str], tuple[Lease, Recorder]] = {}
+
+
+class Replicated:
+    """A strategy whose rounds count once they are in the store, and which resumes from there.
+
+    `ignore` names attributes that need not be stored. For `job`, `url` and `timeout_s`, see `Store`. Under
+    `checkpoint-store serve --flower`, which checkpoints every strategy, only `ignore` has an effect.
+    """
+
+    def __init__(self, strategy: Strategy, job: str, url: str | None = None, timeout_s: float = 60.0, ignore: Iterable[str] = ()) -> None:
+        if not isinstance(strategy, Strategy):
+            raise Refused(
+                f"{type(strategy).__name__} is not a strategy of flwr.serverapp.strategy: for the legacy API, "
+                "remove Replicated and run the app with `checkpoint-store serve --flower APP_DIR`"
+            )
+        self.strategy = strategy
+        self._store = Store(job, url, timeout_s)
+        self._ignore = set(ignore)
+
+    def start(self, *args: Any, **kwargs: Any) -> Result:
+        """Like `start()` of the strategy. The first call waits for the job's lease, which this process then keeps.
+
+        Raises `LeaseLost` if another ServerApp has taken over, `OtherJob`, or `RoundFailed`.
+        """
+        if recorder.active is not None:
+            recorder.active.ignore |= self._ignore
+            return self.strategy.start(*args, **kwargs)
+        key = self._store.url, self._store.job
+        if key not in _jobs:
+            _jobs[key] = _open(self._store)
+        lease, job = _jobs[key]
+        job.ignore |= self._ignore
+        attributes = vars(self.strategy)
+        own = {name: attributes[name] for name in METHODS if name in attributes}
+        names = [name for name in METHODS if hasattr(self.strategy, name)]
+        attributes.update({name: job.wrap(self.strategy, name, getattr(self.strategy, name)) for name in names})
+        try:
+            return self.strategy.start(*args, **kwargs)
+        except BaseException:
+            # Another attempt, here or elsewhere, resumes from the last checkpoint.
+            job.abandon()
+            del _jobs[key]
+            lease.release()
+            raise
+        finally:
+            for name in names:
+                del attributes[name]
+            attributes.update(own)
+
+
+def _open(store: Store) -> tuple[Lease, Recorder]:
+    log.info("Job %s: waiting for its lease", store.job)
+    lease = store.acquire()
+    try:
+        job = Recorder(store.job, _read(store), partial(_write, store))
+    except BaseException:
+        lease.release()
+        raise
+    log.info("Job %s %s", store.job, f"resumes after round {job.stored_round}" if job.stored_round else "has no checkpoint: starting with round 1")
+    return lease, job
+
+
+def _read(store: Store) -> Files | None:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "checkpoint")
+        if (stored := store.download(path)) is None:
+            return None
+        if not stored.folder:
+            raise OtherJob(f"job {store.job} has checkpoints of another program or an earlier version; use another job name")
+        return {file.name: file.read_bytes() for file in path.iterdir() if file.is_file()}
+
+
+def _write(store: Store, server_round: int, pack: Callable[[], Files]) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        for name, data in pack().items():
+            Path(folder, name).write_bytes(data)
+        is_logged = False
+        while True:
+            try:
+                store.put(server_round, Path(folder))
+                return
+            except DiskFull as error:
+                # Giving up would lose the round, and the next start would meet the same disk.
+                if not is_logged:
+                    log.warning("Round %s waits until it can be stored; free some space: %s", server_round, error)
+                is_logged = True
+                time.sleep(DISK_FULL_PAUSE_S)

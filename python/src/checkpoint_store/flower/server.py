@@ -1,0 +1,288 @@
+"""One run of a ServerApp: its `Grid` over the daemon, and its checkpoints."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import math
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from flwr.app import Context, Error, Message, RecordDict
+from flwr.serverapp import Grid
+
+from . import compat, recorder
+from .channel import Port
+from .packing import MODEL, Files, Json, Packer, Unpacker
+from .recorder import METHODS, Recorder, RoundFailed, log
+from .state import STRATEGIES
+
+# Flower reserves small node ids, so host N is its node 1000 + N. Trainers have large ids already.
+_HOST_OFFSET = 1000
+_FIRST_TRAINER = 10_000_000_000
+# How many of the last servers a client is told about; see `Client`.
+_LINEAGE = 8
+
+_GUARANTEES = """\
+Survives a failover: the model, the metrics, the strategy's attributes, and Context.state on the clients.
+Does not: local and global variables, closures, files, and random generators, which are seeded anew.
+After a failover the ServerApp starts from its first line, and skips the rounds that are stored."""
+_OWN_LOOP = (
+    "This app sends training messages without a strategy, so nothing is stored, and a failover starts it again from round 1. "
+    "Add restore() and save() of checkpoint_store.flower to its loop."
+)
+
+
+def _flower_id(node: int) -> int:
+    return node if node >= _FIRST_TRAINER else node + _HOST_OFFSET
+
+
+def _name_of(node_id: int) -> str:
+    return f"trainer {node_id - _FIRST_TRAINER}" if node_id >= _FIRST_TRAINER else f"node {node_id - _HOST_OFFSET}"
+
+
+@dataclass
+class _Pending:
+    """A message whose reply has not been pulled."""
+
+    node_id: int
+    kind: str
+    group_id: str
+    ttl_s: float
+    expires_at: float
+    reply: tuple[Json, Files] | None = None
+
+
+class Server(Grid):
+    """Runs a ServerApp from the checkpoint in `files`. Pass it all messages of the daemon that follow `start`."""
+
+    def __init__(self, job: str, code: str, run_config: dict[str, Any], start: Json, files: Files, send: Port) -> None:
+        self._run_config, self._send, self._token = run_config, send, start["token"]
+        self._changed = threading.Condition()
+        self._sending = threading.Lock()
+        self._pending: dict[str, _Pending] = {}
+        self._ids = itertools.count(1)
+        self._last_sources: dict[str, Any] = {}
+        self._is_saved = False
+        self._has_warned = False
+        self._recorder = Recorder(job, files or None, self._write)
+        # `lineage` has the last round that each earlier server has stored. `partitions` has a node id for each partition.
+        # `stateful` has the nodes whose Context.state is not empty.
+        self._notes = self._recorder.notes = self._recorder.notes or {
+            "run_id": secrets.randbits(63),
+            "code": code,
+            "lineage": [],
+            "stateful": [],
+            "partitions": [_flower_id(node) for node in start["trainers"]],
+        }
+        self._recorder.failures = start["failures"]
+        self._run = compat.make_run(self._notes["run_id"])
+        self._ready: list[int] = []
+        if self._recorder.stored_round:
+            log.info("Job %s resumes after round %s", job, self._recorder.stored_round)
+        else:
+            log.info("Job %s has no checkpoint: starting with round 1", job)
+        if self._notes["code"] != code:
+            log.warning("The app's code has changed since that checkpoint")
+            self._notes["code"] = code
+        for line in _GUARANTEES.splitlines():
+            log.info("%s", line)
+        self._set_nodes(start)
+
+    def run_app(self, app: Callable[[Grid, Context], None]) -> None:
+        """Run `app` to its end, and raise what it raises."""
+        _intercept_strategies()
+        context = Context(self._run.run_id, compat.SERVER_NODE_ID, {}, RecordDict(), dict(self._run_config))
+        compat.set_identity(context.run_id, context.node_id)
+        self._recorder.track(context)
+        recorder.active = self._recorder
+        try:
+            app(self, context)
+            self._recorder.close()
+        except RoundFailed as error:
+            if error.clients >= len(self._ready):
+                raise
+            # The next attempt has another sample, so the daemon must not take this for the same failure.
+            raise RoundFailed(f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients) from None
+        finally:
+            self._recorder.abandon()
+            recorder.active = None
+
+    def receive(self, message: Json, files: Files) -> None:
+        """Take a message of the daemon. Any thread may call this."""
+        with self._changed:
+            if message["type"] == "nodes":
+                self._set_nodes(message)
+            elif message["type"] == "saved":
+                self._is_saved = True
+            elif pending := self._pending.get(str(message["id"])):
+                pending.reply = message, files
+            self._changed.notify_all()
+
+    # Flower's `Grid`.
+
+    @property
+    def run(self) -> Any:
+        return self._run
+
+    def set_run(self, run: Any) -> None:
+        """There is only one run."""
+
+    def create_message(self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None) -> Message:
+        return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
+
+    def get_node_ids(self) -> list[int]:
+        return list(self._ready)
+
+    def push_messages(self, messages: Iterable[Message]) -> list[str]:
+        ids: list[str] = []
+        # Consecutive messages with equal arrays are one broadcast.
+        batches: list[tuple[Packer, list[Json]]] = []
+        content = packed = None
+        for message in messages:
+            if message.content is not content or not batches:
+                content, packer = message.content, Packer()
+                packed = packer.pack(content, "")
+                if not batches or packer.sources != batches[-1][0].sources:
+                    batches.append((packer, []))
+            batches[-1][1].append(self._register(message, packed))
+            ids.append(message.metadata.message_id)
+        with self._sending:
+            for packer, outgoing in batches:
+                sources = packer.sources
+                is_same = bool(sources) and sources == self._last_sources
+                files = {MODEL: packer.take_file()} if sources and not is_same else {}
+                self._last_sources = sources or self._last_sources
+                self._send({"type": "send", "messages": outgoing, "same_arrays": is_same}, files)
+        return ids
+
+    def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
+        with self._changed:
+            now = time.monotonic()
+            known = {key: self._pending[key] for key in message_ids if key in self._pending}
+            due = {key: self._pending.pop(key) for key, pending in known.items() if pending.reply or pending.expires_at <= now}
+        self._cancel({key: pending for key, pending in due.items() if pending.reply is None})
+        return [self._reply(key, pending) for key, pending in sorted(due.items(), key=lambda entry: entry[1].node_id)]
+
+    def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
+        ids = self.push_messages(messages)
+        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        with self._changed:
+            for pending in [self._pending[key] for key in ids if key in self._pending]:
+                while pending.reply is None and (left_s := min(deadline, pending.expires_at) - time.monotonic()) > 0:
+                    self._changed.wait(min(left_s, threading.TIMEOUT_MAX))
+        replies = self.pull_messages(ids)
+        with self._changed:
+            late = {key: self._pending.pop(key) for key in ids if key in self._pending}
+        self._cancel(late)
+        return replies
+
+    def _register(self, message: Message, content: Json) -> Json:
+        metadata, now = message.metadata, time.monotonic()
+        node_id, trains = metadata.dst_node_id, metadata.message_type.startswith("train")
+        if trains and not self._recorder.is_recording and not self._has_warned:
+            self._has_warned = True
+            log.warning(_OWN_LOOP)
+        with self._changed:
+            key = next(self._ids)
+            # Some apps never pull their replies. Messages are in the order of their age.
+            while self._pending and (oldest := next(iter(self._pending.items())))[1].expires_at + oldest[1].ttl_s < now:
+                del self._pending[oldest[0]]
+            self._pending[str(key)] = _Pending(node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl)
+            partitions = self._notes["partitions"]
+            defaults = {"partition-id": partitions.index(node_id), "num-partitions": len(partitions)} if node_id in partitions else {}
+        compat.set_message_id(message, str(key))
+        header = {
+            "id": str(key),
+            "node_id": node_id,
+            "run_id": self._run.run_id,
+            "token": self._token,
+            "round": self._recorder.stored_round,
+            "lineage": self._notes["lineage"],
+            "ttl_s": metadata.ttl,
+            "task": {"kind": metadata.message_type, "group_id": metadata.group_id, "content": content},
+            "run_config": self._run_config,
+            "node_config": defaults,
+        }
+        # No host has the id 0, so the daemon reports an id that Flower reserves as unreachable.
+        node = node_id if node_id >= _FIRST_TRAINER else max(node_id - _HOST_OFFSET, 0)
+        return {"id": key, "node": node, "trains": trains, "header": json.dumps(header, separators=(",", ":"))}
+
+    def _cancel(self, late: dict[str, _Pending]) -> None:
+        if late:
+            log.warning("No reply in time from %s", ", ".join(_name_of(pending.node_id) for pending in late.values()))
+            self._send({"type": "cancel", "ids": list(map(int, late))}, {})
+
+    def _reply(self, key: str, pending: _Pending) -> Message:
+        body = self._body(pending)
+        if isinstance(body, Error):
+            self._recorder.errors[pending.node_id] = f"{_name_of(pending.node_id)}: {body.reason}", body.code != compat.NODE_UNAVAILABLE
+        route = pending.node_id, compat.SERVER_NODE_ID
+        return compat.make_message(body, self._run.run_id, route, (f"{key}-reply", key), pending.kind, pending.group_id, pending.ttl_s)
+
+    def _body(self, pending: _Pending) -> RecordDict | Error:
+        if pending.reply is None:
+            return Error(compat.MESSAGE_UNAVAILABLE, "no reply within the message's time to live")
+        message, files = pending.reply
+        if message["type"] == "no_reply":
+            return Error(compat.CLIENT_APP_RAISED_EXCEPTION if message["is_crash"] else compat.NODE_UNAVAILABLE, message["reason"])
+        # A trainer is not trusted, and must not be able to stop the server.
+        try:
+            header = json.loads(message["header"])
+            if "error" in header:
+                return Error(int(header["error"][0]), str(header["error"][1]))
+            content = Unpacker(*files.values()).unpack(header["content"])
+            self._follow_state(pending.node_id, *header["has_state"])
+        except Exception:
+            content = None
+        return content if isinstance(content, RecordDict) else Error(compat.CLIENT_APP_RAISED_EXCEPTION, "its reply is malformed")
+
+    def _follow_state(self, node_id: int, before: bool, after: bool) -> None:
+        with self._changed:
+            stateful = set(self._notes["stateful"])
+            self._notes["stateful"] = sorted(stateful | {node_id} if after else stateful - {node_id})
+        if node_id in stateful and not before:
+            log.warning("The ClientApp on %s has lost its Context.state, and continues with an empty one", _name_of(node_id))
+
+    def _set_nodes(self, message: Json) -> None:
+        """A new node takes over the partition of one that was removed, or adds one."""
+        partitions, trainers = self._notes["partitions"], set(map(_flower_id, message["trainers"]))
+        ready = list(map(_flower_id, message["ready"]))
+        for node_id in ready:
+            if node_id not in partitions:
+                place = next((place for place, owner in enumerate(partitions) if owner not in trainers), len(partitions))
+                partitions[place : place + 1] = [node_id]
+                log.info("The default node config of %s is partition-id=%s num-partitions=%s", _name_of(node_id), place, len(partitions))
+        self._ready = ready
+
+    def _write(self, server_round: int, pack: Callable[[], Files]) -> None:
+        earlier = [entry for entry in self._notes["lineage"] if entry[0] != self._token]
+        self._notes["lineage"] = [*earlier, [self._token, server_round]][-_LINEAGE:]
+        self._is_saved = False
+        self._send({"type": "save", "round": server_round}, pack())
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_saved)
+
+
+@functools.cache
+def _intercept_strategies() -> None:
+    """At attribute lookup, because that also finds the methods of mixins and instances, and leaves the classes as they are."""
+
+    def lookup(strategy: Any, name: str) -> Any:
+        value = object.__getattribute__(strategy, name)
+        if name in METHODS and recorder.active is not None and callable(value):
+            return recorder.active.wrap(strategy, name, value)
+        return value
+
+    def remember(history: Any) -> None:
+        if recorder.active is not None:
+            recorder.active.history = history
+
+    for base in STRATEGIES:
+        setattr(base, "__getattribute__", lookup)
+    compat.on_new_history(remember)

@@ -1,0 +1,347 @@
+"""What a strategy remembers between rounds: finding it, packing it, and putting it back."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import enum
+import functools
+import gc
+import inspect
+import logging
+import pathlib
+import random
+import secrets
+import sys
+import sysconfig
+import types
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from flwr.app import Context
+from flwr.common import Parameters
+from flwr.server.client_manager import ClientManager
+from flwr.server.strategy import Strategy as LegacyStrategy
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Strategy
+
+from .packing import DTYPES, Json, Packer, Unpacker, join
+
+STRATEGIES = (Strategy, LegacyStrategy)
+
+_COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, frozenset)}
+_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
+_DELETED = {"deleted": None}
+_GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
+_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+# Copies of the last model, which `configure_train` of these classes of flwr sets before it is read.
+_SET_ANEW = {
+    "current_arrays": {"FedOpt", "DifferentialPrivacyServerSideAdaptiveClipping", "DifferentialPrivacyServerSideFixedClipping"},
+    "current_bst": {"FedXgbBagging"},
+}
+
+
+class StatePacker(Packer):
+    """Also packs collections, paths, arrays, PyTorch tensors, objects with `state_dict()`, and objects of the app's classes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        # The arrays that the app creates at every start, by id. They are restored in place, because views may share them.
+        self.originals: Mapping[int, Any] = {}
+
+    def pack(self, value: Any, name: str) -> Json:
+        kind = type(value)
+        if isinstance(value, enum.Enum):
+            return {"enum": [_name_of(kind), value.name]}
+        # Not a float: a float32 array times a float64 scalar is float64, and times a float it is float32.
+        if isinstance(value, np.generic) and value.dtype.name in DTYPES:
+            return {"scalar": [value.dtype.name, value.item()]}
+        if kind is np.ndarray and value.dtype.name in DTYPES:
+            return {"ndarray": [self.refer(value, value, name), id(value) in self.originals]}
+        if kind in _COLLECTIONS.values():
+            return {kind.__name__: self.pack(list(value) if kind is tuple else sorted(value, key=repr), name)}
+        if kind in _MAPPINGS.values():
+            return {kind.__name__: self._items(value, name)}
+        if kind is collections.defaultdict:
+            factory = value.default_factory
+            return {"defaultdict": [_name_of(factory) if isinstance(factory, type) else None, self._items(value, name)]}
+        if kind is collections.deque:
+            return {"deque": [self.pack(list(value), name), value.maxlen]}
+        if isinstance(value, tuple) and hasattr(kind, "_fields"):
+            return {"namedtuple": [_name_of(kind), self.pack(list(value), name)]}
+        if isinstance(value, pathlib.PurePath):
+            return {"path": str(value)}
+        if kind is Parameters:
+            return {"Parameters": [value.tensor_type, [self.pack_bytes(data, join(name, at)) for at, data in enumerate(value.tensors)]]}
+        if (torch := sys.modules.get("torch")) and isinstance(value, torch.Tensor):
+            tensor = value.detach().cpu()
+            array = (tensor.view(torch.int16) if tensor.dtype == torch.bfloat16 else tensor).numpy()
+            return {"torch": [self.refer(value, array, name), str(value.dtype).removeprefix("torch."), str(value.device), id(value) in self.originals]}
+        if _has_state_dict(value):
+            return {"state_dict": self.pack(dict(value.state_dict()), name)}
+        if _is_plain_object(value) and "<locals>" not in kind.__qualname__:
+            return {"object": [_name_of(kind), self._items(vars(value), name)]}
+        return super().pack(value, name)
+
+    def _items(self, mapping: Any, name: str) -> Json:
+        return [[self.pack(key, name), self.pack(item, join(name, key))] for key, item in mapping.items()]
+
+
+class StateUnpacker(Unpacker):
+    """The inverse of `StatePacker`, for checkpoints only: it creates objects of classes that are already imported."""
+
+    def __init__(self, *files: bytes) -> None:
+        super().__init__(*files)
+        # An array that is referred to twice is one array. Clear this to get new copies.
+        self.arrays: dict[str, Any] = {}
+
+    def unpack(self, packed: Json, current: Any = None) -> Any:
+        """`current` is the value that is replaced. Raises `LookupError` if it is needed as a template, and is none."""
+        if isinstance(packed, list):
+            old = current if isinstance(current, (list, tuple)) and len(current) == len(packed) else [None] * len(packed)
+            return [self.unpack(*pair) for pair in zip(packed, old, strict=True)]
+        if not isinstance(packed, dict):
+            return packed
+        ((kind, content),) = packed.items()
+        if kind in _COLLECTIONS:
+            return _COLLECTIONS[kind](self.unpack(content, current))
+        if kind in _MAPPINGS:
+            return _MAPPINGS[kind](self._items(content, current))
+        match kind, content:
+            case "enum", [name, member]:
+                return _class_named(name)[member]
+            case "scalar", [dtype, number]:
+                return np.dtype(dtype).type(number)
+            case "ndarray", [reference, is_original]:
+                array = self.tensor(reference)
+                if is_original and type(current) is np.ndarray and (current.shape, current.dtype) == (array.shape, array.dtype):
+                    if current.flags.writeable:
+                        current[...] = array
+                        return self.arrays.setdefault(reference[0], current)
+                return self.arrays.setdefault(reference[0], array.copy(order="K"))
+            case "defaultdict", [name, items]:
+                factory = _class_named(name) if name else getattr(current, "default_factory", None)
+                if factory is None:
+                    raise LookupError("its default_factory is unknown")
+                return collections.defaultdict(factory, self._items(items, current, factory))
+            case "deque", [items, maxlen]:
+                return collections.deque(self.unpack(items), maxlen)
+            case "namedtuple", [name, items]:
+                return tuple.__new__(_class_named(name), self.unpack(items))
+            case "path", path:
+                return pathlib.Path(path)
+            case "Parameters", [tensor_type, tensors]:
+                return Parameters([self.unpack_bytes(tensor) for tensor in tensors], tensor_type)
+            case "torch", [reference, dtype, device, is_original]:
+                torch = sys.modules["torch"]
+                tensor = torch.tensor(self.tensor(reference)).view(getattr(torch, dtype))
+                if is_original and isinstance(current, torch.Tensor) and current.shape == tensor.shape:
+                    current.detach().copy_(tensor)
+                    return current
+                return tensor.to(device if torch.cuda.is_available() else "cpu")
+            case "state_dict", state:
+                if not _has_state_dict(current):
+                    raise LookupError("there is no object to load it into; create that in __init__")
+                current.load_state_dict(self.unpack(state))
+                return current
+            case "object", [name, items]:
+                cls = _class_named(name)
+                value = current if type(current) is cls else cls.__new__(cls)
+                vars(value).update(self._items(items, vars(value)))
+                return value
+        return super().unpack(packed)
+
+    def _items(self, items: Json, current: Any, default: Callable[[], Any] = lambda: None) -> dict[Any, Any]:
+        old = current if isinstance(current, dict) else {}
+        keys = [self.unpack(key) for key, _ in items]
+        return {key: self.unpack(item, old[key] if key in old else default()) for key, (_, item) in zip(keys, items, strict=True)}
+
+
+class Tracker:
+    """The attributes of a strategy and of the objects in it, and other mappings that change from round to round.
+
+    A value is saved once it differs from the first one seen. So a new server keeps its own paths and settings, while a
+    clipping norm that adapts continues. Arrays are always saved, because they may change in place.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._holders: dict[str, MutableMapping[str, Any]] = {}
+        # Where each holder that is an object is attached.
+        self._places: dict[str, tuple[str, str]] = {}
+        self._first_keys: dict[str, list[str]] = {}
+        self._originals: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+        self._ignored: set[tuple[str, str]] = set()
+        # The values that have not changed yet.
+        self._settings: dict[tuple[str, str], Json] = {}
+
+    def add_object(self, name: str, owner: Any, ignore: Iterable[str] = ()) -> None:
+        """Track the attributes of `owner`, except those named in `ignore`."""
+        classes = {kind.__name__ for kind in type(owner).__mro__ if kind.__module__.startswith("flwr.")}
+        self._holders[name] = vars(owner)
+        for key, value in vars(owner).items():
+            if key not in ignore and (isinstance(value, STRATEGIES) or _is_plain_object(value)) and not self._is_holder(value):
+                self._places[f"{name}.{key}"] = name, key
+                self.add_object(f"{name}.{key}", value, ignore)
+        self._add(name, [*ignore, *(key for key, owners in _SET_ANEW.items() if owners & classes)])
+
+    def add_mapping(self, name: str, mapping: MutableMapping[str, Any], ignore: Iterable[str] = ()) -> None:
+        """Track `mapping`, instead of another one of this name."""
+        if self._holders.get(name) is not mapping:
+            self._holders[name] = mapping
+            self._settings = {place: packed for place, packed in self._settings.items() if place[0] != name}
+            self._add(name, ignore)
+
+    def pack(self, packer: StatePacker, name: str) -> Json:
+        """The values that have changed."""
+        state: dict[str, dict[str, Json]] = {}
+        packer.originals = self._originals
+        for holder, key, value in self._changed():
+            state.setdefault(holder, {})[key] = packer.pack(value, f"{name}/{holder}/{key}")
+        for holder, mapping in self._holders.items():
+            for key in self._first_keys[holder]:
+                if key not in mapping:
+                    state.setdefault(holder, {})[key] = _DELETED
+        return state
+
+    def pack_flags(self, holder: str) -> Json:
+        """Only those of `holder` that are numbers or text, such as the flag of an early stop."""
+        return {holder: {key: value for of, key, value in self._changed() if of == holder and type(value) in (bool, int, float, str)}}
+
+    def restore(self, state: Json, unpacker: StateUnpacker) -> None:
+        """Put back what `pack()` has returned, in this process or in another."""
+        unpacker.arrays.clear()
+        for holder, values in state.items():
+            for key, packed in values.items():
+                try:
+                    mapping = self._holders[holder]
+                    if packed == _DELETED:
+                        mapping.pop(key, None)
+                    else:
+                        mapping[key] = _in_place(mapping.get(key), unpacker.unpack(packed, mapping.get(key)))
+                except LookupError as error:
+                    self._warn(f"{holder}.{key} was not restored: {error}")
+                self._settings.pop((holder, key), None)
+
+    def _add(self, name: str, ignore: Iterable[str]) -> None:
+        self._ignored.update((name, key) for key in ignore)
+        self._first_keys[name] = []
+        for key, _, packed, arrays in self._values(name):
+            self._first_keys[name].append(key)
+            self._originals.update({id(array): array for array in arrays if not isinstance(array, bytes)})
+            if not arrays:
+                self._settings[name, key] = packed
+
+    def _is_holder(self, value: Any) -> bool:
+        attributes = getattr(value, "__dict__", None)
+        return any(attributes is holder for holder in self._holders.values())
+
+    def _changed(self) -> Iterator[tuple[str, str, Any]]:
+        # An object that was replaced is no holder any more. Its successor is saved as a whole.
+        for name, (parent, key) in list(self._places.items()):
+            if getattr(self._holders.get(parent, {}).get(key), "__dict__", None) is not self._holders[name]:
+                del self._holders[name], self._places[name]
+        for holder in self._holders:
+            for key, value, packed, _ in self._values(holder):
+                if self._settings.get((holder, key), ...) != packed:
+                    # Even if it changes back, a replayed app may have set something else.
+                    self._settings.pop((holder, key), None)
+                    yield holder, key, value
+
+    def _values(self, holder: str) -> Iterator[tuple[str, Any, Json, list[Any]]]:
+        """Each value that can be saved, packed by itself, and its arrays. Warns of the others."""
+        for key, value in list(self._holders[holder].items()):
+            if (holder, key) in self._ignored or _is_stateless(value) or self._is_holder(value):
+                continue
+            if isinstance(value, _GENERATORS):
+                self._warn(f"{holder}.{key} is a random generator: it is never stored, and is seeded anew after a failover")
+                continue
+            packer = StatePacker()
+            try:
+                packed = packer.pack(value, "")
+            except (TypeError, RecursionError) as error:
+                what = error if isinstance(error, TypeError) else "a cycle"
+                self._warn(f"{holder}.{key} will not survive a failover: it holds {what}. Give that state_dict() and load_state_dict()")
+            else:
+                yield key, value, packed, list(packer.sources.values())
+
+
+def reseed() -> None:
+    """Seed every generator of Python and NumPy, and the global one of PyTorch, from the system.
+
+    An app that has seeded them would otherwise draw the privacy noise of its first rounds again.
+    """
+    np.random.seed()
+    for value in gc.get_objects():
+        # Not isinstance(), which runs the code of proxy objects.
+        if issubclass(type(value), np.random.BitGenerator):
+            with suppress(TypeError, NotImplementedError):
+                value.state = type(value)(secrets.randbits(128)).state
+        elif issubclass(type(value), random.Random):
+            value.seed()
+    if torch := sys.modules.get("torch"):
+        torch.seed()
+
+
+def _in_place(current: Any, value: Any) -> Any:
+    """The app may hold a list or a dictionary that it has given to its strategy."""
+    if type(current) is type(value) and isinstance(value, (list, dict)):
+        current.clear()
+        current.extend(value) if isinstance(value, list) else current.update(value)
+        return current
+    return value
+
+
+def _is_stateless(value: Any) -> bool:
+    """Whether it is code, or part of the runtime. A bound method has the state of its object."""
+    if isinstance(value, functools.partial):
+        return _is_stateless(value.func)
+    if inspect.isroutine(value):
+        owner = getattr(value, "__self__", None)
+        return owner is None or isinstance(owner, (type, types.ModuleType, *STRATEGIES))
+    return isinstance(value, (type, types.ModuleType, logging.Logger, Grid, Context, ClientManager))
+
+
+def _has_state_dict(value: Any) -> bool:
+    return not isinstance(value, type) and all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+def _is_plain_object(value: Any) -> bool:
+    """Whether its attributes are all its state: a dataclass, or an object whose classes are all the app's."""
+    if not hasattr(value, "__dict__") or _has_state_dict(value) or _is_stateless(value) or isinstance(value, (Parameters, enum.Enum)):
+        return False
+    classes = [kind for kind in type(value).__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
+    if any(kind.__module__.startswith("flwr.") and not dataclasses.is_dataclass(kind) for kind in classes):
+        return False
+    files = [getattr(sys.modules.get(kind.__module__), "__file__", None) for kind in classes]
+    is_own = all(file and not file.startswith(_LIBRARIES) for file in files)
+    return is_own or dataclasses.is_dataclass(value) or type(value) is types.SimpleNamespace
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
+def pack_error(error: Exception) -> Json:
+    """An exception with which an app ends a loop. Its class is often a local one."""
+    return [_name_of(type(error)), [argument if isinstance(argument, (bool, int, float)) else str(argument) for argument in error.args]]
+
+
+def unpack_error(packed: Json) -> Exception:
+    """The inverse of `pack_error()`."""
+    kinds = [Exception]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    kind = next((kind for kind in reversed(kinds) if _name_of(kind) == packed[0]), RuntimeError)
+    return kind.__new__(kind, *packed[1])
+
+
+def _class_named(name: str) -> Any:
+    module, _, path = name.partition(":")
+    found = functools.reduce(lambda owner, part: getattr(owner, part, None), path.split("."), sys.modules.get(module))
+    if not isinstance(found, type):
+        raise LookupError(f"its class {name} is not imported")
+    return found
