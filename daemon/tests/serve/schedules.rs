@@ -395,5 +395,13 @@ fn gossip_nodes_do_not_follow_each_other_for_ever() {
 /// A member is wiped after it has voted for a block that is not decided yet.
 #[test]
 fn a_refilled_ledger_member_keeps_its_votes() {
-    simulate(1312, run("ledger", 1312));
+    simulate(398, run("ledger", 398));
+}
+
+/// A put whose outcome was unknown is repeated while too few replicas are reachable.
+#[test]
+fn a_repeated_put_is_acknowledged_only_with_its_replicas() {
+    for seed in [101, 130] {
+        simulate(seed, run("gossip", seed));
+    }
 }

@@ -31,7 +31,7 @@ _LINEAGE = 8
 _GUARANTEES = """\
 Survives a failover: the model, the metrics, the strategy's attributes, and Context.state on the clients.
 Does not: local and global variables, closures, files, and random generators, which are seeded anew.
-After a failover the ServerApp starts from its first line, and skips the rounds that are stored."""
+The ServerApp then starts from its first line, and skips stored rounds. A loop without a strategy stores none, unless it calls save()."""
 _OWN_LOOP = (
     "This app sends training messages without a strategy, so nothing is stored, and a failover starts it again from round 1. "
     "Add restore() and save() of checkpoint_store.flower to its loop."
