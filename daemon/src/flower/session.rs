@@ -24,6 +24,8 @@ use crate::{Error, lock, rpc};
 
 /// How long the start of the ServerApp waits for a connected node to answer. Long round trips extend it.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for the host of the last server, which has probably failed.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
 /// Pause before an absent node is asked again, unless a connection changes first.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a request to the store is repeated.
@@ -100,6 +102,7 @@ struct Session {
     token: u64,
     code: Code,
     run_config: String,
+    predecessor: Option<NodeId>,
     presences: watch::Sender<Presences>,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
@@ -114,8 +117,16 @@ pub(super) async fn run(
 ) -> Ending {
     let Process { mut group, reader, writer, code, run_config } = process;
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
-    let session =
-        Arc::new(Session { host, token, code, run_config, presences: watch::Sender::default(), to_python });
+    let predecessor = *lock(&host.worker.last_server);
+    let session = Arc::new(Session {
+        host,
+        token,
+        code,
+        run_config,
+        predecessor,
+        presences: watch::Sender::default(),
+        to_python,
+    });
     let ended = tokio::select! {
         never = session.watch_nodes() => match never {},
         ended = session.serve(reader, start_up, failures) => ended,
@@ -241,10 +252,12 @@ impl Session {
     async fn gather(&self, start_up: Option<Instant>) -> Result<(), Ending> {
         let (mut presences, nodes) =
             (self.presences.subscribe(), self.host.participants.borrow().nodes.clone());
-        let answered =
-            async { drop(presences.wait_for(|all| nodes.iter().all(|node| all.contains_key(node))).await) };
-        let _ =
-            Timers::new(self.host.jobs.node().planes.learning.clone()).reply(ANSWER_TIMEOUT, answered).await;
+        let timers = Timers::new(self.host.jobs.node().planes.learning.clone());
+        for (limit, skipped) in [(ANSWER_TIMEOUT, self.predecessor), (PREDECESSOR_TIMEOUT, None)] {
+            let have_answered =
+                |all: &Presences| nodes.iter().all(|node| all.contains_key(node) || Some(*node) == skipped);
+            let _ = timers.reply(limit, async { drop(presences.wait_for(have_answered).await) }).await;
+        }
         let absent = |all: &Presences| -> Vec<String> {
             nodes
                 .iter()

@@ -46,6 +46,8 @@ pub(super) struct Worker {
     presence: watch::Sender<Presence>,
     /// The tokens of the servers that watch this worker now.
     pub(super) watchers: watch::Sender<Vec<u64>>,
+    /// The last node that has run the ServerApp.
+    pub(super) last_server: Mutex<Option<NodeId>>,
     /// The last line that was logged about the server.
     announced: Mutex<String>,
     /// The last arrays that were received: often those of the next message too, and otherwise its base for compression.
@@ -80,7 +82,7 @@ impl Worker {
         let (tasks, queue) = mpsc::channel(QUEUED_MESSAGES);
         let presence =
             watch::Sender::new(if process.is_some() { Presence::Ready } else { Presence::ServesOnly });
-        let (watchers, announced, received) = Default::default();
+        let (watchers, last_server, announced, received) = Default::default();
         let worker = Arc::new(Self {
             app,
             code,
@@ -90,6 +92,7 @@ impl Worker {
             observer,
             presence,
             watchers,
+            last_server,
             announced,
             received,
             tasks,
@@ -107,6 +110,7 @@ impl Worker {
         match request {
             Request::Watch { token, code, run_config, known, .. } => {
                 self.watchers.send_modify(|tokens| tokens.push(token));
+                *lock(&self.last_server) = Some(from);
                 let _watcher = Watcher(&self.watchers, token);
                 let difference = self.difference(&code, &run_config);
                 self.announce(from, difference);

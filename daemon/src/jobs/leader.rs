@@ -30,6 +30,8 @@ pub(super) struct Leader {
     node: Node,
     pub(super) epoch: Epoch,
     since: Instant,
+    /// The node that led before, as far as this one knows.
+    predecessor: Option<NodeId>,
     lease_timeout: Duration,
     observer: Observer,
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
@@ -38,9 +40,15 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    pub(super) fn new(node: Node, epoch: Epoch, lease_timeout: Duration, observer: Observer) -> Self {
+    pub(super) fn new(
+        node: Node,
+        epoch: Epoch,
+        predecessor: Option<NodeId>,
+        lease_timeout: Duration,
+        observer: Observer,
+    ) -> Self {
         let (jobs, hosts) = Default::default();
-        Self { node, epoch, since: Instant::now(), lease_timeout, observer, jobs, hosts }
+        Self { node, epoch, since: Instant::now(), predecessor, lease_timeout, observer, jobs, hosts }
     }
 
     fn job(&self, name: &JobName) -> Arc<Job> {
@@ -208,7 +216,9 @@ impl Leader {
             None => {
                 let is_connected = holder.node == self.node.id()
                     || self.node.planes.replication.connected().borrow().contains(&holder.node);
-                is_connected && self.since.elapsed() < limit / 2
+                // The last leader has been silent for an election timeout already, unless it has transferred leadership.
+                let share = if self.predecessor == Some(holder.node) { 4 } else { 2 };
+                is_connected && self.since.elapsed() < limit / share
             }
         }
     }

@@ -162,6 +162,8 @@ pub struct Jobs {
     observer: Observer,
     claims: Arc<LocalClaims>,
     leader: Mutex<Option<Arc<Leader>>>,
+    /// The last other node that was seen to lead.
+    followed: Mutex<Option<NodeId>>,
 }
 
 impl std::fmt::Debug for Jobs {
@@ -181,6 +183,7 @@ impl Jobs {
             observer,
             claims: Arc::new(LocalClaims::new(nonce)),
             leader: Mutex::default(),
+            followed: Mutex::default(),
         }
     }
 
@@ -244,8 +247,16 @@ impl Jobs {
         let mut leader = lock(&self.leader);
         let epoch = self.own_epoch().inspect_err(|_| *leader = None)?;
         leader.take_if(|leader| leader.epoch != epoch);
-        let new =
-            || Arc::new(Leader::new(self.node.clone(), epoch, self.lease_timeout, self.observer.clone()));
+        let predecessor = *lock(&self.followed);
+        let new = || {
+            Arc::new(Leader::new(
+                self.node.clone(),
+                epoch,
+                predecessor,
+                self.lease_timeout,
+                self.observer.clone(),
+            ))
+        };
         Ok(leader.get_or_insert_with(new).clone())
     }
 
@@ -316,7 +327,10 @@ impl Jobs {
     pub async fn maintain_leases(&self) -> Infallible {
         let mut epochs = self.store().aggregator();
         loop {
-            epochs.mark_unchanged();
+            let current = *epochs.borrow_and_update();
+            if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
+                *lock(&self.followed) = Some(epoch.node);
+            }
             // Starts the clock of a new leader, and frees what a former one has pinned.
             let _ = self.as_leader();
             let report = self.claims.report();

@@ -32,6 +32,9 @@ use crate::meter;
 use crate::metrics::{self, Observed};
 use crate::resources;
 
+/// How long a job waits for the connections of its store.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Where all processes of a host meet.
 const LOOPBACK_INTERFACE: &str = "lo";
 
@@ -294,6 +297,18 @@ impl Node {
         });
         let shown = metrics::shown(&start.plan, self.id(), source, observed.clone());
         metrics::serve(at, shown, runtime).map(Some)
+    }
+
+    /// Waits briefly for the connections to the other nodes. A job can begin before they are made, and their handshakes
+    /// would then count as its replication traffic: up to seven times that of a short run.
+    pub(crate) async fn await_peers(&self, start: &Start) {
+        if Simulation::current().is_none() {
+            let mut connected = self.planes.replication.connected();
+            let are_all = |connected: &Vec<_>| {
+                start.peers.iter().all(|peer| *peer == start.node || connected.contains(peer))
+            };
+            let _ = tokio::time::timeout(PEERS_TIMEOUT, connected.wait_for(are_all)).await;
+        }
     }
 
     /// Tells what was counted until now, because the node's part of the job begins.

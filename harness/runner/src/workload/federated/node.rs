@@ -28,6 +28,7 @@ pub(crate) async fn run(
     let job = start.plan.job().context("the plan is of another workload")?;
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
+    node.await_peers(&start).await;
     let participant = participant(&node, &start, job, &outbox).await?;
     let job = async { federated::run(participant).await.map_err(anyhow::Error::from) };
     // The job writes by itself.

@@ -102,6 +102,7 @@ pub(crate) async fn run(
     let loaded = if is_stock { None } else { Some(app.clone().load().await?) };
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
+    node.await_peers(&start).await;
     let course = Arc::new(Course::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
     let (observer, mut tasks) = (course.clone(), JoinSet::new());
     let jobs = jobs_on(&node, &plan.backend, Arc::new(move |used| observer.used(used)))?;
