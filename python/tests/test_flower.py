@@ -28,7 +28,7 @@ from flwr.supercore.privacy_accounting.rdp_accountant import RdpAccountant
 from safetensors.numpy import load
 
 from checkpoint_store import LeaseLost, NoDaemon, Refused
-from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, main, replicated
+from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, main, replicated, state
 from checkpoint_store.flower.client import Client
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import MODEL, Files, Json
@@ -415,6 +415,10 @@ class RuntimeTest(FlowerTest):
         with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
             hosts.finish(server.app)
         self.assertEqual([record.getMessage() for record in logs.records], ["The ClientApp on node 2 has lost its Context.state, and continues with an empty one"])
+
+    def test_objects_of_libraries_outside_this_environment_are_not_taken_for_the_apps(self) -> None:
+        files = ["/home/pi/.local/lib/python3.11/site-packages/torch/_tensor.py", "/opt/torch/_C.so", "/home/pi/app/strategy.py"]
+        self.assertEqual(list(map(state._is_of_app, files)), [False, False, True])
 
     def test_a_fit_that_stopped_early_stops_there_again(self) -> None:
         class Impatient(FedAvg):

@@ -135,10 +135,11 @@ async fn dial(
         let _ = timeout(RESOLVE_INTERVAL, directory.changed()).await;
         let failures: Vec<_> = peers.keys().filter_map(|node| transport.failure(*node)).collect();
         let problem = match failures.iter().find(|failure| **failure != ConnectFailure::NoAnswer) {
-            _ if !transport.connected().borrow().is_empty() => None,
             Some(ConnectFailure::Certificate) => Some(
                 "the cluster has another secret now; get a new file with `checkpoint-store trainer renew`",
             ),
+            // Connections from before a rotation stay open, so only the case above matters while there are some.
+            _ if !transport.connected().borrow().is_empty() => None,
             Some(ConnectFailure::Protocol) => {
                 Some("the hosts run an incompatible version; install the same one here")
             }
@@ -146,7 +147,7 @@ async fn dial(
             None => Some("none answers; check that they run, and that their UDP ports are open"),
         };
         if let Some(problem) = problem.filter(|_| problem != logged) {
-            log(format!("no host is reached: {problem}"));
+            log(format!("cannot connect to the hosts: {problem}"));
         }
         logged = problem;
     }

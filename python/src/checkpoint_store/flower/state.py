@@ -36,7 +36,6 @@ _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, fro
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _DELETED = {"deleted": None}
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
-_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 # Copies of the last model, which `configure_train` of these classes of flwr sets before it is read.
 _SET_ANEW = {
     "current_arrays": {"FedOpt", "DifferentialPrivacyServerSideAdaptiveClipping", "DifferentialPrivacyServerSideFixedClipping"},
@@ -317,8 +316,14 @@ def _is_plain_object(value: Any) -> bool:
     if any(kind.__module__.startswith("flwr.") and not dataclasses.is_dataclass(kind) for kind in classes):
         return False
     files = [getattr(sys.modules.get(kind.__module__), "__file__", None) for kind in classes]
-    is_own = all(file and not file.startswith(_LIBRARIES) for file in files)
-    return is_own or dataclasses.is_dataclass(value) or type(value) is types.SimpleNamespace
+    return all(map(_is_of_app, files)) or dataclasses.is_dataclass(value) or type(value) is types.SimpleNamespace
+
+
+def _is_of_app(file: str | None) -> bool:
+    """Not for compiled modules, whose objects have state outside `vars()`, nor for libraries, wherever they are installed."""
+    if not file or not file.endswith(".py") or file.startswith(sysconfig.get_path("stdlib")):
+        return False
+    return not {"site-packages", "dist-packages"} & set(pathlib.PurePath(file).parts)
 
 
 def _name_of(kind: type) -> str:
