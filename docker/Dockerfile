@@ -1,4 +1,4 @@
-# One image for controller and boards: the program, and an sshd that lets in one key.
+# One image for the controller and the boards: the program, and an sshd that accepts one key.
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
@@ -6,7 +6,7 @@ RUN cargo build --release --locked --bin harness
 
 FROM debian:12-slim
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates ethtool iproute2 libcap2-bin openssh-client openssh-server \
+    && apt-get install --yes --no-install-recommends ansible-core ca-certificates ethtool iproute2 libcap2-bin openssh-client openssh-server \
     && rm -rf /var/lib/apt/lists/* /etc/ssh/ssh_host_* \
     && useradd --create-home --shell /bin/sh pi \
     && mkdir -p /run/sshd

@@ -1,5 +1,5 @@
-# A testbed of boards for people without one: each is a container with an sshd, and the controller reaches them as it would
-# reach boards. Needs Docker with Compose.
+# A simulated testbed: each board is a container that runs sshd, and the controller connects to it as to a real board.
+# Needs Docker with Compose.
 #
 #   docker compose -f docker/compose.yml up --build --detach
 #   docker compose -f docker/compose.yml exec controller \
@@ -12,11 +12,11 @@ x-board: &board
   volumes: ["keys:/keys:ro"]
   depends_on:
     keys: {condition: service_completed_successfully}
-  # To capture, and to switch offloads off.
+  # Needed to capture packets and to disable offloads.
   cap_add: [NET_ADMIN, NET_RAW]
 
 services:
-  # Made once: the controller's key, and the host key that all boards share.
+  # Generates the controller's key and the boards' shared host key, once.
   keys:
     image: harness
     build: {context: .., dockerfile: docker/Dockerfile}
@@ -35,7 +35,7 @@ services:
     image: harness
     command: [sleep, infinity]
     init: true
-    # Without what the file of the program asks for, the kernel does not start it.
+    # The binary has these file capabilities, and the kernel refuses to run it without them.
     cap_add: [NET_ADMIN, NET_RAW]
     volumes:
       - keys:/keys:ro

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # base2histogram 0.2.4: the first histogram of a process takes 26 MB, whatever its size.
 #
-# Guess from the documentation: a histogram with the default 252 buckets takes about 2 KiB.
-# Seen: the first one fills lookup tables for all sixteen widths, the widest of which has 1.6 million buckets, and keeps
-# them until the process ends. Further histograms take the 2 KiB.
-# Where it matters: openraft 0.10 (0.10.0-alpha.37) makes such a histogram with every Raft node, without the feature
-# `runtime-stats`, too. That is more than half of the memory that one takes on a small board.
+# Expected from the documentation: a histogram with the default 252 buckets takes about 2 KiB.
+# Observed: the first one fills lookup tables for all sixteen widths, the widest of which has 1.6 million buckets, and
+# keeps them until the process exits. Further histograms take 2 KiB.
+# Impact: openraft 0.10 (0.10.0-alpha.37) creates such a histogram for every Raft node, even without the feature
+# `runtime-stats`. The tables are more than half of a node's memory on a small board.
 #
 # Needs Linux, and Cargo with Rust 1.85 or newer.
 set -euo pipefail
@@ -25,7 +25,7 @@ TOML
 cat >"$dir/src/main.rs" <<'RUST'
 use base2histogram::Histogram;
 
-/// Memory of this process that belongs to no file, in kB.
+/// Anonymous memory of this process, in kB.
 fn memory_kb() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
@@ -44,4 +44,4 @@ RUST
 
 read -r first second < <(cargo run --quiet --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target")
 echo "base2histogram 0.2.4: the first histogram takes $first kB, the second $second kB"
-[ "$first" -gt 20000 ] && [ "$second" -lt 100 ] || { echo "this is no longer so"; exit 1; }
+[ "$first" -gt 20000 ] && [ "$second" -lt 100 ] || { echo "the behaviour has changed"; exit 1; }

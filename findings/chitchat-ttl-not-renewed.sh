@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# chitchat 0.13.0: setting a key with a time to live again does not renew it, unless the value is another one.
+# chitchat 0.13.0: setting a key again does not renew its time to live (TTL) unless the value changes.
 #
-# Guess from the documentation of `set_with_ttl`: each call starts the time to live anew. A node that repeats "busy"
-# every second keeps the key for as long as it goes on.
-# Seen: the same value again does nothing. The key ends when its first setting is as old as the time to live, and the
-# next repetition brings it back. So the other nodes see it come and go, once per time to live.
-# What helps: a value that differs each time, such as one with a counter. Then the key is there throughout.
+# Expected from the documentation of `set_with_ttl`: each call restarts the TTL, so a node that sets "busy" every
+# second keeps the key alive.
+# Observed: setting the same value does nothing. The key expires one TTL after it was first set, and the next call
+# recreates it. Other nodes see it disappear and reappear once per TTL.
+# Workaround: change the value each time, for example by including a counter.
 #
-# Two nodes in one process gossip every second for a minute, by tokio's paused clock, which takes no real time. Needs
+# Two nodes in one process gossip every second for a minute of tokio's virtual time. Needs
 # Cargo with Rust 1.86 or newer and a C compiler.
 set -euo pipefail
 dir=$(mktemp -d)
@@ -50,7 +50,7 @@ async fn node(port: u16, seed: &str, transport: &ChannelTransport) -> ChitchatHa
     spawn_chitchat(config, vec![], transport).await.unwrap()
 }
 
-/// How often in a minute the reader did not have the key, once it had seen it.
+/// Counts the seconds of a minute in which the reader lacks the key after first seeing it.
 async fn missing(value: impl Fn(u32) -> String) -> u32 {
     let transport = ChannelTransport::default();
     let reader = node(1, "127.0.0.1:2", &transport).await;
@@ -86,5 +86,5 @@ while read -r value missing; do
     case $value in
         same) [ "$missing" -gt 0 ] ;;
         other) [ "$missing" = 0 ] ;;
-    esac || { echo "this is no longer so"; exit 1; }
+    esac || { echo "the behaviour has changed"; exit 1; }
 done <"$dir/seen"

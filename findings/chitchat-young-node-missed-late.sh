@@ -1,15 +1,14 @@
 #!/usr/bin/env bash
-# chitchat 0.13.0: the shorter a node had lived, the longer it takes until its death is noticed.
+# chitchat 0.13.0: the shorter a node's uptime, the longer it takes to detect its failure.
 #
-# Guess from the documentation: the limit follows the intervals at which a node was heard of, so with gossip every 100
-# ms any death is noticed about equally soon. `initial_interval`, 5 s by default, matters only until there are
-# heartbeats.
-# Seen: `initial_interval` stays in the mean as if it had been measured five times. A node that dies after 1 s is
-# missed after almost 8 s, one that dies after 10 s after 1.4 s, and one that dies after a minute after 0.6 s. So
-# fail-overs early in a test look much slower than later ones.
-# What helps: an `initial_interval` as long as the interval of gossip. Then it takes about half a second at any age.
+# Expected from the documentation: the timeout adapts to the observed heartbeat intervals, so with gossip every 100 ms
+# every failure is detected about equally fast. `initial_interval` (default 5 s) matters only until heartbeats arrive.
+# Observed: `initial_interval` stays in the mean with the weight of five samples. Detection takes almost 8 s after an
+# uptime of 1 s, 1.4 s after 10 s, and 0.6 s after a minute. Failovers early in a test therefore look much slower than
+# later ones.
+# Workaround: set `initial_interval` to the gossip interval. Detection then takes about 0.5 s at any uptime.
 #
-# Two nodes in one process, one of which is stopped, by tokio's paused clock, which takes no real time. Needs Cargo
+# Runs two nodes in one process in tokio's virtual time, and stops one of them. Needs Cargo
 # with Rust 1.86 or newer and a C compiler.
 set -euo pipefail
 dir=$(mktemp -d)
@@ -88,10 +87,10 @@ RUST
 
 cargo run --quiet --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target" >"$dir/seen"
 while read -r initial age missed; do
-    echo "chitchat 0.13.0, initial interval $initial ms: a node that lived for $age s was missed after $missed ms"
+    echo "chitchat 0.13.0, initial interval $initial ms: a failure after $age s of uptime was detected in $missed ms"
     case $initial-$age in
         5000-1) [ "$missed" -gt 6000 ] ;;
         5000-10) [ "$missed" -gt 1000 ] ;;
         *) [ "$missed" -lt 900 ] ;;
-    esac || { echo "this is no longer so"; exit 1; }
+    esac || { echo "the behaviour has changed"; exit 1; }
 done <"$dir/seen"

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Flower 1.42.0: how far secure aggregation clips a parameter depends on how many examples the client has.
 #
-# Guess from the documentation of `SecAggPlusWorkflow`: `clipping_range` bounds each parameter, so by default nothing
-# beyond 8 comes through, and a 20 comes back as 8 from any client.
-# Seen: what is clipped is the parameter times `num_examples / max_weight`. With 300 examples per client the 20 comes
-# back whole, with 900 as 8.9, which is 8 * 1000 / 900. Nothing warns of it. A try with little data does not show what
-# more data will do.
-# What helps: a `clipping_range` above the largest parameter times `num_examples / max_weight`. With 32 the 20 is
-# whole.
+# Expected from the documentation of `SecAggPlusWorkflow`: `clipping_range` (default 8) bounds each parameter, so a
+# value of 20 is clipped to 8 for any client.
+# Observed: the bound applies to the parameter times `num_examples / max_weight`. With 300 examples per client, 20 is
+# unchanged; with 900 it becomes 8.9, which is 8 * 1000 / 900. There is no warning, and a test with a small dataset
+# does not reveal the problem.
+# Workaround: set `clipping_range` above the largest parameter times `num_examples / max_weight`. With 32, the value
+# 20 is unchanged.
 #
 # Three clients return the same three parameters, in Flower's own simulation. Needs Python 3.11 to 3.14 with venv and
 # pip.
@@ -58,7 +58,7 @@ while read -r examples range expected; do
         { cat "$dir/log"; exit 1; }
     mean=$(cat "$dir/mean")
     echo "flwr 1.42.0, $examples examples per client, clipping range $range: 0.5 5.0 20.0 came back as $mean"
-    [ "$mean" = "$expected" ] || { echo "this is no longer so"; exit 1; }
+    [ "$mean" = "$expected" ] || { echo "the behaviour has changed"; exit 1; }
 done <<'END'
 300 8 0.5 5.0 20.0
 900 8 0.5 5.0 8.9

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# openraft 0.9.25: `add_learner` that waits until the new node has caught up returns although it has received nothing.
+# openraft 0.9.25: a blocking `add_learner` returns even though the new node has received nothing.
 #
-# Guess from the documentation: with `blocking` it returns once the node has the log and may become a voter. For a
-# node that is switched off, it waits.
-# Seen: it returns `Ok` within milliseconds, while the leader's metrics say that nothing was replicated to the node.
-# Caught up means at most `replication_lag_threshold` entries behind, 5,000 by default. While the log is shorter, a
-# node without any entry counts as that.
-# What helps: wait until `metrics().replication` shows the node's entry before it becomes a voter. With a threshold of
-# 100 the same call waits, but the threshold also decides who is sent a snapshot.
+# Expected from the documentation: with `blocking` it returns once the node has the log and may become a voter. If the
+# node is down, it waits.
+# Observed: it returns `Ok` within milliseconds, while the leader's metrics show that nothing was replicated to the node.
+# A node counts as caught up if it is at most `replication_lag_threshold` (default 5,000) entries behind. While the log
+# is shorter than that, an empty node qualifies.
+# Workaround: wait until `metrics().replication` shows the node's entry before promoting it. With a threshold of 100
+# the call does wait, but the threshold also determines which nodes are sent a snapshot.
 #
 # One node with 1,000 entries adds a second one that is off. Needs Cargo with Rust 1.85 or newer.
 set -euo pipefail
@@ -112,4 +112,4 @@ cargo run --quiet --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target" >
 while read -r threshold answer replicated; do
     echo "openraft 0.9.25, threshold $threshold: add_learner: $answer; replicated to the new node: $replicated"
 done <"$dir/seen"
-[ "$(cat "$dir/seen")" = $'5000 ok nothing\n100 waits nothing' ] || { echo "this is no longer so"; exit 1; }
+[ "$(cat "$dir/seen")" = $'5000 ok nothing\n100 waits nothing' ] || { echo "the behaviour has changed"; exit 1; }

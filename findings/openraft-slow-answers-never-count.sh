@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# openraft 0.9.25: a leader whose followers answer later than a heartbeat interval is elected and stays leader, and commits nothing.
+# openraft 0.9.25: if responses take longer than the heartbeat interval, the leader stays leader but commits nothing.
 #
-# Guess from the documentation: `heartbeat_interval` says how often heartbeats are sent. With one of 100 ms, an election timeout of one to
-# two seconds and answers that take 150 ms, a write takes about as long as an answer.
-# Seen: it never returns. The leader gives every request to append entries one heartbeat interval, and sends the same again. The
-# followers store the entries, and the leader does not learn of it. Answers that take 50 ms are fine.
-# What helps: a heartbeat interval well above the longest round trip, with the election timeout to match.
+# Expected from the documentation: `heartbeat_interval` only sets how often heartbeats are sent. With 100 ms, an election timeout
+# of 1-2 s and responses that take 150 ms, a write takes about 150 ms.
+# Observed: the write never returns. The leader times out each AppendEntries request after one heartbeat interval and resends it.
+# The followers store the entries, but the leader never learns that. Responses that take 50 ms work.
+# Workaround: use a heartbeat interval well above the longest round trip, and a matching election timeout.
 #
 # Three nodes in one process. Needs Cargo with Rust 1.85 or newer.
 set -euo pipefail
@@ -75,7 +75,7 @@ impl RaftNetwork<TypeConfig> for Slow {
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RPCError<u64, (), RaftError<u64>>> {
-        // A request arrives even if nobody waits for the answer any more.
+        // A request is delivered even if its sender has timed out.
         let (network, target) = (self.clone(), self.nodes.lock().unwrap()[&self.target].clone());
         let answer = tokio::spawn(async move { target.append_entries(request).await });
         tokio::time::sleep(network.answer).await;
@@ -138,4 +138,4 @@ cargo run --quiet --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target" >
 while read -r answer outcome entries leader; do
     echo "openraft 0.9.25, answers after $answer ms, heartbeat 100 ms: $outcome within 10 s; node 2 has entry $entries; leader: $leader"
 done <"$dir/seen"
-[ "$(cut -d' ' -f1,2 "$dir/seen")" = $'50 written\n150 nothing' ] || { echo "this is no longer so"; exit 1; }
+[ "$(cut -d' ' -f1,2 "$dir/seen")" = $'50 written\n150 nothing' ] || { echo "the behaviour has changed"; exit 1; }

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # PySyncObj 0.3.17: a journal without a dump file keeps nothing beyond the first compaction.
 #
-# Guess before it was tried: `journalFile` keeps Raft's log on disk, so a cluster that is restarted has all that it had
-# acknowledged; `fullDumpFile` only makes the start faster.
-# Seen: after a compaction (5,000 entries or 300 seconds by default) the journal lets go of its entries although no dump was
-# written. The restarted node raises nothing and elects itself, but has none of the 300 additions to a counter, and is never ready.
-# What helps: always set `fullDumpFile` beside `journalFile`. With it the same script finds 300.
+# Expected: `journalFile` keeps the Raft log on disk, so a restarted cluster has every acknowledged write; `fullDumpFile` only
+# speeds up the start.
+# Observed: a compaction (by default after 5,000 entries or 300 seconds) drops the journal's entries even though no dump was
+# written. The restarted node raises no error and elects itself, but has lost all 300 increments of a counter and never becomes ready.
+# Workaround: always set `fullDumpFile` together with `journalFile`. The same script then recovers all 300.
 #
 # The compaction is set to 100 entries here, so that it comes within seconds. One node on loopback. Needs Python 3 with venv and pip.
 set -euo pipefail
@@ -46,10 +46,10 @@ if order == "write":
     wait("the node to be ready", counter.isReady)
     for _ in range(300):
         counter.add()
-    # The compaction is done by the node's own thread: it has the log shorter than what was written.
+    # The node compacts in a background thread. It has finished once the log is shorter than the number of writes.
     wait("a compaction", lambda: counter.getStatus()["log_len"] < 150)
 else:
-    # What is in the journal is applied within milliseconds; ten seconds show that nothing more comes.
+    # The journal is applied within milliseconds, so ten seconds are enough to show that the entries are lost.
     until = time.monotonic() + 10
     while not counter.isReady() and time.monotonic() < until:
         time.sleep(0.01)
@@ -65,5 +65,5 @@ for kept in journal dump; do
     case $kept in
         journal) [ "$written" = 300 ] && [ "$found" = 0 ] ;;
         dump) [ "$written" = 300 ] && [ "$found" = 300 ] ;;
-    esac || { echo "this is no longer so"; exit 1; }
+    esac || { echo "the behaviour has changed"; exit 1; }
 done

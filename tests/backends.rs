@@ -1,10 +1,12 @@
-//! The same job on every other way of replicating: ten nodes, five rounds, two aggregators killed.
+//! Runs the same job on the backends other than the default, Raft: ten nodes, five rounds, and two kills of
+//! the aggregator.
 
 use serde_json::Value;
 
 use crate::federated::{Run, run};
 
-/// The job with `options`. Rounds last longer than it takes to replace an aggregator, and a voter after it.
+/// Runs the job with `options`. Each round lasts long enough for the cluster to elect a new aggregator and
+/// then replace a dead voter.
 fn two_kills(options: &[&str], second: &str) -> Run {
     let job = [
         "--nodes",
@@ -23,22 +25,30 @@ fn two_kills(options: &[&str], second: &str) -> Run {
     run(&[&job[..], options].concat())
 }
 
-/// The job ended, with the state that was acknowledged, on at least so many nodes.
-fn assert_survived(run: &Run, holders: usize) -> Value {
+/// Asserts that the job completed and that at least `replicas` nodes have the acknowledged state.
+fn assert_survived(run: &Run, replicas: usize) -> Value {
     run.assert_completed(5);
     let summary = run.summary();
     assert_eq!((&summary["faults_injected"], &summary["nodes_alive"]), (&2.into(), &8.into()), "{summary}");
     assert!(summary["epochs"].as_u64() >= Some(3), "{summary}");
-    assert!(summary["checkpoint"]["holders"].as_array().unwrap().len() >= holders, "{summary}");
+    assert!(summary["checkpoint"]["holders"].as_array().unwrap().len() >= replicas, "{summary}");
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
     summary
 }
 
 #[test]
-fn a_subset_of_voters_survives_two_aggregators_with_a_replacement_between() {
-    let options =
-        ["--backend", "raft-subset", "--voters", "3", "--voter-grace", "1s", "--window", "500-1000ms"];
+fn raft_subset_survives_two_aggregator_kills_with_a_voter_replaced_between() {
+    let options = [
+        "--backend",
+        "raft-subset",
+        "--voters",
+        "3",
+        "--voter-grace",
+        "1s",
+        "--election-timeout",
+        "500-1000ms",
+    ];
     let run = two_kills(&options, "kill@aggregator,voters-changed");
     let summary = assert_survived(&run, 2);
     assert!(summary["voters_replaced"].as_u64() >= Some(1), "{summary}");
@@ -47,7 +57,7 @@ fn a_subset_of_voters_survives_two_aggregators_with_a_replacement_between() {
 }
 
 #[test]
-fn gossip_survives_two_aggregators() {
+fn gossip_survives_two_aggregator_kills() {
     let run = two_kills(&["--backend", "gossip"], "kill@aggregator,round:4");
     let summary = assert_survived(&run, 6);
     assert_eq!(
@@ -58,7 +68,7 @@ fn gossip_survives_two_aggregators() {
 }
 
 #[test]
-fn backups_survive_two_aggregators() {
+fn backups_survive_two_aggregator_kills() {
     let run = two_kills(&["--backend", "backup", "--backups", "2"], "kill@aggregator,round:4");
     assert_survived(&run, 3);
 }

@@ -1,4 +1,4 @@
-//! Pages in a headless Chromium, from Debian's package (chromium), which CI installs.
+//! Drives pages in a headless Chromium (Debian package chromium, installed in CI).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
@@ -10,22 +10,11 @@ use serde_json::{Value, json};
 
 use crate::leaderboard::{Process, TIMEOUT};
 
-/// Whether `program` can be started; otherwise says so.
-pub(crate) fn is_installed(program: &str) -> bool {
-    let version = if program == "haproxy" { "-v" } else { "--version" };
-    let found =
-        Command::new(program).arg(version).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
-    if !found {
-        eprintln!("NOT TESTED: {program} is not installed (apt-get install {program})");
-    }
-    found
-}
-
 /// A page in a headless browser, driven over the browser's pipe (the DevTools protocol).
 pub(crate) struct Browser {
     _process: Process,
     orders: ChildStdin,
-    /// Messages as they come; a browser that says nothing must not keep a test.
+    /// Incoming messages. A channel allows a timeout, so that a silent browser cannot hang a test.
     answers: mpsc::Receiver<Value>,
     session: Option<String>,
     asked: u64,
@@ -33,7 +22,8 @@ pub(crate) struct Browser {
 
 impl Browser {
     pub(crate) fn open(address: &str, dir: &Path) -> Self {
-        // It reads orders from descriptor 3 and answers on 4.
+        crate::require("chromium");
+        // Chromium reads commands from descriptor 3 and answers on descriptor 4.
         let script = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-first-run \
             --remote-debugging-pipe --user-data-dir=\"$0\" 3<&0 4>&1 </dev/null >/dev/null 2>&1";
         let mut process = Command::new("sh")
@@ -63,7 +53,7 @@ impl Browser {
         loop {
             let told = self.answers.recv_timeout(until.saturating_duration_since(Instant::now()));
             let told = told.unwrap_or_else(|error| panic!("the browser does not answer {method}: {error}"));
-            // Events have no number.
+            // Events have no id.
             if told["id"] == self.asked {
                 assert!(told["error"].is_null(), "{method}: {told}");
                 return told["result"].clone();
@@ -77,7 +67,7 @@ impl Browser {
     }
 }
 
-/// Messages that end with a zero byte, until there are no more.
+/// Reads NUL-terminated messages until the end of the stream.
 fn read_messages(from: ChildStdout) -> mpsc::Receiver<Value> {
     let (tell, messages) = mpsc::channel();
     std::thread::spawn(move || {

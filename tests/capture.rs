@@ -1,5 +1,5 @@
-//! What a capture counts: known traffic through a veth between two namespaces that the test makes, with counts and sizes
-//! worked out by hand. Needs root.
+//! Tests packet captures with known traffic over a veth between two namespaces. The expected counts and sizes
+//! are computed by hand. Needs root.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,7 +21,8 @@ use schema::plan::{Member, Plan};
 
 use crate::netns::{TIMEOUT, await_some, need_root};
 
-/// Two nodes' namespaces, whose link is up: until then, and until an address is resolved, packets may be dropped.
+/// Creates the namespaces of two nodes and waits for their link. Packets may be dropped until it is up and
+/// addresses are resolved.
 fn pair() -> (Network, Vec<Member>) {
     need_root();
     let members = Plan::members_in("10.9.9.0".parse().unwrap(), 2);
@@ -40,12 +41,12 @@ fn inside<T: Send>(network: &Network, node: u64, work: impl FnOnce() -> io::Resu
     network.namespace(NodeId(node)).unwrap().run(work).unwrap()
 }
 
-/// What a capture with `settings` at node 1 counts while `work` goes on, and its last words.
+/// Captures at node 1 while `work` runs. Returns the counts and the last interval.
 fn counted(settings: &Settings, work: impl FnOnce(&Network, &[Member])) -> (Vec<Count>, Interval) {
     let (network, members) = pair();
     let (tell, told) = mpsc::channel();
     let capture = inside(&network, 1, || {
-        // The thread of the capture inherits the namespace.
+        // The capture thread inherits the namespace.
         Capture::start(settings, move |interval| drop(tell.send(interval))).map_err(io::Error::other)
     });
     work(&network, &members);
@@ -57,7 +58,7 @@ fn counted(settings: &Settings, work: impl FnOnce(&Network, &[Member])) -> (Vec<
     (intervals.into_iter().flat_map(|interval| interval.counts).collect(), last)
 }
 
-/// The size of the next datagram. A signal is no failure: this process has a handler for one, see
+/// Returns the size of the next datagram. Retries after a signal, because this process installs a handler in
 /// `signals_do_not_disturb_a_capture`.
 fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> usize {
     loop {
@@ -107,8 +108,9 @@ fn only_ports() -> Settings {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn a_flow_over_ipv4_is_counted_exactly_fragmented_or_not() {
-    // Up to 1472 bytes fit one packet of 1500; each fragment carries 1480 bytes behind a header of 20.
+    // Up to 1472 bytes fit in one packet of 1500; each fragment carries 1480 bytes after a 20-byte header.
     for (size, packets, headers) in
         [(1, 1, 28), (1472, 1, 28), (1473, 2, 48), (8000, 6, 128), (65_000, 44, 888)]
     {
@@ -126,9 +128,10 @@ fn a_flow_over_ipv4_is_counted_exactly_fragmented_or_not() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn a_flow_over_ipv6_is_counted_exactly_fragmented_or_not() {
-    // Up to 1452 bytes fit one packet of 1500. Each fragment carries 1448 bytes, of which the first has 8 of UDP, behind
-    // headers of 40 and 8.
+    // Up to 1452 bytes fit in one packet of 1500. Each fragment carries 1448 bytes (in the first, 8 are the
+    // UDP header) after headers of 40 and 8 bytes.
     for (size, packets, headers) in
         [(1, 1, 48), (1452, 1, 48), (1453, 2, 104), (8000, 6, 296), (65_000, 45, 2168)]
     {
@@ -143,7 +146,8 @@ fn a_flow_over_ipv6_is_counted_exactly_fragmented_or_not() {
     }
 }
 
-/// An IPv4 packet from 10.9.9.9: `words` of options, what the header says its length and fragment are, and its ports.
+/// Builds an IPv4 packet from 10.9.9.9 with `options` words of options and the given length, fragment field
+/// and ports.
 fn ipv4(options: u8, length: u16, (id, fragment): (u16, u16), protocol: u8, ports: [u16; 2]) -> Vec<u8> {
     let mut packet = vec![0x45 + options, 0];
     for word in [length, id, fragment] {
@@ -156,7 +160,7 @@ fn ipv4(options: u8, length: u16, (id, fragment): (u16, u16), protocol: u8, port
     packet
 }
 
-/// An IPv6 packet: extensions, and ports behind them, filled up to `payload` bytes behind the header.
+/// Builds an IPv6 packet with `extensions` followed by `ports`, padded to `payload` bytes after the header.
 fn ipv6(next: u8, extensions: &[u8], payload: u16, ports: [u16; 2]) -> Vec<u8> {
     let mut packet = vec![0x60, 0, 0, 0];
     packet.extend(payload.to_be_bytes());
@@ -179,7 +183,7 @@ fn send_raw(network: &Network, packets: &[([u8; 2], Vec<u8>)]) {
         };
         for (ethertype, packet) in packets {
             let mut frame = [&[2, 0, 0, 0, 0, 9][..], &own, ethertype, packet].concat();
-            // The least that Ethernet carries: what is padded must not be counted.
+            // Pad to the minimum Ethernet frame size; the padding must not be counted.
             frame.resize(frame.len().max(60), 0);
             sender.send_to(&frame, None).unwrap()?;
         }
@@ -188,7 +192,8 @@ fn send_raw(network: &Network, packets: &[([u8; 2], Vec<u8>)]) {
 }
 
 #[test]
-fn crafted_packets_count_with_what_their_headers_say() {
+#[ignore = "needs root and iproute2"]
+fn crafted_packets_are_counted_by_their_headers() {
     const V4: [u8; 2] = [0x08, 0x00];
     const V6: [u8; 2] = [0x86, 0xdd];
     const ARP: [u8; 2] = [0x08, 0x06];
@@ -197,20 +202,20 @@ fn crafted_packets_count_with_what_their_headers_say() {
     let long_option = [&[17, 24][..], &[0; 198]].concat();
     let packets = [
         (V4, ipv4(0, 29, (1, 0), 17, [40_000, 8080])),
-        // Options to the full, and the port where it comes from.
+        // Maximum options, and a match on the source port.
         (V4, ipv4(10, 100, (2, 0), 6, [5000, 40_000])),
-        // Two datagrams, whose fragments alternate.
+        // Two datagrams with interleaved fragments.
         (V4, ipv4(0, 1500, (3, 0x2000), 17, [40_000, 8080])),
         (V4, ipv4(0, 1500, (4, 0x2000), 17, [40_000, 5000])),
         (V4, ipv4(0, 60, (3, 185), 17, [5000, 5000])),
         (V4, ipv4(0, 70, (4, 185), 17, [8080, 8080])),
-        // Hop by hop and destination options of 8 bytes each.
+        // Hop-by-hop and destination options of 8 bytes each.
         (V6, ipv6(0, &[60, 0, 1, 4, 0, 0, 0, 0, 17, 0, 1, 4, 0, 0, 0, 0], 24, [40_000, 5000])),
         (V6, ipv6(44, &first_of(7), 1000, [40_000, 8080])),
         (V6, ipv6(44, &first_of(8), 900, [40_000, 5000])),
         (V6, ipv6(44, &last_of(7), 100, [5000, 5000])),
         (V6, ipv6(44, &last_of(8), 200, [8080, 8080])),
-        // Its ports are behind what is read of it.
+        // The ports lie beyond the captured part of this packet.
         (V6, ipv6(0, &long_option, 208, [40_000, 8080])),
         (ARP, vec![0; 46]),
     ];
@@ -219,7 +224,8 @@ fn crafted_packets_count_with_what_their_headers_say() {
     let (learning, replication) = ((5, 29 + 1500 + 60 + 1040 + 140), (6, 100 + 1500 + 70 + 64 + 940 + 240));
     assert_eq!((of(&counts, 8080), of(&counts, 5000)), (learning, replication));
     let all = sum(&counts, Direction::Egress, |_| true);
-    // The interface counts the padding of the first packet, to 46 bytes.
+    // The interface's counter is 17 bytes higher than the capture's, because it includes the padding that
+    // extends the first packet to 46 bytes.
     assert_eq!((all.0, all.1 + 17), (last.interface.sent_packets, last.interface.sent_bytes));
     assert!(all.1 >= learning.1 + replication.1 + 248 + 46, "the two of no port are in {counts:?}");
 
@@ -228,10 +234,10 @@ fn crafted_packets_count_with_what_their_headers_say() {
     assert!(counts.iter().all(|count| count.port != 0), "{counts:?}");
 }
 
-/// The far end of a new tunnel, whose near end is the interface `tun0` with the address 10.8.0.1.
+/// Creates the tunnel interface `tun0` with the address 10.8.0.1 and returns its far end.
 fn tunnel() -> io::Result<File> {
     let far = File::options().read(true).write(true).open("/dev/net/tun")?;
-    // SAFETY: all zeroes is a valid ifreq, whose name ends with a zero below.
+    // SAFETY: all zeroes is a valid ifreq, and the name written below stays NUL-terminated.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(*b"tun0") {
         *to = from as libc::c_char;
@@ -241,7 +247,7 @@ fn tunnel() -> io::Result<File> {
     if unsafe { libc::ioctl(far.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    // IPv6, which would send something by itself, wants packets of 1280 bytes.
+    // An MTU below 1280 disables IPv6, which would send packets of its own.
     for words in ["link set tun0 mtu 1200 up", "address add 10.8.0.1/24 dev tun0 label tun0:1"] {
         assert!(Command::new("ip").args(words.split(' ')).status()?.success(), "{words}");
     }
@@ -249,12 +255,13 @@ fn tunnel() -> io::Result<File> {
 }
 
 #[test]
-fn packets_of_a_tunnel_are_counted_which_has_no_ethernet_header() {
+#[ignore = "needs root and iproute2"]
+fn tunnel_packets_without_an_ethernet_header_are_counted() {
     let (network, _) = pair();
     for others in [true, false] {
         let (counts, interface) = inside(&network, 1, || {
             let mut far = tunnel()?;
-            // By its address, which has a label.
+            // Find the interface by its address, which has a label.
             let has = |interface: &NetworkInterface| {
                 interface.ips.iter().any(|ip| ip.ip().to_string() == "10.8.0.1")
             };
@@ -264,7 +271,7 @@ fn packets_of_a_tunnel_are_counted_which_has_no_ethernet_header() {
             let near = UdpSocket::bind(("10.8.0.1", 40_000))?;
             for _ in 0..20 {
                 near.send_to(&[7; 72], ("10.8.0.2", 8080))?;
-                // The interface counts what was taken out of the tunnel.
+                // The interface counts a packet only once it is read from the tunnel.
                 assert_eq!(far.read(&mut [0; 1500])?, 100);
             }
             far.write_all(&ipv4(0, 60, (1, 0), 17, [8080, 40_000]))?;
@@ -286,6 +293,7 @@ fn packets_of_a_tunnel_are_counted_which_has_no_ethernet_header() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn tcp_on_a_port_is_counted_too() {
     let (counts, last) = counted(&everything(), |network, members| {
         let listener = inside(network, 2, || TcpListener::bind((members[1].ip, 5000)));
@@ -300,11 +308,12 @@ fn tcp_on_a_port_is_counted_too() {
         (packets + others.0, bytes + others.1),
         (last.interface.sent_packets, last.interface.sent_bytes)
     );
-    // 40 to 60 bytes of headers each, at most 1500 with them.
+    // Each packet has 40 to 60 bytes of headers and at most 1500 bytes in total.
     assert!(bytes >= 100_000 + 40 * packets && packets >= 100_000 / 1460, "{packets} packets, {bytes} B");
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn with_offloads_left_on_a_count_is_marked_inexact() {
     let (network, members) = pair();
     let exact = || {
@@ -316,7 +325,7 @@ fn with_offloads_left_on_a_count_is_marked_inexact() {
     assert!(exact());
     inside(&network, 1, || offload::switch(NODE_INTERFACE, true));
     assert!(!exact());
-    // The rows of the tool, too.
+    // The rows that `harness capture` writes must be marked, too.
     let dir = tempfile::tempdir().unwrap();
     let receiver = inside(&network, 2, || UdpSocket::bind((members[1].ip, 8080)));
     let sender = inside(&network, 1, || UdpSocket::bind((members[0].ip, 40_000)));
@@ -338,7 +347,7 @@ fn with_offloads_left_on_a_count_is_marked_inexact() {
     assert!(said.contains("ethtool -K eth0 tso off gso off gro off"), "{said}");
 }
 
-/// SIGINT.
+/// Sends SIGINT.
 fn interrupt(pid: u32) {
     let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
@@ -347,6 +356,7 @@ fn interrupt(pid: u32) {
 extern "C" fn nothing(_signal: libc::c_int) {}
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn signals_do_not_disturb_a_capture() {
     // SAFETY: the handler does nothing, so it may run at any moment; the action is all zeroes otherwise, which is valid and
     // means that system calls are not restarted.
@@ -385,6 +395,7 @@ fn signals_do_not_disturb_a_capture() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn a_capture_that_is_too_slow_reports_what_it_dropped() {
     let (network, members) = pair();
     let _receiver = inside(&network, 2, || UdpSocket::bind((members[1].ip, 8080)));
@@ -403,6 +414,7 @@ fn a_capture_that_is_too_slow_reports_what_it_dropped() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn an_interface_that_vanishes_ends_the_capture_with_a_reason() {
     let (network, _) = pair();
     let (tell, told) = mpsc::channel();
@@ -421,13 +433,15 @@ fn an_interface_that_vanishes_ends_the_capture_with_a_reason() {
 }
 
 #[test]
-fn offloads_of_a_node_s_interface_are_off() {
+#[ignore = "needs root and iproute2"]
+fn offloads_are_off_on_node_interfaces() {
     let (network, _) = pair();
     let state = inside(&network, 1, || offload::state(NODE_INTERFACE));
     assert!(state.iter().all(|(_, on)| !on), "{state:?}");
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn harness_capture_counts_each_packet_of_loopback_once() {
     need_root();
     let dir = tempfile::tempdir().unwrap();
@@ -437,7 +451,7 @@ fn harness_capture_counts_each_packet_of_loopback_once() {
     command.args(["capture", "--interface", "lo", "--port", &port, "--csv", "x.csv", "--quiet"]);
     command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
     let child = command.spawn().unwrap();
-    // The file is made once the capture reads, and the handler of the signal is there when it has a header.
+    // The file exists once the capture is running, and has a header once the signal handler is installed.
     let csv = dir.path().join("x.csv");
     let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
     await_some("the capture", || csv.exists().then_some(()));

@@ -1,4 +1,4 @@
-//! The command line as a user meets it: help, bad input, exit codes, data commands. Nothing here trains.
+//! Tests the command line: help, bad input, exit codes and data commands. No test here trains a model.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 
 use crate::network;
 
-/// What a command said, and how it ended.
+/// The output and exit code of a command.
 pub(crate) struct Said {
     pub(crate) code: i32,
     pub(crate) out: String,
@@ -25,7 +25,7 @@ pub(crate) fn harness(dir: &Path, words: &[&str]) -> Said {
     Said { code: status.code().unwrap_or(-1), out: text(stdout), err: text(stderr) }
 }
 
-/// Runs in an empty folder and checks that it stays empty.
+/// Runs a command that must be rejected, in an empty folder, and checks that the folder stays empty.
 fn refused(words: &[&str]) -> String {
     let dir = tempfile::tempdir().unwrap();
     let said = harness(dir.path(), words);
@@ -35,20 +35,20 @@ fn refused(words: &[&str]) -> String {
     said.err
 }
 
-/// As [`refused`], for errors of our own: one line.
-fn refused_in_a_line(words: &[&str]) -> String {
+/// Like [`refused`], for the program's own errors, which must be one line.
+pub(crate) fn refused_in_a_line(words: &[&str]) -> String {
     let error = refused(words);
     assert_eq!(error.lines().count(), 1, "{error}");
     error
 }
 
 #[test]
-fn contradictions_name_option_value_and_remedy() {
+fn usage_errors_name_option_value_and_remedy() {
     for (options, expected) in [
         ("--nodes 0", "error: --nodes 0: an aggregator needs at least one worker; use 2 or more"),
         ("--nodes 1", "error: --nodes 1: an aggregator needs at least one worker; use 2 or more"),
         ("--nodes 52", "error: --nodes 52: 52 nodes with 1000 examples (--examples-per-node) need 52000"),
-        ("--nodes 500", "error: --nodes 500: more than a /24 of addresses has; use at most 244"),
+        ("--nodes 500", "error: --nodes 500: too many for a /24 network; use at most 244"),
         ("--rounds 0", "error: --rounds 0:"),
         ("--local-epochs 0", "error: --local-epochs 0:"),
         ("--batch-size 0", "error: --batch-size 0:"),
@@ -71,11 +71,14 @@ fn contradictions_name_option_value_and_remedy() {
         ("--min-fit-clients 0", "error: --min-fit-clients 0:"),
         ("--round-deadline 0", "error: --round-deadline 0s:"),
         (
-            "--window 2000-1000ms",
-            "error: --window 2000ms-1000ms: the low end must be greater than 0 and below",
+            "--election-timeout 2000-1000ms",
+            "error: --election-timeout 2000ms-1000ms: the low end must be greater than 0 and below",
         ),
-        ("--window 0-1000ms", "error: --window 0ms-1000ms: the low end"),
-        ("--heartbeat 500ms", "error: --heartbeat 500ms: not below half of the low end of --window"),
+        ("--election-timeout 0-1000ms", "error: --election-timeout 0ms-1000ms: the low end"),
+        (
+            "--heartbeat 500ms",
+            "error: --heartbeat 500ms: not below half of the low end of --election-timeout",
+        ),
         ("--heartbeat 0", "error: --heartbeat 0ms: below 1ms"),
         ("--network 127.0.0.5", "error: --network 127.0.0.5: not the first address of a /24"),
         ("--network 10.0.0.0", "error: --network 10.0.0.11: not a loopback network"),
@@ -85,11 +88,14 @@ fn contradictions_name_option_value_and_remedy() {
         ),
         (
             "--link wlan",
-            "error: --link wlan: no link profile has this name; use lan, wifi-pi3, a .toml file or KEY=VALUE,...",
+            "error: --link wlan: no such profile or file; use lan, wifi-pi3, cellular, a trace, a .toml file or KEY=VALUE,...",
         ),
         ("--link /nowhere/x.toml", "error: --link /nowhere/x.toml: cannot be read"),
-        ("--link lan", "error: --link with a rate: its rate of 1000 Mbit/s needs an interface for each node"),
-        ("--learning-port 5000", "error: --learning-port 5000: also the --replication-port"),
+        (
+            "--link lan",
+            "error: --link with a rate: its rate of 1000 Mbit/s needs a separate virtual interface",
+        ),
+        ("--learning-port 5000", "error: --learning-port 5000: same as --replication-port"),
         ("--learning-port 0", "error: --learning-port 0:"),
         ("--engine torch", "error: --engine torch: not in this binary; build with --features torch"),
         ("--data nowhere", "nowhere"),
@@ -104,13 +110,13 @@ fn contradictions_name_option_value_and_remedy() {
         ),
         (
             "--voters 3",
-            "error: --voters 3: not for --backend raft: it does not choose who votes; leave it out, or use",
+            "error: --voters 3: not supported by --backend raft: it does not select voters; leave it out, or use",
         ),
-        ("--backend raft-subset --voters 0", "error: --voters 0: nobody would vote; use 1 to 10"),
+        ("--backend raft-subset --voters 0", "error: --voters 0: no node would vote; use 1 to 10"),
         ("--backend raft-subset --voters 11", "error: --voters 11: there are only 10 nodes; use 1 to 10"),
         (
             "--backend raft-subset --voter-grace 0",
-            "error: --voter-grace 0ms: a voter would be replaced for one late",
+            "error: --voter-grace 0ms: one late heartbeat would get a voter replaced",
         ),
         (
             "--backend raft-subset --suitability 11:cpu=1",
@@ -120,14 +126,14 @@ fn contradictions_name_option_value_and_remedy() {
             "--backend gossip --payload inline",
             "error: --payload inline: gossip does not carry checkpoints in its own",
         ),
-        ("--backend gossip --holders 11", "error: --holders 11: there are only 10 nodes; use 1 to 10"),
+        ("--backend gossip --replicas 11", "error: --replicas 11: there are only 10 nodes; use 1 to 10"),
         (
             "--policy rotate:0",
-            "error: --policy rotate:0: nobody would lead for a whole round; use for example",
+            "error: --policy rotate:0: no aggregator would lead for a whole round; use for example",
         ),
         (
             "--backend none --policy rotate:2",
-            "--policy rotate:2000ms: not for --backend none: nobody takes over",
+            "--policy rotate:2000ms: not supported by --backend none: it has no failover",
         ),
         (
             "--backend none --durability disk",
@@ -135,14 +141,17 @@ fn contradictions_name_option_value_and_remedy() {
         ),
         (
             "--backend local --durability memory",
-            "error: --durability memory: at level 1 the aggregator goes on from",
+            "error: --durability memory: this backend (level 1) resumes from",
         ),
-        ("--backend local --stateless", "error: --stateless: not for --backend local: it elects nobody;"),
+        (
+            "--backend local --stateless",
+            "error: --stateless: not supported by --backend local: it has no elections;",
+        ),
         (
             "--stateless --profile workers",
-            "error: --stateless with --profile workers: nothing is written at level 2",
+            "error: --stateless with --profile workers: a stateless job (level 2) writes no checkpoints",
         ),
-        ("--backend none --member join@round:1", "error: --member join@round:1: nobody joins or leaves with"),
+        ("--backend none --member join@round:1", "error: --member join@round:1: --backend none has a fixed"),
         (
             "--member leave@node:11,round:1",
             "error: --member leave@node:11,round:1: there is no node 11; nodes are",
@@ -150,7 +159,7 @@ fn contradictions_name_option_value_and_remedy() {
         ("--member leave@worker,round:6", "error: --member leave@worker,round:6: the run has 5 rounds"),
         (
             "--nodes 3 --min-fit-clients 2 --member leave@worker,round:1",
-            "error: --member leave@worker,round:1: it leaves 2 nodes, 1 of them workers; have fewer leave",
+            "error: --member leave@worker,round:1: it leaves 2 nodes, 1 of them workers; remove fewer nodes",
         ),
         (
             "--nodes 244 --examples-per-node 9 --test-examples-per-node 9 --member join@round:1",
@@ -168,13 +177,13 @@ fn contradictions_name_option_value_and_remedy() {
 }
 
 #[test]
-fn values_that_cannot_be_read_name_the_option_and_the_right_form() {
+fn parse_errors_name_the_option_and_the_valid_form() {
     for (options, expected) in [
         ("--nodes ten", "invalid value 'ten' for '--nodes <N>'"),
         ("--batch-size 99999999999", "for '--batch-size <N>'"),
         (
-            "--window 1000",
-            "for '--window <LO-HI>': not a window; write LO-HI with a unit, for example 1000-2000ms",
+            "--election-timeout 1000",
+            "for '--election-timeout <LO-HI>': not a range; write LO-HI with a unit, for example 1000-2000ms",
         ),
         ("--round-deadline soon", "not a duration; write for example 90s"),
         ("--partition zipf:1", "use iid or dirichlet:ALPHA"),
@@ -183,20 +192,23 @@ fn values_that_cannot_be_read_name_the_option_and_the_right_form() {
         ("--policy best", "use first, latency, suitability or rotate:SECONDS, for example rotate:10"),
         ("--policy rotate:soon", "not a duration"),
         ("--member join@worker,round:1", "write join@WHEN or leave@WHO,WHEN"),
-        ("--member leave@all,round:1", "nodes leave one by one: use aggregator, worker, random or node:ID"),
-        ("--phi soon", "for '--phi <INTERVALS>': not a number of intervals; use for example 6"),
+        (
+            "--member leave@all,round:1",
+            "nodes must leave one by one; use aggregator, worker, random or node:ID",
+        ),
+        ("--suspicion soon", "for '--suspicion <INTERVALS>': not a number of intervals; use for example 6"),
         ("--suitability 3:disk=1", "unknown resource 'disk'; write NODE:cpu=MB/s,memory=BYTES,"),
         ("--payload wrapped", "[possible values: inline, digest]"),
         ("--profile all", "[possible values: once, paper, prototype, workers]"),
         ("--network localhost", "for '--network <A.B.C.0>'"),
         (
             "--fault explode@worker,round:1",
-            "unknown kind 'explode'; use kill, restart, wipe, power-off, stop, partition, omit-send, omit-receive, loss:P",
+            "unknown kind 'explode'; use kill, restart, wipe, power-off, stop, partition, cut:A-B+C-D, omit-send, omit-receive, loss:P",
         ),
         ("--fault kill@boss,round:1", "use aggregator, worker, random, majority, minority, node:ID or all"),
         (
             "--fault kill@worker,round:0",
-            "use round:N, N from 1, random:N, N from 2, voters-changed, time:T or every:T",
+            "use round:N (N from 1), random:N (N from 2), voters-changed, time:T or every:T",
         ),
         ("--frobnicate", "unexpected argument '--frobnicate'"),
     ] {
@@ -252,17 +264,17 @@ fn help_names_every_option_with_its_default() {
     let dir = tempfile::tempdir().unwrap();
     let help = harness(dir.path(), &["run", "--help"]);
     assert_eq!(help.code, 0);
-    // Lines end where the terminal does.
+    // The help is wrapped to the terminal width.
     let text = help.out.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [
         "--backend <BACKEND>",
         "[default: 10; on",
         "[default: 120s, or",
         "[default: 1000-2000ms, longer above 100 nodes and with a slow --link]",
-        "[default: 100ms, 250ms with gossip; longer above 100 nodes, unless --window is given, and with a slow --link]",
+        "[default: 100ms, 250ms with gossip; longer above 100 nodes, unless --election-timeout is given, and with a slow --link]",
         "[default: 127.0.0.0,",
         "[default: results/run]",
-        "half of the workers, rounded up",
+        "half of the sampled workers, rounded up",
         "--partition <iid|dirichlet:ALPHA>",
         "--aggregator-trains",
         "[default: digest; with the workloads",
@@ -276,10 +288,11 @@ fn help_names_every_option_with_its_default() {
     ] {
         assert!(text.contains(expected), "{expected} in {}", help.out);
     }
-    // What `serve` refuses it does not offer: --policy, --stateless, and backends with which nobody takes over.
+    // The help of `serve` omits the options that `serve` rejects: --policy, --stateless, and backends without
+    // failover.
     let serve = harness(dir.path(), &["serve", "--help"]).out;
     assert!(serve.contains("--backend <BACKEND>"), "{serve}");
-    assert!(!serve.contains("--policy <") && !serve.contains("Level 2 of self-recovery"), "{serve}");
+    assert!(!serve.contains("--policy <") && !serve.contains("self-recovery level 2"), "{serve}");
     assert!(
         serve.contains("- gossip:") && !serve.contains("- none:") && !serve.contains("- local:"),
         "{serve}"
@@ -303,6 +316,28 @@ fn help_names_every_option_with_its_default() {
         assert!(said.out.contains("Usage: harness"), "{}", said.out);
     }
     assert!(harness(dir.path(), &["--version"]).out.starts_with("harness "));
+}
+
+#[test]
+fn short_help_fits_in_45_lines_of_80_columns() {
+    for command in ["run", "simulate", "election", "serve", "leaderboard serve"] {
+        // Also test with 110 columns. At 80 columns clap would wrap a line that is too long and hide the
+        // problem.
+        for columns in ["80", "110"] {
+            let output = Command::new(env!("CARGO_BIN_EXE_harness"))
+                .args(command.split(' '))
+                .arg("-h")
+                .env("COLUMNS", columns)
+                .stdin(Stdio::null())
+                .output()
+                .unwrap();
+            let help = String::from_utf8(output.stdout).unwrap();
+            assert!(help.lines().count() <= 45, "{help}");
+            assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
+            assert!(help.contains("--backend <BACKEND>") && help.contains("Examples:"), "{help}");
+            assert!(help.contains(&format!("`harness {command} --help`")), "{help}");
+        }
+    }
 }
 
 #[test]
@@ -343,21 +378,21 @@ fn synthetic_data_is_written_once_and_is_complete() {
 
 #[test]
 fn a_download_that_fails_leaves_nothing() {
-    let nobody = "http://127.0.0.1:1/archive.tar.gz";
+    let unreachable = "http://127.0.0.1:1/archive.tar.gz";
     let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), &["data", "fetch", "data", "--url", nobody]);
+    let said = harness(dir.path(), &["data", "fetch", "data", "--url", unreachable]);
     assert_eq!(said.code, 1, "{}", said.err);
-    assert!(said.err.contains(&format!("cannot download {nobody}")), "{}", said.err);
+    assert!(said.err.contains(&format!("cannot download {unreachable}")), "{}", said.err);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     assert!(refused_in_a_line(&["data", "fetch", "data", "--url", "ftp://x/y"]).contains("--url ftp://x/y"));
     assert!(
-        refused_in_a_line(&["data", "fetch", "data", "--url", nobody, "--sha256", "12"])
+        refused_in_a_line(&["data", "fetch", "data", "--url", unreachable, "--sha256", "12"])
             .contains("--sha256 12")
     );
 }
 
 #[test]
-fn a_node_without_a_controller_says_hello_and_ends() {
+fn a_node_without_a_controller_sends_hello_and_exits() {
     let dir = tempfile::tempdir().unwrap();
     let said = harness(dir.path(), &["node"]);
     assert_eq!(said.code, 0, "{}", said.err);
@@ -365,11 +400,13 @@ fn a_node_without_a_controller_says_hello_and_ends() {
 }
 
 #[test]
-fn a_capture_that_cannot_be_is_refused() {
+fn an_impossible_capture_is_refused() {
     let capture = |options: &[&'static str]| refused(&[&["capture"], options].concat());
     let error = capture(&["--interface", "nothere0", "--port", "8080"]);
     assert!(
-        error.starts_with("error: --interface nothere0: there is no interface nothere0; there are: "),
+        error.starts_with(
+            "error: --interface nothere0: there is no interface nothere0; available interfaces: "
+        ),
         "{error}"
     );
     assert!(error.contains("lo") && error.lines().count() == 1, "{error}");

@@ -1,4 +1,4 @@
-//! Nodes and whole runs that end and are started again, from what is on disk.
+//! Tests restarts of single nodes and of whole runs from their on-disk stores.
 
 use std::path::Path;
 
@@ -13,13 +13,13 @@ fn on_disk<'a>(options: &[&'a str]) -> Vec<&'a str> {
     small(&[&DISK[..], options].concat())
 }
 
-/// Lives of each node, as nodes.csv has them.
+/// Returns the incarnations of each node from nodes.csv.
 fn lives(run: &Run) -> Vec<(u64, u64)> {
     let rows = run.rows("nodes.csv");
     rows.iter().map(|row| (row["node"].parse().unwrap(), row["life"].parse().unwrap())).collect()
 }
 
-fn assert_went_on(run: &Run, rounds: u64) -> Value {
+fn assert_resumed(run: &Run, rounds: u64) -> Value {
     run.assert_completed(rounds);
     run.assert_nothing_trained_twice();
     run.assert_restored_the_newest();
@@ -34,7 +34,7 @@ fn an_aggregator_that_is_restarted_comes_back_as_the_same_node() {
     for payload in ["inline", "digest"] {
         let fault = "restart@aggregator,round:3";
         let run = run(&on_disk(&["--rounds", "40", "--payload", payload, "--fault", fault]));
-        let summary = assert_went_on(&run, 40);
+        let summary = assert_resumed(&run, 40);
         assert_eq!(
             (&summary["faults_injected"], &summary["take_overs"]),
             (&1.into(), &1.into()),
@@ -52,7 +52,7 @@ fn all_nodes_are_restarted_in_the_middle_of_the_job_and_nothing_acknowledged_is_
     for payload in ["inline", "digest"] {
         let faults = ["--fault", "restart@all,round:4,after:500ms", "--fault", "restart@all,round:7"];
         let run = run(&on_disk(&[&["--rounds", "9", "--payload", payload], &faults[..]].concat()));
-        assert_went_on(&run, 9);
+        assert_resumed(&run, 9);
         assert_eq!(lives(&run).iter().filter(|(_, life)| *life == 3).count(), 5);
     }
 }
@@ -62,19 +62,19 @@ fn a_wiped_follower_is_refilled_under_the_same_id() {
     let options =
         "--nodes 5 --rounds 15 --engine none --fit-time 200ms --fault wipe@worker,round:3,after:200ms";
     let run = run(&options.split(' ').collect::<Vec<_>>());
-    assert_went_on(&run, 15);
+    assert_resumed(&run, 15);
     let wiped = run.events("fault_injected")[0]["target"].as_u64().unwrap();
     assert!(lives(&run).contains(&(wiped, 2)), "{}", run.text());
 }
 
 #[test]
-fn without_a_disk_nobody_is_restarted_whom_nobody_can_take_in() {
+fn a_restart_without_a_disk_is_refused_if_the_node_cannot_rejoin() {
     for (options, expected) in [
         (
             ["--backend", "none", "--fault", "restart@worker,round:1"],
-            "must not come back under its id, and none takes",
+            "must rejoin under a new id, but none accepts",
         ),
-        (["--backend", "raft", "--fault", "restart@all,round:1"], "a majority that lost its memory is gone"),
+        (["--backend", "raft", "--fault", "restart@all,round:1"], "leaves no cluster to rejoin"),
     ] {
         let refused = run(&options);
         assert_eq!(refused.code(), 2, "{}", refused.text());
@@ -84,7 +84,7 @@ fn without_a_disk_nobody_is_restarted_whom_nobody_can_take_in() {
 }
 
 #[test]
-fn a_store_of_another_cluster_is_refused_by_its_node_and_one_in_use_by_the_controller() {
+fn a_node_refuses_a_foreign_store_and_the_controller_a_store_in_use() {
     let first = run(&on_disk(&["--rounds", "1", "--store", "first"]));
     first.assert_completed(1);
     let second = start_in(
@@ -102,7 +102,7 @@ fn a_store_of_another_cluster_is_refused_by_its_node_and_one_in_use_by_the_contr
     let text = mixed.text();
     let message = text.lines().find(|line| line.starts_with("error: ")).unwrap_or_default();
     assert!(
-        message.contains("node 3 ended while starting")
+        message.contains("node 3 exited during startup")
             && message.contains("second/node-3.redb belongs to node 3 of"),
         "{text}"
     );
@@ -129,10 +129,10 @@ fn a_store_of_another_cluster_is_refused_by_its_node_and_one_in_use_by_the_contr
     folder.lock().unwrap();
     let in_use = start_in(versioned.dir, &on_disk(&with)).wait();
     assert_eq!(in_use.code(), 2, "{}", in_use.text());
-    assert!(in_use.text().contains("--store first: a run that has not ended uses it"), "{}", in_use.text());
+    assert!(in_use.text().contains("--store first: it is in use by another run"), "{}", in_use.text());
 }
 
-/// The newest acknowledged round in a results folder.
+/// Returns the newest acknowledged round in a results folder.
 fn acknowledged(results: &Path) -> u64 {
     let puts = events_in(results, "checkpoint_put");
     puts.iter().filter_map(|put| put["id"]["round"].as_u64()).max().unwrap()
@@ -156,7 +156,7 @@ fn a_run_that_was_stopped_or_whose_controller_was_killed_is_resumed() {
         assert_eq!(says_how, signal == Signal::INT, "{}", stopped.text());
         let before = acknowledged(&old);
         let mut resumed = None;
-        // Nodes of a killed controller may need a moment to let go of their ports.
+        // The nodes of a killed controller may need a moment to release their ports.
         let mut dir = Some(stopped.dir);
         for _ in 0..100 {
             let again = start_in(dir.take().unwrap(), &["--resume", old.to_str().unwrap()]).wait();
@@ -192,7 +192,7 @@ fn a_run_that_was_stopped_or_whose_controller_was_killed_is_resumed() {
 }
 
 #[test]
-fn what_cannot_be_resumed_is_refused() {
+fn an_impossible_resume_is_refused() {
     let mut running = start(&on_disk(&["--rounds", "100000"]));
     await_rounds(&mut running, 1);
     let dir = tempfile::tempdir().unwrap();
@@ -200,7 +200,7 @@ fn what_cannot_be_resumed_is_refused() {
     let old = old.to_str().unwrap();
     let in_use = start_in(dir, &["--resume", old]).wait();
     assert_eq!(in_use.code(), 2, "{}", in_use.text());
-    assert!(in_use.text().contains("a run that has not ended uses it"), "{}", in_use.text());
+    assert!(in_use.text().contains("it is in use by another run"), "{}", in_use.text());
     running.signal(Signal::INT);
     let stopped = running.wait();
     let refused = |dir, options: &[&str], expected: &str| {
@@ -209,11 +209,8 @@ fn what_cannot_be_resumed_is_refused() {
         assert!(refused.text().contains(expected), "{}", refused.text());
         refused.dir
     };
-    let dir = refused(
-        in_use.dir,
-        &["--resume", old, "--rounds", "7"],
-        "--rounds 7: the run that is continued has 100000",
-    );
+    let dir =
+        refused(in_use.dir, &["--resume", old, "--rounds", "7"], "--rounds 7: the resumed run has 100000");
     let dir = refused(dir, &["--resume", "nowhere"], "--resume nowhere: not a results folder");
     let manifest = std::path::Path::new(old).join("manifest.json");
     let text = std::fs::read_to_string(&manifest).unwrap();
@@ -238,7 +235,7 @@ fn what_cannot_be_resumed_is_refused() {
     refused(in_memory.dir, &["--resume", results.to_str().unwrap()], "in memory only");
 }
 
-/// The output of `harness recover`, run in `dir`.
+/// Runs `harness recover` in `dir` and returns its exit code and output.
 fn recover(dir: &Path, options: &[&str]) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_harness"));
     let output = command.arg("recover").args(options).current_dir(dir).output().unwrap();
@@ -247,12 +244,12 @@ fn recover(dir: &Path, options: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn a_new_cluster_goes_on_from_one_survivor() {
+fn a_new_cluster_resumes_from_one_survivor() {
     let mut running = start(&on_disk(&["--rounds", "30"]));
     await_rounds(&mut running, 3);
     let (code, text) = recover(Path::new("."), &["--from", running.results().to_str().unwrap()]);
     assert_eq!(code, 2, "{text}");
-    assert!(text.contains("of its cluster run, and a majority is there (5 of 5)"), "{text}");
+    assert!(text.contains("), and a majority is available (5 of 5)"), "{text}");
     running.signal(Signal::INT);
     let stopped = running.wait();
     let old = newest_results(stopped.dir.path()).unwrap();
@@ -266,13 +263,10 @@ fn a_new_cluster_goes_on_from_one_survivor() {
     let from = ["--from", old.to_str().unwrap()];
     let (code, text) = recover(dir, &from);
     assert_eq!(code, 0, "{text}");
-    assert!(
-        text.contains("node 1: missing") && text.contains("lost is what was acknowledged after that"),
-        "{text}"
-    );
+    assert!(text.contains("node 1: missing") && text.contains("writes acknowledged later"), "{text}");
     assert!(!dir.join("new").exists());
     let told = text;
-    // From the folder it was the store that has seen most; a survivor can be named, too.
+    // Given a folder, recovery picks the most up-to-date store; a specific store can also be named.
     let survivor = old.join("store/node-5.redb");
     let (code, text) = recover(dir, &["--from", survivor.to_str().unwrap()]);
     assert_eq!(code, 0, "{text}");
@@ -299,7 +293,7 @@ fn a_new_cluster_goes_on_from_one_survivor() {
     assert_eq!(resumed.summary()["checkpoint"]["holders"].as_array().unwrap().len(), 5);
 }
 
-/// The output of `harness export` for what is in `from`.
+/// Runs `harness export` on `from` and returns its exit code and output.
 fn export(from: &Path, file: &Path) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_harness"));
     let output = command.arg("export").args([from, file]).output().unwrap();
@@ -308,7 +302,7 @@ fn export(from: &Path, file: &Path) -> (i32, String) {
 }
 
 #[test]
-fn a_model_is_exported_and_another_job_begins_with_it() {
+fn an_exported_model_initializes_another_job() {
     let folder = tempfile::tempdir().unwrap();
     let (npz, safetensors) = (folder.path().join("model.npz"), folder.path().join("model.safetensors"));
     let trained = run(&on_disk(&["--rounds", "1"]));
@@ -319,7 +313,7 @@ fn a_model_is_exported_and_another_job_begins_with_it() {
     let (code, text) = export(&results, &npz);
     assert!(code == 2 && text.contains("exists"), "{text}");
 
-    // So small a step changes nothing.
+    // This learning rate is too small to change the model.
     let initial = ["--initial", npz.to_str().unwrap()];
     let same = run(&on_disk(&[&initial[..], &["--rounds", "1", "--lr", "1e-30"]].concat()));
     same.assert_completed(1);
@@ -328,7 +322,7 @@ fn a_model_is_exported_and_another_job_begins_with_it() {
     let distance = before.iter().zip(&after).map(|(one, other)| (one - other).abs()).fold(0.0, f32::max);
     assert!(distance < 1e-6, "{distance}");
 
-    // Whose profile writes one array after the other.
+    // This profile writes each array separately.
     let in_parts = run(&on_disk(&["--rounds", "1", "--profile", "prototype"]));
     in_parts.assert_completed(1);
     let npz = folder.path().join("parts.npz");
@@ -336,7 +330,7 @@ fn a_model_is_exported_and_another_job_begins_with_it() {
     assert!(code == 0 && text.contains("10 arrays, 248.0 kB"), "{text}");
     assert_eq!(workloads::tensors::read_model(&npz).unwrap().len(), 62_006);
 
-    // A run in memory leaves its model in its results.
+    // A run with in-memory stores saves its model in its results folder.
     let in_memory = run(&["--nodes", "3", "--rounds", "1"]);
     in_memory.assert_completed(1);
     let results = newest_results(in_memory.dir.path()).unwrap();
@@ -348,7 +342,7 @@ fn a_model_is_exported_and_another_job_begins_with_it() {
 
     let refused = run(&["--initial", "Cargo.toml"]);
     assert!(
-        refused.code() == 2 && refused.text().contains("Cargo.toml: the name ends in"),
+        refused.code() == 2 && refused.text().contains("Cargo.toml: the file name must end in"),
         "{}",
         refused.text()
     );

@@ -1,4 +1,4 @@
-//! Repeated elections on the built binary: real processes, killed and brought back.
+//! Tests repeated elections with real processes that are killed and restarted.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use serde_json::Value;
 
 use crate::network;
 
-/// Timers that a busy machine keeps: nobody is suspected who is well.
-const CALM: [&str; 4] = ["--window", "1500-3000ms", "--heartbeat", "150ms"];
+/// Timers that are long enough to avoid false suspicions on a busy machine.
+const CALM: [&str; 4] = ["--election-timeout", "1500-3000ms", "--heartbeat", "150ms"];
 const CALM_LOW_NS: u64 = 1_500_000_000;
 const CALM_HIGH_NS: u64 = 3_000_000_000;
 const CALM_HEARTBEAT_NS: u64 = 150_000_000;
-/// A window that no test waits for.
-const LONG: [&str; 4] = ["--window", "60-120s", "--heartbeat", "150ms"];
+/// An election timeout longer than any test waits.
+const LONG: [&str; 4] = ["--election-timeout", "60-120s", "--heartbeat", "150ms"];
 const LONG_LOW_NS: u64 = 60_000_000_000;
 
 struct Elections {
@@ -61,7 +61,7 @@ impl Elections {
         crate::rows(&self.folder().join("elections.csv"))
     }
 
-    /// Every trial ended with another aggregator that all follow, in the order of its stages.
+    /// Asserts that every trial elected a new aggregator that all nodes follow, with its stages in order.
     fn assert_done(&self, trials: usize) -> Vec<BTreeMap<String, String>> {
         assert_eq!((self.code, &self.summary["outcome"]), (0, &"completed".into()), "{}", self.stderr);
         let rows = self.rows();
@@ -82,7 +82,7 @@ fn number(row: &BTreeMap<String, String>, column: &str) -> u64 {
 }
 
 #[test]
-fn raft_elects_again_and_again_and_every_sample_is_kept() {
+fn raft_elects_repeatedly_and_every_sample_is_kept() {
     let elections = elections(&[&CALM[..], &["--backend", "raft", "--trials", "3"]].concat());
     let rows = elections.assert_done(3);
     for row in &rows {
@@ -130,13 +130,13 @@ fn only_survivors_with_the_longer_log_are_elected() {
 }
 
 #[test]
-fn a_subset_elects() {
+fn raft_subset_elects_a_new_aggregator() {
     let options = ["--backend", "raft-subset", "--nodes", "4", "--trials", "2"];
     elections(&[&CALM[..], &options].concat()).assert_done(2);
 }
 
 #[test]
-fn gossip_elects() {
+fn gossip_elects_a_new_aggregator() {
     for fault in ["kill", "stop"] {
         elections(&[&CALM[..], &["--backend", "gossip", "--trials", "2", "--fault", fault]].concat())
             .assert_done(2);
@@ -144,13 +144,13 @@ fn gossip_elects() {
 }
 
 #[test]
-fn backups_succeed() {
+fn a_backup_becomes_the_new_aggregator() {
     elections(&[&CALM[..], &["--backend", "backup", "--nodes", "3", "--trials", "2"]].concat())
         .assert_done(2);
 }
 
 #[test]
-fn the_end_of_a_lifeline_replaces_the_window() {
+fn a_closed_liveness_connection_skips_the_election_timeout() {
     for backend in ["raft", "backup"] {
         let options = ["--backend", backend, "--nodes", "3", "--trials", "2", "--fast-failover"];
         let elections = elections(&[&LONG[..], &options].concat());
@@ -162,7 +162,7 @@ fn the_end_of_a_lifeline_replaces_the_window() {
 }
 
 #[test]
-fn a_stopped_aggregator_takes_the_window_whatever_lifelines_there_are() {
+fn a_stopped_aggregator_needs_the_election_timeout_even_with_fast_failover() {
     let options = ["--backend", "raft", "--trials", "2", "--fast-failover", "--fault", "stop"];
     let elections = elections(&[&CALM[..], &options].concat());
     for row in elections.assert_done(2) {
@@ -173,7 +173,7 @@ fn a_stopped_aggregator_takes_the_window_whatever_lifelines_there_are() {
 }
 
 #[test]
-fn an_interrupted_election_keeps_what_it_has_and_leaves_nothing_behind() {
+fn an_interrupted_election_keeps_partial_results_and_leaves_nothing_behind() {
     const TIMEOUT: Duration = Duration::from_secs(90);
     let dir = tempfile::tempdir().unwrap();
     let options = [&CALM[..], &["--backend", "raft", "--trials", "100000"]].concat();

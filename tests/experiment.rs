@@ -1,4 +1,4 @@
-//! Experiments on the built binary: a small one from file to folder, killed and resumed, and what is refused.
+//! Tests experiments: a small one end to end, resuming after a kill, and invalid definitions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{network, rows};
 
-/// Two cells, two repetitions; nothing is trained.
+/// A small experiment without training: two combinations of settings, each run twice.
 pub(crate) const SMALL: &str = r#"
     name = "small"
     about = "two stores"
@@ -55,7 +55,7 @@ impl Place {
         self.command(words).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
     }
 
-    /// The experiment's folder; none while there is none.
+    /// Returns the experiment's folder, if it exists yet.
     fn folder(&self) -> Option<PathBuf> {
         let folders: Vec<PathBuf> = fs::read_dir(self.0.path().join("results/small"))
             .ok()?
@@ -65,7 +65,7 @@ impl Place {
         folders.into_iter().next()
     }
 
-    /// Waits until so many trials are over.
+    /// Waits until `count` trials have finished.
     fn await_trials(&self, controller: &mut Child, count: usize) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -89,7 +89,7 @@ fn manifest(dir: &Path) -> Value {
     serde_json::from_slice(&fs::read(dir.join("manifest.json")).unwrap()).unwrap()
 }
 
-/// All four trials are there once, in every table, and belong together.
+/// Asserts that every table has each of the four trials once, and that the tables are consistent.
 fn assert_whole(dir: &Path) {
     let trials = rows(&dir.join("trials.csv"));
     let numbers: Vec<&str> = trials.iter().map(|row| &*row["trial"]).collect();
@@ -150,7 +150,7 @@ fn an_experiment_is_run_from_a_file_to_a_folder() {
     let said = text(&output);
     let report = format!("harness report results/small/{}\n", dir.file_name().unwrap().display());
     assert!(said.contains("Safety (small)\n backend ") && said.contains(&report), "{said}");
-    // There is nothing left to do.
+    // Running a finished experiment again leaves its results unchanged.
     let before = fs::read(dir.join("trials.csv")).unwrap();
     let again = place.output(&["run", dir.to_str().unwrap()]);
     assert!(again.status.success(), "{}", text(&again));
@@ -158,7 +158,7 @@ fn an_experiment_is_run_from_a_file_to_a_folder() {
 }
 
 #[test]
-fn parts_of_several_machines_become_one_folder() {
+fn parts_from_several_machines_are_merged_into_one_folder() {
     let place = Place::new(SMALL);
     let only = |folder: &str| {
         let mut found = fs::read_dir(place.0.path().join(folder).join("small")).unwrap();
@@ -181,8 +181,11 @@ fn parts_of_several_machines_become_one_folder() {
 
     for (words, wrong) in [
         (vec!["merge", &parts[0], &parts[0]], "trial 1 is in"),
-        (vec!["run", "small.toml", "--part", "1/3"], "--part 1/3: a part is made of whole repetitions"),
-        (vec!["run", &parts[0], "--part", "2/2"], "was begun without it"),
+        (
+            vec!["run", "small.toml", "--part", "1/3"],
+            "--part 1/3: each part needs at least one whole repetition",
+        ),
+        (vec!["run", &parts[0], "--part", "2/2"], "was started without it"),
     ] {
         let output = place.output(&words);
         assert_eq!(output.status.code(), Some(2), "{}", text(&output));
@@ -215,7 +218,7 @@ fn an_experiment_whose_controller_is_killed_resumes_without_repeating_or_losing_
 }
 
 #[test]
-fn a_trial_that_fails_is_a_row_and_makes_the_exit_code() {
+fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
     // Two of three nodes die in the first round: there is no majority.
     let faults = "fault = [[\"kill@node:1,round:1\", \"kill@node:2,round:1\"]]";
     let file =
@@ -246,7 +249,7 @@ fn bad_experiments_are_refused_before_anything_starts() {
     refused(
         &SMALL.replace("rounds", "round"),
         &run,
-        &["small.toml: round: no option", "did you mean rounds?"],
+        &["small.toml: round: unknown option", "did you mean rounds?"],
     );
     refused(&SMALL.replace("repetitions", "repetition"), &run, &["did you mean repetitions?"]);
     refused(&SMALL.replace("nodes = 3", "nodes = 300"), &run, &["2 of its cells", "--nodes 300"]);
@@ -288,7 +291,7 @@ fn shipped_experiments_are_listed_and_shown_with_their_commands() {
     let shown = text(&output);
     assert!(shown.contains("2 cells, 4 trials"), "{shown}");
     assert_eq!(shown.matches(": harness run ").count(), 4, "{shown}");
-    // What is shown is a file, too.
+    // The output of `show` is itself a valid experiment file.
     fs::write(place.0.path().join("small.toml"), &output.stdout).unwrap();
     assert_eq!(place.output(&["show", "small.toml"]).stdout, output.stdout);
 }

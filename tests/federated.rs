@@ -1,4 +1,4 @@
-//! Federated jobs on the built binary: real processes, sockets, kills and files.
+//! Tests federated jobs with real processes, sockets, kills and files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,13 +23,13 @@ pub(crate) fn run(options: &[&str]) -> Run {
     start(options).wait()
 }
 
-/// A run under way.
+/// A run in progress.
 pub(crate) struct Running {
     controller: Controller,
     dir: tempfile::TempDir,
 }
 
-/// Ends with a test that failed, and so do its nodes.
+/// Kills the controller, and with it the nodes, when a test fails.
 struct Controller(Option<Child>);
 
 impl Controller {
@@ -51,7 +51,7 @@ pub(crate) fn start(options: &[&str]) -> Running {
     start_in(tempfile::tempdir().unwrap(), &[&["--seed", "7", "--network", &network()], options].concat())
 }
 
-/// A run in `dir`, which may hold what earlier ones left.
+/// Starts a run in `dir`, which may contain files of earlier runs.
 pub(crate) fn start_in(dir: tempfile::TempDir, options: &[&str]) -> Running {
     let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
     command
@@ -72,7 +72,7 @@ impl Running {
         Run { output, dir: self.dir }
     }
 
-    /// Waits for its end, but no longer than this; true if it has ended.
+    /// Waits up to `within` for the run to exit, and returns whether it did.
     pub(crate) fn ends_within(&mut self, within: Duration) -> bool {
         let deadline = Instant::now() + within;
         while self.controller.process().try_wait().unwrap().is_none() {
@@ -84,7 +84,7 @@ impl Running {
         true
     }
 
-    /// Waits until `condition` holds of the events so far.
+    /// Waits until the events so far satisfy `condition`.
     pub(crate) fn await_events(&mut self, what: &str, condition: impl Fn(&[Value]) -> bool) {
         const TIMEOUT: Duration = Duration::from_secs(90);
         let deadline = Instant::now() + TIMEOUT;
@@ -104,7 +104,7 @@ impl Running {
         }
     }
 
-    /// Its results folder, once it has one.
+    /// Returns the run's results folder, which must exist by now.
     pub(crate) fn results(&self) -> PathBuf {
         newest_results(self.dir.path()).unwrap()
     }
@@ -115,18 +115,18 @@ impl Running {
     }
 }
 
-/// Events of one name in a results folder, in the order of the controller's file.
+/// Returns the events called `name` in a results folder, in the order in which the controller wrote them.
 pub(crate) fn events_in(results: &Path, name: &str) -> Vec<Value> {
     let text = std::fs::read_to_string(results.join("events.jsonl")).unwrap();
     let events = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     events.filter(|event| event["event"] == name).collect()
 }
 
-/// The results folder made last below `dir`.
+/// Returns the newest results folder in `dir`.
 pub(crate) fn newest_results(dir: &Path) -> Option<PathBuf> {
     let folders = std::fs::read_dir(dir.join("results/run")).ok()?;
     let folders = folders.map(|folder| folder.unwrap().path());
-    // Names begin with the time; of one second, the later one has a suffix.
+    // Names start with the time; within the same second, later ones get a suffix.
     folders.max()
 }
 
@@ -154,7 +154,7 @@ impl Run {
         crate::rows(&self.results().join(file))
     }
 
-    /// Events of the federated job and the stores, in the order of the controller's file.
+    /// Returns the job and store events called `name`, in the order in which the controller wrote them.
     pub(crate) fn events(&self, name: &str) -> Vec<Value> {
         events_in(&self.results(), name)
     }
@@ -170,7 +170,8 @@ impl Run {
         assert!(last.join("1.log").exists());
     }
 
-    /// No worker began to train a round after its average had been acknowledged, by the nodes' common clock.
+    /// Asserts that no worker started training a round after that round's averaged model was acknowledged.
+    /// The event times are comparable because all nodes share this machine's clock.
     pub(crate) fn assert_nothing_trained_twice(&self) {
         let at = |event: &Value| event["at_ns"].as_u64().unwrap();
         let mut acknowledged = BTreeMap::new();
@@ -187,7 +188,7 @@ impl Run {
         }
     }
 
-    /// Whenever an aggregator took over it continued from the newest checkpoint acknowledged before.
+    /// Asserts that every new aggregator resumed from the newest acknowledged checkpoint.
     pub(crate) fn assert_restored_the_newest(&self) {
         let at = |event: &Value| event["at_ns"].as_u64().unwrap();
         let puts = self.events("checkpoint_put");
@@ -252,7 +253,7 @@ fn a_run_is_repeated_from_its_manifest() {
     let of = |run: &Run| -> Value {
         serde_json::from_slice(&std::fs::read(run.results().join("manifest.json")).unwrap()).unwrap()
     };
-    for field in ["/plan/job", "/plan/backend", "/plan/founders", "/faults", "/seed"] {
+    for field in ["/plan/job", "/plan/backend", "/plan/initial_members", "/faults", "/seed"] {
         let [again, first] = [&again, &first].map(|run| of(run).pointer(field).cloned());
         assert!(first.is_some() && again == first, "{field}: {again:?}, {first:?}");
     }
@@ -266,13 +267,14 @@ fn the_default_training_options_learn_within_five_rounds() {
     let run = run(&["--nodes", "3"]);
     run.assert_completed(5);
     let summary = run.summary();
-    // Guessing has a loss of ln 10 = 2.30.
+    // Random guessing among ten classes has a loss of ln 10 = 2.30, so a lower loss shows that the model
+    // learned.
     assert!(summary["loss"].as_f64().unwrap() < 1.5, "{summary}");
     assert!(summary["accuracy"].as_f64().unwrap() > 0.5, "{summary}");
 }
 
 #[test]
-fn cifar_10_files_are_trained_from() {
+fn a_job_trains_on_cifar_10_files() {
     let data = tempfile::tempdir().unwrap();
     let path = data.path().to_str().unwrap();
     let made =
@@ -337,7 +339,7 @@ fn the_job_survives_its_aggregator() {
 }
 
 #[test]
-fn the_job_survives_two_aggregators_in_a_row() {
+fn the_job_survives_two_aggregator_kills_in_a_row() {
     let faults = ["--fault", "kill@aggregator,round:2", "--fault", "kill@aggregator,round:2"];
     let run = run(&small(&[&["--nodes", "7", "--rounds", "4"], &faults[..]].concat()));
     run.assert_completed(4);
@@ -356,14 +358,15 @@ fn a_dead_worker_does_not_stop_the_job() {
     run.assert_nothing_trained_twice();
 }
 
-/// Whose updates are in the average of each round, and its digest.
+/// Returns, for each round, the workers whose updates were averaged and the digest of the average.
 fn averages(run: &Run) -> BTreeMap<u64, (BTreeSet<u64>, String)> {
     let trained = run.events("fit_finished");
     let average = |row: &BTreeMap<String, String>| {
         let round: u64 = row["round"].parse().unwrap();
         let of_round = trained.iter().filter(|event| event["round"] == round);
         let workers: BTreeSet<u64> = of_round.map(|event| event["node"].as_u64().unwrap()).collect();
-        // Were there fewer updates, nothing would say whose.
+        // Require that every finished update was averaged. rounds.csv records only how many updates were
+        // averaged, so a missing update could not be attributed to a worker.
         assert_eq!(row["fit_workers"], workers.len().to_string(), "round {round}: {}", run.text());
         (round, (workers, row["digest"].clone()))
     };
@@ -371,9 +374,10 @@ fn averages(run: &Run) -> BTreeMap<u64, (BTreeSet<u64>, String)> {
 }
 
 #[test]
-fn the_average_has_the_same_bits_by_a_swarm_and_by_a_star_also_when_a_worker_is_killed_halfway() {
+fn swarm_and_star_give_bit_identical_averages_even_if_a_worker_is_killed() {
     let job = ["--nodes", "5", "--rounds", "4", "--engine", "none", "--parameter-bytes", "1MB"];
-    // The fault comes as soon as somebody trains, so its node has nothing to deliver in that round.
+    // The fault is injected as soon as a worker starts training, so the killed node delivers nothing in that
+    // round.
     let death = ["--fit-time", "1s", "--fault", "kill@node:5,round:2"];
     let running = ["swarm", "star"]
         .map(|exchange| start(&[&job[..], &death[..], &["--exchange", exchange][..]].concat()));
@@ -384,7 +388,8 @@ fn the_average_has_the_same_bits_by_a_swarm_and_by_a_star_also_when_a_worker_is_
         by_star.values().map(|(workers, _)| workers.iter().copied().collect()).collect();
     assert_eq!(workers, [vec![2, 3, 4, 5], vec![2, 3, 4], vec![2, 3, 4], vec![2, 3, 4]], "{}", star.text());
     assert_eq!(averages(&swarm), by_star);
-    // By a star all updates enter the aggregator, by a swarm only their average.
+    // With `--exchange star` the aggregator receives every worker's update. With `--exchange swarm` it
+    // receives only the average.
     let entered = |run: &Run| -> u64 {
         let rows = run.rows("traffic.csv");
         let bulk = rows.iter().filter(|row| (&*row["node"], &*row["class"]) == ("1", "learning_bulk"));
@@ -419,7 +424,7 @@ fn without_a_majority_the_run_ends_and_the_survivors_have_what_was_acknowledged(
 }
 
 #[test]
-fn training_flat_out_causes_no_election() {
+fn training_at_full_load_causes_no_election() {
     let run = run(&["--nodes", "10", "--rounds", "20", "--examples-per-node", "500"]);
     run.assert_completed(20);
     assert_eq!(run.summary()["epochs"], 1, "{}", run.text());
@@ -429,7 +434,7 @@ fn training_flat_out_causes_no_election() {
 #[cfg(feature = "torch")]
 #[test]
 fn with_libtorch_the_job_learns_and_outlives_its_aggregator() {
-    // At the paper's learning rate of 0.001 the few examples of a test leave the loss at 2.30, on either side of it.
+    // With the paper's learning rate of 0.001, the small test dataset leaves the loss at about 2.30.
     let learning = ["--engine", "torch", "--lr", "0.02", "--local-epochs", "4"];
     let job = ["--nodes", "4", "--rounds", "6", "--fault", "kill@aggregator,round:3"];
     let run = run(&small(&[&learning[..], &job[..]].concat()));
@@ -441,7 +446,7 @@ fn with_libtorch_the_job_learns_and_outlives_its_aggregator() {
     assert!(summary["loss"].as_f64().unwrap() < 2.0, "hardly better than guessing: {summary}");
 }
 
-/// libtorch alone takes more than the bound, so this is asked of the default build.
+/// Runs only in builds without libtorch, because libtorch alone uses more memory than the test allows.
 #[cfg(not(feature = "torch"))]
 #[test]
 fn memory_stays_bounded_over_200_rounds() {
@@ -460,8 +465,9 @@ fn memory_stays_bounded_over_200_rounds() {
     assert!(peak < 150_000_000, "a node took {peak} bytes");
 }
 
-/// The file system is seen by the run alone, and goes with it.
+/// The file system that fills up is mounted privately for this run, and disappears when the run exits.
 #[test]
+#[ignore = "needs root"]
 fn a_run_that_fills_the_disk_of_its_results_has_failed_and_its_manifest_says_so() {
     let (dir, network) = (tempfile::tempdir().unwrap(), network());
     let script = "mount -t tmpfs -o size=2m tmpfs \"$0\" && cd \"$0\" && { \"$@\" || cat */manifest.json; }";
@@ -471,7 +477,7 @@ fn a_run_that_fills_the_disk_of_its_results_has_failed_and_its_manifest_says_so(
     command.args(["--mount", "sh", "-c", script]).arg(dir.path()).arg(env!("CARGO_BIN_EXE_harness"));
     let output = command.args(endless).args(["--out", ".", "--network", &network]).output().unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    // After the summary.
+    // The manifest is printed after the summary.
     let shown = String::from_utf8_lossy(&output.stdout);
     let manifest = shown.find("\n{").map_or("", |at| &shown[at..]);
     let manifest: Value = serde_json::from_str(manifest).expect(&said);

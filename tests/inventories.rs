@@ -1,92 +1,60 @@
-//! Inventories in the forms that Ansible's documentation has (`tests/inventories`), with Ansible as the judge: it reads all of
-//! them. Without it the common ones are read the same, and the others refused.
+//! `--inventory` is read by Ansible; `--hosts` works without it.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use schema::inventory;
-use serde_json::{Map, Value};
+use schema::inventory::{self, Inventory, Source};
 
-/// `ansible-inventory --list` of many files, without a new process for each.
-const JUDGE: &str = r#"
-import sys
-from ansible.cli.inventory import InventoryCLI
-from ansible.inventory.manager import InventoryManager
-from ansible.parsing.dataloader import DataLoader
-from ansible.vars.manager import VariableManager
-cli = InventoryCLI(["ansible-inventory", "--list"])
-cli.parse()
-for path in sys.argv[1:]:
-    cli.loader = DataLoader()
-    cli.inventory = InventoryManager(cli.loader, [path])
-    cli.vm = VariableManager(cli.loader, cli.inventory)
-    print(cli.dump(cli.json_inventory(cli._get_group("all"))), end="\0")
-"#;
+use crate::require;
 
-fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/inventories")
+#[test]
+#[ignore = "needs Ansible"]
+fn ansible_resolves_ranges_and_group_variables() {
+    require("ansible-inventory");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("hosts.ini");
+    let text = "10.0.0.9 ansible_port=2222 harness_power_off='curl \"http://plug/9 off\"'\n[boards]\n10.0.0.[1:3:2]\n";
+    fs::write(&file, text).unwrap();
+    fs::create_dir(dir.path().join("group_vars")).unwrap();
+    fs::write(dir.path().join("group_vars/boards.yml"), "harness_mains_power: true\n").unwrap();
+    let hosts = inventory::load(&file, None).unwrap();
+    let found: Vec<_> = hosts.iter().map(|host| (host.name.as_str(), host.port, host.mains_power)).collect();
+    let expected =
+        [("10.0.0.9", Some(2222), None), ("10.0.0.1", None, Some(true)), ("10.0.0.3", None, Some(true))];
+    assert_eq!(found, expected);
+    assert_eq!(hosts[0].power_off.as_deref().unwrap(), ["curl", "http://plug/9 off"]);
+    assert_eq!(inventory::load(&file, Some("boards")).unwrap(), hosts[1..]);
 }
 
-/// Files of one kind; one with variables beside it is in a folder of its own.
-fn files(kind: &str) -> Vec<PathBuf> {
-    let entries = |folder: &Path| -> Vec<PathBuf> {
-        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
+#[test]
+#[ignore = "needs Ansible"]
+fn a_connection_other_than_ssh_needs_a_launcher() {
+    require("ansible-inventory");
+    let file = tempfile::NamedTempFile::with_suffix(".ini").unwrap();
+    fs::write(file.path(), "box ansible_connection=docker harness_address=10.0.0.1\n").unwrap();
+    let source = Source::File { file: file.path().into(), group: None };
+    let mut inventory = Inventory { source, ssh_config: None, launcher: None, hosts: Vec::new() };
+    let error = inventory.list().unwrap_err().to_string();
+    assert!(error.contains("host box: ansible_connection is docker"), "{error}");
+    inventory.launcher = Some("docker exec -i {host}".parse().unwrap());
+    inventory.list().unwrap();
+    assert_eq!(inventory.hosts[0].name, "box");
+}
+
+#[test]
+fn without_ansible_an_inventory_is_refused_and_hosts_are_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("hosts.ini"), "10.0.0.1\n").unwrap();
+    let doctor = |options: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
+        command.arg("doctor").args(options).current_dir(dir.path());
+        let output = command.env("PATH", "/nowhere").stdin(Stdio::null()).output().unwrap();
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
-    let inner = |path: PathBuf| if path.is_dir() { entries(&path) } else { vec![path] };
-    entries(&folder().join(kind)).into_iter().flat_map(inner).filter(|path| path.is_file()).collect()
-}
-
-/// What Ansible lists for each file.
-fn judge(files: &[PathBuf]) -> Vec<Vec<u8>> {
-    let path = std::env::var_os("PATH").unwrap();
-    let mut programs = std::env::split_paths(&path).map(|folder| folder.join("ansible-inventory"));
-    let program = programs.find(|program| program.exists()).expect("ansible-core is installed");
-    // It belongs to the Python that this script names.
-    let script = fs::read_to_string(program).unwrap();
-    let python = script.lines().next().unwrap().trim_start_matches("#!").trim();
-    let output = Command::new(python).args(["-c", JUDGE]).args(files).stdin(Stdio::null()).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    output
-        .stdout
-        .split_inclusive(|byte| *byte == 0)
-        .map(|listing| listing[..listing.len() - 1].to_vec())
-        .collect()
-}
-
-#[test]
-fn inventories_are_read_as_ansible_reads_them_or_refused() {
-    let (common, others) = (files("common"), files("ansible"));
-    let listings = judge(&[common.clone(), others.clone()].concat());
-    assert_eq!(listings.len(), common.len() + others.len());
-    for (file, listing) in common.iter().zip(&listings) {
-        inventory::of_ansible(listing, None).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        let groups: Map<String, Value> = serde_json::from_slice(listing).unwrap();
-        for group in groups.keys().filter(|name| *name != "_meta") {
-            let expected = inventory::of_ansible(listing, Some(group));
-            assert_eq!(inventory::read(file, Some(group)), expected, "{} of {}", group, file.display());
-        }
-    }
-    for (file, listing) in others.iter().zip(&listings[common.len()..]) {
-        let hosts = inventory::of_ansible(listing, None)
-            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
-        let error = inventory::read(file, None).unwrap_err().to_string();
-        let names_it = error.starts_with("line ") || error.contains("_vars");
-        assert!(
-            names_it && error.contains("install ansible-core"),
-            "{}: {error}, not {hosts:?}",
-            file.display()
-        );
-    }
-}
-
-#[test]
-fn without_ansible_the_line_is_named_that_only_ansible_reads() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
-    command.args(["doctor", "--inventory", "range-steps.ini"]).current_dir(folder().join("ansible"));
-    let output = command.env("PATH", "/nowhere").stdin(Stdio::null()).output().unwrap();
-    assert_eq!(output.status.code(), Some(2));
-    let said = String::from_utf8(output.stderr).unwrap();
-    assert!(said.starts_with("error: --inventory range-steps.ini: line 2: 10.0.0.[1:9:2]"), "{said}");
-    assert!(said.contains("install ansible-core"), "{said}");
+    let (code, said) = doctor(&["--inventory", "hosts.ini"]);
+    assert_eq!((code, said.lines().count()), (Some(2), 1), "{said}");
+    assert!(said.contains("apt-get install ansible-core") && said.contains("--hosts"), "{said}");
+    // The host is accepted and checked. The check fails because the launcher exits at once.
+    let (code, said) = doctor(&["--hosts", "pi1=10.0.0.1", "--launcher", "/bin/sh -c exit {host}"]);
+    assert!(code == Some(1) && said.contains("pi1") && !said.contains("ansible"), "{said}");
 }

@@ -1,4 +1,4 @@
-//! The key-value workload on the built binary: loads that are checked, faults, administration from outside.
+//! Tests the key-value workload: checked loads, faults, and administration by external clients.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::federated::{Run, Running, start, start_in};
 use crate::{network, side_by_side};
 
-/// A small load on `backend`.
+/// Runs a small load with `options`.
 fn load(options: &[&str]) -> Run {
     let small = ["--workload", "kv", "--nodes", "3", "--clients", "4", "--entries", "50", "--duration", "1"];
     start(&[&small[..], options].concat()).wait()
@@ -44,7 +44,7 @@ fn every_backend_serves_a_load_and_passes_its_check() {
 }
 
 #[test]
-fn an_open_loop_offers_what_it_is_told() {
+fn an_open_loop_offers_the_requested_rate() {
     let run =
         load(&["--rate", "100", "--keys", "zipf:0.99", "--reads", "lease", "--delivery", "at-least-once"]);
     let summary = completed(&run);
@@ -52,7 +52,7 @@ fn an_open_loop_offers_what_it_is_told() {
 }
 
 #[test]
-fn a_group_under_faults_stays_linearizable() {
+fn a_cluster_under_faults_stays_linearizable() {
     let options = "--workload kv --nodes 5 --clients 4 --entries 20 --rate 200 --duration 9 --durability disk \
         --fault restart@aggregator,time:500ms --fault stop@random,time:3500ms,for:2s --fault partition@random,time:6500ms,for:2s";
     let run = start(&options.split_whitespace().collect::<Vec<_>>()).wait();
@@ -61,16 +61,11 @@ fn a_group_under_faults_stays_linearizable() {
     assert_eq!(run.events("fault_injected").len(), 3);
 }
 
-/// Whether etcd is on the PATH.
-pub(crate) fn has_etcd() -> bool {
-    let path = std::env::var_os("PATH").unwrap();
-    std::env::split_paths(&path).any(|folder| folder.join("etcd").exists())
-}
-
-/// Another system's processes have the controller's faults in every placement.
+/// The controller can inject faults into an external system in every placement.
 #[test]
+#[ignore = "needs root, iproute2 and etcd"]
 fn etcd_under_faults_stays_linearizable_and_its_elections_are_seen() {
-    assert!(has_etcd(), "this test needs etcd: apt-get install etcd-server");
+    crate::require("etcd");
     let common = "--workload kv --peer etcd --nodes 3 --clients 4 --entries 20 --rate 200 --duration 10";
     let loopback = format!("--network {}", network());
     let of_processes = ["restart@aggregator,time:500ms", "stop@aggregator,time:5s,for:3s"];
@@ -103,7 +98,7 @@ fn etcd_under_faults_stays_linearizable_and_its_elections_are_seen() {
     });
 }
 
-/// `harness kv` on the cluster of a file.
+/// Runs `harness kv` on the cluster in `file`.
 fn kv(file: &Path, words: &[&str], typed: &str) -> (i32, String) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_harness"))
         .arg("kv")
@@ -127,9 +122,10 @@ fn at_the_prompt(file: &Path, keys: &[(&str, &str)]) {
     at_a_terminal(&prompt, keys);
 }
 
-/// Presses keys while `command` runs on a terminal, each time once it shows what is awaited before; it has to succeed.
+/// Runs `command` on a terminal and asserts that it succeeds. For each pair in `keys`, waits for the first
+/// string and then types the second.
 ///
-/// A shell shows how it ended, beside what it said.
+/// A shell prints the exit code after the command's output.
 pub(crate) fn at_a_terminal(command: &str, keys: &[(&str, &str)]) {
     let command = format!("trap : INT; {command}; echo \"exit code $?\"");
     let mut child = Command::new("script")
@@ -160,7 +156,7 @@ pub(crate) fn at_a_terminal(command: &str, keys: &[(&str, &str)]) {
     let until = Instant::now() + Duration::from_secs(60);
     while child.try_wait().unwrap().is_none() {
         if Instant::now() >= until {
-            // So that nothing is left behind.
+            // Do not leave the process behind.
             child.kill().unwrap();
             child.wait().unwrap();
             panic!("{command} does not end: {text:?}");
@@ -169,12 +165,12 @@ pub(crate) fn at_a_terminal(command: &str, keys: &[(&str, &str)]) {
     }
     reading.join().unwrap();
     text.extend(shown.try_iter());
-    // What it said at last, without all the views before.
+    // Keep only the end of the output, without the earlier screens.
     let last: String = text.chars().skip(text.chars().count().saturating_sub(600)).collect();
     assert!(last.trim_end().ends_with("exit code 0"), "{command}: {last:?}");
 }
 
-/// A cluster that serves until it is told to end.
+/// Starts a cluster that serves until it is stopped.
 fn serving(file: &Path) -> Running {
     let file = file.to_str().unwrap();
     let running = start(&["--workload", "kv", "--nodes", "3", "--clients", "0", "--cluster", file]);
@@ -204,13 +200,16 @@ fn a_cluster_is_used_and_administered_from_outside() {
     let status = said(&["status"]);
     assert!(status.contains("leader") && status.contains("follower") && status.contains("1,2,3"), "{status}");
     let (code, text) = kv(&file, &[], "set a 1\nexplode\nget a\nquit\nget a\n");
-    assert_eq!((code, text.as_str()), (1, "set\n1\nerror: unknown command 'explode'; help lists them\n"));
-    // The arrow brings the last line back, and the one before it.
+    assert_eq!(
+        (code, text.as_str()),
+        (1, "set\n1\nerror: unknown command 'explode'; type 'help' for a list\n")
+    );
+    // The up arrow recalls the previous lines.
     let keys = [
         ("kv> ", "set b 1\r"),
         ("set\r\n", ""),
         ("kv> ", "explode\r"),
-        ("unknown command 'explode'; help lists them", ""),
+        ("unknown command 'explode'; type 'help' for a list", ""),
         ("kv> ", "\x1b[A"),
         ("kv> explode", "\x1b[A"),
         ("kv> set b 1", "\r"),
@@ -229,7 +228,7 @@ fn a_cluster_is_used_and_administered_from_outside() {
     let mixed_file = dir.path().join("mixed.json");
     std::fs::write(&mixed_file, mixed.to_string()).unwrap();
     let (code, text) = kv(&mixed_file, &["get", "a"], "");
-    assert!(code == 1 && text.contains("the cluster file is of another run"), "{code} {text}");
+    assert!(code == 1 && text.contains("the cluster file is from another run"), "{code} {text}");
 
     for mut running in [running, other] {
         running.signal(rustix::process::Signal::TERM);
@@ -300,7 +299,7 @@ const PEERS: &str = r#"
     peer = "etcd"
 "#;
 
-/// `harness experiment` on that experiment in `dir`, with programs from `path`; returns what it printed.
+/// Runs `harness experiment` on that experiment in `dir` with `path` as PATH, and returns its output.
 fn experiment(dir: &Path, command: &str, path: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_harness"))
         .args(["experiment", command, "peers.toml"])
@@ -315,7 +314,9 @@ fn experiment(dir: &Path, command: &str, path: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs etcd"]
 fn an_experiment_compares_stores_with_etcd_where_it_is_installed() {
+    crate::require("etcd");
     let dir = tempfile::tempdir().unwrap();
     let path = std::env::var("PATH").unwrap();
     std::fs::write(dir.path().join("peers.toml"), PEERS.replace("NETWORK", &network())).unwrap();
@@ -324,7 +325,7 @@ fn an_experiment_compares_stores_with_etcd_where_it_is_installed() {
     let rows = crate::rows(&folder.join("trials.csv"));
     let of = |backend: &str| rows.iter().filter(|row| row["backend"] == backend).collect::<Vec<_>>();
     assert_eq!((of("raft").len(), of("gossip").len()), (2, 2), "{rows:?}");
-    assert_eq!(of("etcd").len(), if has_etcd() { 2 } else { 0 }, "{text}");
+    assert_eq!(of("etcd").len(), 2, "{text}");
     for row in &rows {
         let figures = ["outcome", "valid", "nodes", "clients", "entries", "value_bytes", "checks_failure"];
         assert_eq!(
@@ -342,11 +343,13 @@ fn an_experiment_compares_stores_with_etcd_where_it_is_installed() {
     assert!(text.contains("# 2 cells, 4 trials"), "{text}");
 }
 
-/// As a job has them: every placement, captures, and the same faults.
+/// The key-value and leaderboard workloads support the same placements, packet captures and faults as
+/// federated jobs.
 #[test]
+#[ignore = "needs root and iproute2"]
 fn services_run_in_namespaces_and_their_packets_are_counted() {
     let wanted = "--nodes 3 --placement netns --network 10.77.3.0 --capture required --duration 4 \
-        --window 300-600ms --heartbeat 60ms --fault partition@aggregator,time:1s,for:2s";
+        --election-timeout 300-600ms --heartbeat 60ms --fault partition@aggregator,time:1s,for:2s";
     for workload in
         ["--workload kv --clients 4 --entries 20", "--workload leaderboard --rate 50 --balancer none"]
     {

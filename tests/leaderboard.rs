@@ -1,7 +1,7 @@
-//! The leaderboard on the built binary: votes through HAProxy while nodes die, and the page in a browser.
+//! Tests the leaderboard: votes through HAProxy while nodes die, and the page in a browser.
 //!
-//! HAProxy and Chromium come from Debian's packages (haproxy, chromium), which CI installs. Where one is not installed its tests
-//! say so and pass.
+//! HAProxy and Chromium come from Debian's packages (haproxy, chromium), which CI installs. If one is
+//! missing, its tests print a note and pass.
 
 use std::fs;
 use std::path::Path;
@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::browser::{Browser, is_installed};
+use crate::browser::Browser;
 use crate::federated::{Run, start, start_in};
 use crate::network;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Three nodes under 200 votes per second.
+/// Runs three nodes at 200 votes per second.
 fn votes(options: &[&str]) -> Run {
     let load = "--workload leaderboard --nodes 3 --rate 200 --duration 4".split(' ');
     let words: Vec<&str> = load.chain(options.iter().copied()).collect();
@@ -25,19 +25,19 @@ fn votes(options: &[&str]) -> Run {
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn no_vote_is_lost_or_doubled_when_the_leader_is_killed_behind_haproxy() {
     every_vote_counts_once_when_the_leader_is_killed("raft");
 }
 
 #[test]
+#[ignore = "needs haproxy"]
 fn under_gossip_no_vote_is_lost_or_doubled_when_the_leader_is_killed_behind_haproxy() {
     every_vote_counts_once_when_the_leader_is_killed("gossip");
 }
 
 fn every_vote_counts_once_when_the_leader_is_killed(backend: &str) {
-    if !is_installed("haproxy") {
-        return;
-    }
+    crate::require("haproxy");
     let fault = "kill@aggregator,time:1500ms";
     let run = votes(&["--backend", backend, "--fault", fault, "--operation-timeout", "60s"]);
     assert_eq!(run.code(), 0, "{backend}: {}", run.text());
@@ -50,7 +50,8 @@ fn every_vote_counts_once_when_the_leader_is_killed(backend: &str) {
         (0, 0),
         "every vote is acknowledged in the end: {summary}"
     );
-    // Somebody waited for the election; under gossip until a batch that died with its writer is given up, too.
+    // The longest gap in service includes the election. With gossip it also includes the time until the dead
+    // aggregator's last batch of writes is abandoned.
     assert!((100_000_000..60_000_000_000).contains(&count("longest_gap_ns")), "{summary}");
     assert!(summary["balancer"].as_str().unwrap().starts_with("haproxy "), "{summary}");
     let votes = run.rows("operations.csv");
@@ -61,7 +62,7 @@ fn every_vote_counts_once_when_the_leader_is_killed(backend: &str) {
 }
 
 #[test]
-fn a_vote_that_nobody_cast_fails_the_run() {
+fn a_vote_from_outside_the_load_fails_the_run() {
     let network = network();
     let load = "--workload leaderboard --nodes 3 --rate 100 --duration 3 --operation-timeout 60 --balancer none --seed 7 --network";
     let words: Vec<&str> = load.split(' ').chain([network.as_str()]).collect();
@@ -74,25 +75,25 @@ fn a_vote_that_nobody_cast_fails_the_run() {
     let summary = run.summary();
     assert_eq!((&summary["valid"], &summary["outcome"]), (&false.into(), &"failed".into()));
     let failure = summary["checks"]["failure"].as_str().unwrap();
-    assert!(failure.contains("1 votes for player-0003 were counted that nobody cast"), "{failure}");
+    assert!(failure.contains("1 votes for player-0003 were counted but never cast"), "{failure}");
     assert_eq!(summary["message"], failure);
 }
 
-/// Asks, and gives up soon.
+/// Returns an HTTP client with a short timeout.
 pub(crate) fn agent() -> ureq::Agent {
     ureq::Agent::config_builder().timeout_global(Some(Duration::from_secs(2))).build().into()
 }
 
-/// Where a node of a run serves.
+/// Returns the address at which a node serves.
 fn node(network: &str, number: u8) -> String {
     format!("http://{}{}:8080", network.strip_suffix('0').unwrap(), 10 + number)
 }
 
-/// Ends with its test.
+/// A child process that is killed when its test ends.
 pub(crate) struct Process(pub(crate) Child);
 
 impl Process {
-    /// The binary under test with these words, silent.
+    /// Starts the binary under test with these arguments and discards its output.
     pub(crate) fn harness(dir: &Path, words: &[&str]) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_harness"));
         command.args(words).current_dir(dir);
@@ -112,7 +113,7 @@ impl Drop for Process {
     }
 }
 
-/// The process of the node that leads, among those of `controller`.
+/// Returns the process id of the leader among the children of `controller`.
 pub(crate) fn leader(controller: &Child, network: &str) -> i32 {
     let leads = |number: u8| {
         let health = agent().get(format!("{}/healthz", node(network, number))).call().ok()?;
@@ -141,7 +142,7 @@ pub(crate) fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) 
 }
 
 impl Browser {
-    /// Votes as a person would.
+    /// Votes through the page's form.
     fn vote(&mut self, player: &str) {
         let script = format!(
             "document.getElementById('player').value = '{player}'; document.querySelector('button').click()"
@@ -161,10 +162,9 @@ impl Browser {
 }
 
 #[test]
+#[ignore = "needs haproxy and chromium"]
 fn the_page_shows_votes_and_survives_the_leader() {
-    if !is_installed("haproxy") || !is_installed("chromium") {
-        return;
-    }
+    crate::require("haproxy");
     let dir = tempfile::tempdir().unwrap();
     let network = network();
     let serve = ["leaderboard", "serve", "--quiet", "--network", &network];
@@ -176,7 +176,8 @@ fn the_page_shows_votes_and_survives_the_leader() {
     wait_for("the page", || {
         (page.evaluate("document.getElementById('state')?.textContent") == "live").then_some(())
     });
-    // A page that was loaded again would not have it.
+    // Set a JavaScript variable that a reload would clear, to check later that the page updated without
+    // reloading.
     page.evaluate("window.mark = 1");
     page.vote("ada");
     page.await_line("1 ada 1");
@@ -197,10 +198,9 @@ fn the_page_shows_votes_and_survives_the_leader() {
 }
 
 #[test]
-fn the_start_script_s_configuration_is_valid() {
-    if !is_installed("haproxy") {
-        return;
-    }
+#[ignore = "needs haproxy"]
+fn the_configuration_of_the_start_script_is_valid() {
+    crate::require("haproxy");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/haproxy/start");
     let run = |words: &[&str]| Command::new(&script).args(words).output().unwrap();
     let checked = run(&["--check", "127.0.0.1:8000", "127.0.0.1:8080", "127.0.0.2:8080"]);

@@ -1,4 +1,5 @@
-//! Levels 0 to 2 of self-recovery, as options of a run; levels 3 and 4 are what the other tests run.
+//! Tests self-recovery levels 0 to 2 (see docs/RECOVERY.md), at which no checkpoint is replicated. Other test
+//! files cover levels 3 and 4.
 
 use rustix::process::Signal;
 
@@ -17,17 +18,21 @@ fn at_level_0_the_job_outlives_a_worker_but_not_its_aggregator() {
     let faults = ["--fault", "kill@worker,round:2", "--fault", "kill@aggregator,round:4"];
     let run = small_run(&[&["--backend", "none", "--rounds", "40"], &faults[..]].concat());
     assert_eq!(run.code(), 3, "{}", run.text());
-    assert!(run.text().contains("the aggregator is gone, and nobody takes over"), "{}", run.text());
+    assert!(
+        run.text().contains("the aggregator is down, and this backend has no failover"),
+        "{}",
+        run.text()
+    );
     let summary = run.summary();
     assert_eq!((&summary["level"], &summary["backend"]), (&0.into(), &"none".into()), "{summary}");
     assert!(summary["checkpoint"]["round"].as_u64() >= Some(3), "{summary}");
-    // What the aggregator had is gone with it.
+    // No node has a checkpoint, because the only copy was on the aggregator that was killed.
     assert_eq!(summary["checkpoint"]["holders"].as_array().unwrap().len(), 0, "{summary}");
     assert_eq!(run.rows("checkpoints.csv")[0]["guarantee"], "local_memory");
 }
 
 #[test]
-fn at_level_1_the_same_aggregator_goes_on_from_its_disk() {
+fn at_level_1_the_same_aggregator_resumes_from_its_disk() {
     let faults =
         ["--fault", "restart@aggregator,round:3,after:300ms", "--fault", "restart@all,round:5,after:300ms"];
     let run = small_run(&[&["--backend", "local", "--rounds", "20"], &faults[..]].concat());

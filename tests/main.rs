@@ -1,4 +1,4 @@
-//! Tests of the whole: the built binary, from outside.
+//! End-to-end tests of the built binary.
 
 #![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
 
@@ -19,9 +19,11 @@ mod inventories;
 mod keyvalue;
 mod leaderboard;
 mod levels;
+mod map;
 mod members;
 mod metrics;
 mod netns;
+mod networks;
 mod packets;
 mod policy;
 mod reports;
@@ -33,12 +35,12 @@ mod structure;
 mod testbed;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::thread;
 
-/// A loopback /24 for one run: runs of this process never share one, and other processes rarely have the same, so that
-/// tests can run in parallel.
+/// Returns a loopback /24 for one run, so that tests can run in parallel. It is unique within this process
+/// and rarely collides with other processes.
 fn network() -> String {
     static NEXT: AtomicU8 = AtomicU8::new(0);
     let run = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -46,12 +48,21 @@ fn network() -> String {
     format!("127.{}.{}.0", 100 + (u32::from(run) + 16 * (process >> 8)) % 150, process & 0xff)
 }
 
-/// The rows of a CSV file, by column.
-fn rows(file: &Path) -> Vec<BTreeMap<String, String>> {
-    csv::Reader::from_path(file).unwrap().deserialize().map(Result::unwrap).collect()
+/// Returns the path of `program`, and fails the test if it is not installed. A test that calls this is marked
+/// `#[ignore = "needs ..."]`.
+fn require(program: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap();
+    let found = std::env::split_paths(&path).map(|folder| folder.join(program)).find(|file| file.exists());
+    found.unwrap_or_else(|| panic!("this test needs {program}, which is not on the PATH"))
 }
 
-/// Does `check` for each of `cases`, all at the same time: their runs wait most of the time.
+/// Reads the rows of a CSV file as maps from column to value.
+fn rows(file: &Path) -> Vec<BTreeMap<String, String>> {
+    let text = schema::files::table(file).unwrap();
+    csv::Reader::from_reader(text.as_slice()).deserialize().map(Result::unwrap).collect()
+}
+
+/// Runs `check` for all `cases` concurrently, because their runs mostly wait.
 fn side_by_side<T: Send>(cases: impl IntoIterator<Item = T>, check: impl Fn(T) + Sync) {
     thread::scope(|threads| {
         for case in cases {

@@ -1,14 +1,14 @@
-//! Nodes that join, leave, or lose their memory while the job runs, on the built binary.
+//! Tests nodes that join, leave, or restart without their state while the job runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::federated::{Run, run};
 use crate::side_by_side;
 
-/// Rounds that last longer than it takes to start a node.
+/// Options that make each round last longer than it takes to start a node.
 const ROUNDS: [&str; 4] = ["--engine", "none", "--fit-time", "2s"];
 
-/// Every round was acknowledged once, and trained by nobody afterwards.
+/// Asserts that every round was acknowledged once and not trained again afterwards.
 fn assert_once(run: &Run, rounds: u64) {
     run.assert_completed(rounds);
     run.assert_nothing_trained_twice();
@@ -19,7 +19,7 @@ fn assert_once(run: &Run, rounds: u64) {
     assert_eq!(acknowledged, (1..=rounds).collect::<Vec<_>>(), "{}", run.text());
 }
 
-/// How nodes ended, by node.
+/// Returns the exit state of each node.
 fn states(run: &Run) -> BTreeMap<u64, String> {
     let rows = run.rows("nodes.csv");
     rows.iter().map(|row| (row["node"].parse().unwrap(), row["state"].clone())).collect()
@@ -57,19 +57,19 @@ fn five_nodes_become_seven_and_then_four_within_ten_rounds() {
         assert_eq!(states.keys().copied().collect::<Vec<_>>(), (1..=7).collect::<Vec<_>>());
         let left = targets(&run, "node_leaving");
         assert!(left.iter().all(|node| states[node] == "exit code 0"), "{left:?} of {states:?}");
-        // All six workers of seven nodes had work, and in the end three.
+        // With seven nodes all six workers trained; at the end three did.
         let rounds = run.rows("rounds.csv");
         let workers: Vec<u64> = rounds.iter().filter_map(|row| row["fit_workers"].parse().ok()).collect();
         assert_eq!(workers.iter().max(), Some(&6), "{workers:?}");
         assert_eq!(workers.last(), Some(&3), "{workers:?}");
-        let holders = summary["checkpoint"]["holders"].as_array().unwrap();
-        assert!(holders.iter().all(|node| !left.contains(&node.as_u64().unwrap())), "{summary}");
+        let replicas = summary["checkpoint"]["holders"].as_array().unwrap();
+        assert!(replicas.iter().all(|node| !left.contains(&node.as_u64().unwrap())), "{summary}");
         assert_eq!(summary["faults_injected"], 0, "{summary}");
     });
 }
 
 #[test]
-fn a_node_that_lost_its_memory_comes_back_as_another_one() {
+fn a_node_without_a_disk_rejoins_under_a_new_id() {
     let faults = ["--fault", "restart@worker,round:2", "--fault", "restart@aggregator,round:4"];
     let stores = [("raft", "inline"), ("raft", "digest"), ("gossip", "digest"), ("backup", "digest")];
     side_by_side(stores, |(backend, payload)| {
@@ -81,21 +81,22 @@ fn a_node_that_lost_its_memory_comes_back_as_another_one() {
         assert_eq!(counts.map(|name| summary[name].as_u64().unwrap()), [7, 5, 2, 0, 1], "{summary}");
         let mut worked: BTreeSet<u64> =
             run.events("fit_finished").iter().map(|event| event["node"].as_u64().unwrap()).collect();
-        // The first of them may be elected when the aggregator dies.
+        // Count aggregating as work too: the first replacement node may be elected when the aggregator dies,
+        // and then it never trains.
         worked.extend(run.events("serving").iter().map(|event| event["epoch"]["node"].as_u64().unwrap()));
         assert!(worked.contains(&6) && worked.contains(&7), "{worked:?}");
         if backend != "raft" {
             return;
         }
         let dead = targets(&run, "fault_injected");
-        let holders: BTreeSet<u64> = summary["checkpoint"]["holders"]
+        let replicas: BTreeSet<u64> = summary["checkpoint"]["holders"]
             .as_array()
             .unwrap()
             .iter()
             .map(|node| node.as_u64().unwrap())
             .collect();
-        assert_eq!(holders, (1..=7).filter(|node| !dead.contains(node)).collect(), "{summary}");
-        // The group is as large as before.
+        assert_eq!(replicas, (1..=7).filter(|node| !dead.contains(node)).collect(), "{summary}");
+        // The number of voters is unchanged.
         let voters = run.events("voters_changed").last().unwrap()["voters"].clone();
         assert_eq!(voters.as_array().unwrap().len(), 5, "{voters}");
     });

@@ -1,4 +1,4 @@
-//! What nodes show to Prometheus while they run, and `harness watch`, on the built binary.
+//! Tests the Prometheus metrics of running nodes, and `harness watch`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener};
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::Signal;
 
 use crate::federated::{Running, start, start_in};
-use crate::keyvalue::{at_a_terminal, has_etcd};
+use crate::keyvalue::at_a_terminal;
 use crate::leaderboard::{agent, leader, wait_for};
 use crate::network;
 use samples::{Sample, parse};
@@ -17,12 +17,12 @@ mod samples;
 
 const PORT: u16 = 9464;
 
-/// Where node `number` of a network shows its metrics.
+/// Returns the metrics address of node `number` in `network`.
 fn address(network: &str, number: u8) -> SocketAddr {
     format!("{}{}:{PORT}", network.strip_suffix('0').unwrap(), 10 + number).parse().unwrap()
 }
 
-/// What a node shows now, if it answers.
+/// Scrapes a node's metrics, if it answers.
 fn scrape(at: SocketAddr) -> Option<Page> {
     let answer = agent().get(format!("http://{at}/metrics")).call().ok()?;
     assert_eq!(answer.headers()["content-type"], "text/plain; version=0.0.4; charset=utf-8");
@@ -49,7 +49,7 @@ impl Page {
     }
 }
 
-/// What all nodes show, once `condition` holds of it.
+/// Scrapes all nodes until their pages satisfy `condition`.
 fn await_pages(network: &str, nodes: u8, what: &str, condition: impl Fn(&[Page]) -> bool) -> Vec<Page> {
     wait_for(what, || {
         let pages: Option<Vec<Page>> = (1..=nodes).map(|number| scrape(address(network, number))).collect();
@@ -65,13 +65,13 @@ fn bytes(page: &Page, plane: &str, direction: &str) -> f64 {
     page.sum("bytes_total", &[("plane", plane), ("direction", direction)])
 }
 
-/// `harness watch`, printed once.
+/// Runs `harness watch` for a single view.
 fn watch(dir: &Path, words: &[&str]) -> (i32, String) {
     let said = crate::cli::harness(dir, &[&["watch"], words].concat());
     (said.code, said.out + &said.err)
 }
 
-/// A federated run of four nodes that goes on until it is ended.
+/// Starts a federated run of four nodes that continues until it is stopped.
 fn federated(network: &str, options: &[&str]) -> Running {
     let words =
         "--nodes 4 --rounds 100000 --engine none --parameter-bytes 4kB --metrics 9464 --seed 7 --network";
@@ -85,7 +85,7 @@ fn ended(mut running: Running) {
 }
 
 #[test]
-fn every_node_of_a_federated_run_shows_how_it_is() {
+fn every_node_of_a_federated_run_exports_its_state() {
     for backend in ["raft", "gossip"] {
         let network = network();
         let running = federated(&network, &["--backend", backend]);
@@ -95,7 +95,7 @@ fn every_node_of_a_federated_run_shows_how_it_is() {
         let first = await_pages(&network, 4, "one aggregator and two rounds", is_on);
         let leads = aggregators(&first)[0];
         let sent = bytes(&first[leads], "replication", "sent");
-        // A gossip node watches everybody else, a raft voter its leader.
+        // A gossip node monitors all other nodes; a Raft voter monitors its leader.
         let watches = |page: &Page| {
             let others =
                 if backend == "gossip" { 3 } else { usize::from(page.sum("is_aggregator", &[]) != 1.0) };
@@ -103,7 +103,7 @@ fn every_node_of_a_federated_run_shows_how_it_is() {
             let levels: Vec<f64> = levels.map(|sample| sample.value).collect();
             levels.len() == others && levels.iter().all(|level| *level < 1.0)
         };
-        // Waits for pages that agree: on a busy machine the aggregator may change, even while a page is written.
+        // Wait for consistent pages: on a busy machine the aggregator may change, even during a scrape.
         let then = await_pages(&network, 4, "two more rounds that everybody took part in", |pages| {
             let [now] = aggregators(pages)[..] else { return false };
             let is_well = |(place, (page, before)): (usize, (&Page, &Page))| {
@@ -134,7 +134,7 @@ fn every_node_of_a_federated_run_shows_how_it_is() {
 }
 
 #[test]
-fn servers_of_a_key_value_store_show_what_clients_asked() {
+fn key_value_servers_export_request_counts() {
     let network = network();
     let words =
         "--workload kv --nodes 3 --clients 4 --entries 20 --duration 600 --metrics 9464 --seed 7 --network";
@@ -158,8 +158,9 @@ fn servers_of_a_key_value_store_show_what_clients_asked() {
 }
 
 #[test]
-fn members_of_etcd_show_metrics_of_their_own() {
-    assert!(has_etcd(), "this test needs etcd: apt-get install etcd-server");
+#[ignore = "needs etcd"]
+fn etcd_members_export_their_own_metrics() {
+    crate::require("etcd");
     let network = network();
     let words = "--workload kv --peer etcd --nodes 3 --clients 1 --entries 20 --rate 10 --duration 600 --metrics 9464 --network";
     let words: Vec<&str> = words.split(' ').chain([network.as_str()]).collect();
@@ -171,7 +172,7 @@ fn members_of_etcd_show_metrics_of_their_own() {
 }
 
 #[test]
-fn a_leaderboard_s_nodes_show_votes_and_watch_shows_who_died() {
+fn leaderboard_nodes_export_votes_and_watch_shows_dead_nodes() {
     let (dir, network) = (tempfile::tempdir().unwrap(), network());
     let serve =
         ["leaderboard", "serve", "--quiet", "--balancer", "none", "--metrics", "9464", "--network", &network];
@@ -200,7 +201,7 @@ fn a_leaderboard_s_nodes_show_votes_and_watch_shows_who_died() {
 }
 
 #[test]
-fn watch_goes_on_on_a_terminal_until_it_is_ended() {
+fn watch_refreshes_on_a_terminal_until_ctrl_c() {
     let network = network();
     let mut running = federated(&network, &[]);
     running.await_events("a round", |events| events.iter().any(|event| event["event"] == "round_finished"));
@@ -214,31 +215,31 @@ fn watch_goes_on_on_a_terminal_until_it_is_ended() {
 }
 
 #[test]
-fn who_is_no_node_is_a_row_and_nobody_at_all_is_a_failure() {
+fn watch_lists_a_target_that_is_not_a_node_and_fails_if_no_node_answers() {
     let dir = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap().to_string();
     let answering = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        // An answer that comes before the request is none.
+        // Read the request first; a response that precedes it is invalid.
         let head = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         assert!(head.count() > 0);
         let body = "HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\nother_up 1";
         stream.write_all(body.as_bytes()).unwrap();
-        // Whoever asked ends the connection, so that closing does not reset what was sent.
+        // Let the client close the connection, so that a reset cannot discard the response.
         let _ = std::io::copy(&mut stream, &mut std::io::sink());
     });
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let (code, text) = watch(dir.path(), &["--metrics", &format!("{at},{free}")]);
     answering.join().unwrap();
     assert_eq!(code, 1, "{text}");
-    assert!(text.starts_with("0 of 2 nodes answer; nobody is known to aggregate"), "{text}");
-    assert!(text.contains(&format!(" {at}: something else than a node of this program answers")), "{text}");
+    assert!(text.starts_with("0 of 2 nodes answer; no known aggregator"), "{text}");
+    assert!(text.contains(&format!(" {at}: the response is not from a harness node")), "{text}");
     assert!(text.contains(&format!(" {free}: cannot connect: ")), "{text}");
     assert!(text.contains("warning: no node answers"), "{text}");
 
     for (words, expected) in [
-        (&[][..], "error: results/run: no results folder, and there is none in it; name the results folder"),
+        (&[][..], "error: results/run: no results folder found; name the results folder"),
         (&["nowhere"], "error: nowhere: no results folder"),
         (&["--metrics", "9464"], "invalid value '9464' for '--metrics"),
         (&["--interval", "0", "nowhere"], "error: --interval 0ms: "),
@@ -249,13 +250,15 @@ fn who_is_no_node_is_a_row_and_nobody_at_all_is_a_failure() {
 }
 
 #[test]
-fn watch_needs_a_run_under_way_that_shows_metrics() {
+fn watch_needs_an_active_run_with_metrics() {
     let running = start(&["--nodes", "3", "--rounds", "1", "--engine", "none", "--parameter-bytes", "4kB"]);
     let run = running.wait();
     assert_eq!(run.code(), 0, "{}", run.text());
     let (code, text) = watch(run.dir.path(), &[]);
     assert!(
-        code == 2 && text.contains("is over (") && text.contains("; name the results folder of a run under"),
+        code == 2
+            && text.contains("has finished (")
+            && text.contains("; name the results folder of a run in"),
         "{text}"
     );
     let folder: PathBuf = run.results();
@@ -264,13 +267,13 @@ fn watch_needs_a_run_under_way_that_shows_metrics() {
     std::fs::write(&manifest, text.replace("\"completed\"", "\"running\"")).unwrap();
     let (code, text) = watch(run.dir.path(), &[folder.to_str().unwrap()]);
     assert!(
-        code == 2 && text.contains("its nodes show no metrics; start the run with --metrics 9464"),
+        code == 2 && text.contains("its nodes serve no metrics; start the run with --metrics 9464"),
         "{text}"
     );
 }
 
 #[test]
-fn an_address_that_cannot_be_is_refused_before_anything_starts() {
+fn an_unusable_metrics_address_is_refused_before_anything_starts() {
     let network = network();
     let taken = TcpListener::bind(address(&network, 2)).unwrap();
     let refused = |words: &[&str]| {
@@ -280,23 +283,23 @@ fn an_address_that_cannot_be_is_refused_before_anything_starts() {
         run.text()
     };
     for (words, expected) in [
-        (&["--metrics", "0"][..], "0 is not a port that can be asked"),
+        (&["--metrics", "0"][..], "the port must not be 0"),
         (&["--metrics", "localhost:9464"], "use a port or IP:PORT, for example 9464 or 0.0.0.0:9464"),
         (
             &["--metrics", "127.0.0.1:65534"],
-            "--metrics 127.0.0.1:65534: there are no 3 ports from there on; use a lower",
+            "--metrics 127.0.0.1:65534: 3 consecutive ports would exceed 65535; use a lower",
         ),
         (
             &["--metrics", "192.0.2.1:9464"],
-            "--metrics 9464: 192.0.2.1 is no address of this machine; name the port only",
+            "--metrics 9464: 192.0.2.1 is not an address of this machine; name the port only",
         ),
         (
             &["--metrics", "8080", "--workload", "leaderboard", "--balancer", "none"],
-            "--metrics 8080: it is the leaderboard's port, by --learning-port; use another port",
+            "--metrics 8080: already used for the leaderboard (--learning-port); use another port",
         ),
         (
             &["--metrics", "8080", "--workload", "kv", "--peer", "etcd"],
-            "--metrics 8080: it is the clients' port, by --learning-port; use another port",
+            "--metrics 8080: already used for client connections (--learning-port); use another port",
         ),
     ] {
         let text = refused(words);
@@ -314,7 +317,7 @@ fn an_address_that_cannot_be_is_refused_before_anything_starts() {
 }
 
 #[test]
-fn nodes_can_share_an_address_and_a_dead_node_s_restart_shows_its_metrics_again() {
+fn nodes_can_share_an_address_and_a_restarted_node_exports_metrics_again() {
     let network = network();
     let base = format!("{}201:9464", network.strip_suffix('0').unwrap());
     let mut words =

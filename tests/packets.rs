@@ -1,23 +1,25 @@
-//! The bounds on what a checkpoint costs, of `replication/tests/traffic.rs`, held by packets: ten nodes in network
-//! namespaces, captured at IP level. Needs root.
+//! Checks the traffic bounds per checkpoint from `replication/tests/traffic.rs` against real packets: ten
+//! nodes in network namespaces, captured at IP level. Needs root.
 
 use crate::netns::{finished, harness_of};
 
 const NODES: usize = 10;
-/// Puts, one a round: enough that what no connection counts while nodes find each other (first packets of handshakes, some
-/// 180 kB) is little beside them.
+/// Number of rounds, with one put each. It is large enough that the uncounted first handshake packets (about
+/// 180 kB) are negligible.
 const ROUNDS: &str = "20";
 const FOLLOWERS: f64 = 9.0;
-/// What a heartbeat costs per follower, and what a gossiping node sends, at most: the bounds of the other test.
+/// Upper bounds for the bytes of one heartbeat to one follower, and for the bytes per second that a gossip
+/// node sends. The values are those of `replication/tests/traffic.rs`.
 const HEARTBEAT_BYTES: f64 = 400.0;
 const GOSSIP_BYTES_PER_S: f64 = 8000.0;
 const HEADER_BYTES: u64 = 28;
 
-/// Runs a job with `options` and checks what its puts cost on the replication plane, each packet counted once where it left
-/// its sender: at most `s_per_put` times the size of a checkpoint, and `idle_bytes_per_s` while the job lasts.
+/// Runs a job with `options` and asserts that its replication traffic stays within a bound. Each packet is
+/// counted once, at its sender. The bound allows `s_per_put` times the checkpoint size for each write, plus
+/// `idle_bytes_per_s` for each second of the job.
 fn assert_cost(options: &[&str], s_per_put: f64, idle_bytes_per_s: f64) {
     let dir = tempfile::tempdir().unwrap();
-    // Updates of the model's size, which nobody has trained: their bytes cost the same.
+    // Skip the training: random updates of the model's size cause the same traffic.
     let job = ["--engine", "none", "--rounds", ROUNDS];
     let output = harness_of(NODES, dir.path(), &[&job, options].concat()).output().unwrap();
     let run = finished(dir.path(), output);
@@ -39,7 +41,7 @@ fn assert_cost(options: &[&str], s_per_put: f64, idle_bytes_per_s: f64) {
     let spent = captured.checked_sub(startup).unwrap() as f64;
     let allowed = puts * s_per_put * checkpoint + seconds * idle_bytes_per_s;
     println!(
-        "{options:?}: {:.3} S per put, idling included; bound {s_per_put:.3} S and {:.3} S idling",
+        "{options:?}: {:.3} x model size per put, with idle traffic; bound {s_per_put:.3} + {:.3} idle",
         spent / puts / checkpoint,
         seconds * idle_bytes_per_s / puts / checkpoint
     );
@@ -57,11 +59,13 @@ fn with_gossip(options: &[&str], s_per_put: f64) {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn ten_nodes_with_large_parameters_agree_in_all_three_counts_and_drop_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let options = ["--engine", "none", "--parameter-bytes", "10MB", "--rounds", "2", "--payload", "inline"];
-    let output =
-        harness_of(NODES, dir.path(), &[&options[..], &["--window", "5s-10s"]].concat()).output().unwrap();
+    let output = harness_of(NODES, dir.path(), &[&options[..], &["--election-timeout", "5s-10s"]].concat())
+        .output()
+        .unwrap();
     let traffic = finished(dir.path(), output).summary["traffic"].clone();
     assert_eq!((&traffic["dropped_packets"], &traffic["exact"]), (&0.into(), &true.into()), "{traffic}");
     assert_eq!(traffic["interface_difference"], 0.0, "{traffic}");
@@ -69,11 +73,13 @@ fn ten_nodes_with_large_parameters_agree_in_all_three_counts_and_drop_nothing() 
 }
 
 #[test]
-fn raft_inline_costs_a_little_more_than_the_bytes_themselves() {
+#[ignore = "needs root and iproute2"]
+fn raft_inline_costs_little_more_than_the_payload() {
     with_heartbeats(&["--backend", "raft", "--payload", "inline"], 1.07 * FOLLOWERS);
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
 fn raft_digest_costs_the_same_without_reuse_and_next_to_nothing_with_it() {
     let digest = ["--backend", "raft", "--payload", "digest"];
     with_heartbeats(&[&digest[..], &["--no-reuse"]].concat(), 1.07 * FOLLOWERS);
@@ -81,13 +87,15 @@ fn raft_digest_costs_the_same_without_reuse_and_next_to_nothing_with_it() {
 }
 
 #[test]
-fn a_subset_and_backups_cost_what_their_few_copies_do() {
+#[ignore = "needs root and iproute2"]
+fn raft_subset_and_backups_cost_only_their_few_replicas() {
     with_heartbeats(&["--backend", "raft-subset", "--voters", "3", "--payload", "inline"], 1.07 * 2.0);
     with_heartbeats(&["--backend", "backup", "--backups", "2", "--no-reuse"], 1.07 * 2.0);
 }
 
 #[test]
-fn gossip_costs_its_copies_and_its_words() {
+#[ignore = "needs root and iproute2"]
+fn gossip_costs_its_replicas_plus_its_gossip_messages() {
     with_gossip(&["--no-reuse"], 1.12 * FOLLOWERS);
     with_gossip(&[], 0.10 * FOLLOWERS);
 }

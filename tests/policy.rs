@@ -1,4 +1,4 @@
-//! Who aggregates, beyond what a failure decides.
+//! Tests the policies that transfer leadership without a failure.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ fn every_node_has_its_turn_and_nothing_is_lost_or_trained_twice() {
 }
 
 #[test]
-fn a_crash_between_hand_overs_is_told_apart_from_them() {
+fn a_failover_is_counted_separately_from_leadership_transfers() {
     let options =
         ["--nodes", "5", "--rounds", "120", "--policy", "rotate:1", "--fault", "kill@aggregator,round:10"];
     let run = run(&small(&options));
@@ -41,17 +41,18 @@ fn a_crash_between_hand_overs_is_told_apart_from_them() {
     run.assert_restored_the_newest();
     let summary = run.summary();
     assert_eq!(summary["take_overs"], 1, "{summary}");
-    // A successor that was asked needs no timeout: its predecessor has not to be suspected first.
-    // The window begins with the last heartbeat, which came up to 100 ms before the crash.
-    let window_begins = 1_000_000_000 - 100_000_000;
+    // A planned leadership transfer must be faster than the earliest possible election timeout, and recovery
+    // from a crash cannot be. The 1 s timeout counts from the last heartbeat, which is up to 100 ms before
+    // the crash.
+    let earliest_timeout = 1_000_000_000 - 100_000_000;
     let (planned, crash) = (summary["hand_over_ns_median"].as_u64(), summary["take_over_ns_median"].as_u64());
-    assert!(planned.is_some() && planned < Some(window_begins), "{summary}");
-    assert!(crash > Some(window_begins), "{summary}");
+    assert!(planned.is_some() && planned < Some(earliest_timeout), "{summary}");
+    assert!(crash > Some(earliest_timeout), "{summary}");
     println!("{}", figures(&summary));
 }
 
 #[test]
-fn with_a_subset_of_voters_only_these_have_turns() {
+fn with_raft_subset_only_voters_take_turns() {
     let subset = ["--backend", "raft-subset", "--voters", "3", "--nodes", "5"];
     let mut running = start(&small(&[&subset[..], &["--rounds", "100000", "--policy", "rotate:1"]].concat()));
     running.await_events("a second turn", |events| {
@@ -69,7 +70,7 @@ fn with_a_subset_of_voters_only_these_have_turns() {
 }
 
 #[test]
-fn the_most_suitable_node_is_handed_the_office_once() {
+fn leadership_is_transferred_once_to_the_most_suitable_node() {
     let resources: Vec<String> = (1..=4)
         .flat_map(|node| {
             let offer = if node == 3 {
@@ -92,10 +93,10 @@ fn the_most_suitable_node_is_handed_the_office_once() {
 }
 
 #[test]
-fn by_latency_the_aggregator_leaves_a_node_whose_link_is_made_slow_and_stays_where_it_went() {
-    let timers = ["--window", "3000-6000ms", "--heartbeat", "400ms"];
+fn the_latency_policy_moves_the_aggregator_once_when_its_link_becomes_slow() {
+    let timers = ["--election-timeout", "3000-6000ms", "--heartbeat", "400ms"];
     let fault = ["--fault", "delay:200ms@aggregator,round:3"];
-    // Without training: distances are what matters, and rounds are short.
+    // No training: only latencies matter, and rounds stay short.
     let endless = ["--nodes", "5", "--rounds", "100000", "--policy", "latency", "--engine", "none"];
     let mut running = start(&small(&[&endless[..], &timers, &fault].concat()));
     let rounds_of = |events: &[Value], node: &Value| {

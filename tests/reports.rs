@@ -1,4 +1,4 @@
-//! Reports and comparisons, made by the built binary of small results folders (tests/golden).
+//! Tests reports and comparisons built from small results folders (tests/golden).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use roxmltree::Document;
 
-use crate::browser::{Browser, is_installed};
+use crate::browser::Browser;
 use crate::leaderboard::wait_for;
 
 const GOLDEN: [&str; 3] = ["recovery", "traffic", "elections"];
@@ -20,7 +20,7 @@ fn golden(name: &str) -> String {
     workspace().join("tests/golden").join(name).to_str().unwrap().to_owned()
 }
 
-/// Runs the binary in `dir`: exit code, standard output, standard error.
+/// Runs the binary in `dir` and returns its exit code, standard output and standard error.
 fn harness(dir: &Path, words: &[&str]) -> (i32, String, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_harness"))
         .args(words)
@@ -51,7 +51,7 @@ fn report(dir: &Path, out: &str, names: &[&str]) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn a_report_is_the_golden_one_and_the_same_each_time() {
+fn a_report_matches_the_golden_files_and_is_reproducible() {
     let dir = tempfile::tempdir().unwrap();
     let first = report(dir.path(), "first", &GOLDEN);
     let markdown = String::from_utf8(first["report.md"].clone()).unwrap();
@@ -60,17 +60,46 @@ fn a_report_is_the_golden_one_and_the_same_each_time() {
         fs::write(&golden, &markdown).unwrap();
     }
     assert_eq!(markdown, fs::read_to_string(golden).unwrap(), "see tests/golden/README.md");
-    // Over the first one: a report replaces an earlier one.
+    // Write to the same folder again: a report replaces an earlier one.
     assert!(report(dir.path(), "first", &GOLDEN) == first, "rebuilt from the same files, it differs");
 }
 
 #[test]
-fn the_page_is_whole_and_needs_nothing_else() {
+fn compressed_tables_give_the_same_report_comparison_and_columns() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    fs::create_dir(dir.join("all")).unwrap();
+    for name in GOLDEN {
+        copy(dir, name, &format!("all/{name}"), "manifest.json", |text| text);
+    }
+    let outputs = || {
+        assert_eq!(harness(dir, &["report", "all", "--out", "out"]).0, 0);
+        let package = report::package::describe(&dir.join("all")).unwrap();
+        let package: serde_json::Value = serde_json::from_str(&package).unwrap();
+        let resources = package["resources"].as_array().unwrap();
+        let columns: Vec<_> = resources.iter().map(|file| file["schema"].clone()).collect();
+        let comparison = harness(dir, &["compare", "all/traffic", "all/traffic"]);
+        (fs::read(dir.join("out/index.html")).unwrap(), comparison, columns)
+    };
+    let plain = outputs();
+    let (code, _, error) = harness(dir, &["compress", "all"]);
+    assert_eq!((code, error.as_str()), (0, ""));
+    assert!(dir.join("all/traffic/trials.csv.gz").exists() && !dir.join("all/traffic/trials.csv").exists());
+    assert!(outputs() == plain);
+
+    copy(dir, "traffic", "running", "manifest.json", |text| text.replacen('{', r#"{"ended_utc": null,"#, 1));
+    assert_eq!(harness(dir, &["compress", "missing"]).0, 2);
+    assert!(harness(dir, &["compress", "running"]).2.contains("skipped running"));
+    assert!(dir.join("running/trials.csv").exists());
+}
+
+#[test]
+fn the_page_is_well_formed_and_self_contained() {
     let dir = tempfile::tempdir().unwrap();
     let files = report(dir.path(), "out", &GOLDEN);
     let page = String::from_utf8(files["index.html"].clone()).unwrap();
     assert!(page.starts_with("<!DOCTYPE html>"));
-    // HTML's only void element here, closed for a parser of XML.
+    // Close `<meta>`, the only void element on the page, so that an XML parser accepts it.
     let mut xml = page.trim_start_matches("<!DOCTYPE html>").to_owned();
     for (start, _) in page.match_indices("<meta ") {
         let tag = &page[start..=start + page[start..].find('>').unwrap()];
@@ -109,7 +138,7 @@ fn the_page_is_whole_and_needs_nothing_else() {
     assert_eq!(files.len(), 2 + ids.len());
 }
 
-/// Expects bad input: one line, with these words in it, and nothing written.
+/// Asserts a one-line usage error that contains `expected`, and that nothing was written.
 fn refused(dir: &Path, words: &[&str], expected: &str) {
     let before = fs::read_dir(dir).unwrap().count();
     let (code, out, error) = harness(dir, words);
@@ -118,7 +147,7 @@ fn refused(dir: &Path, words: &[&str], expected: &str) {
     assert_eq!(fs::read_dir(dir).unwrap().count(), before, "{words:?} left something behind");
 }
 
-/// A copy of a golden folder with another text in one of its files.
+/// Copies a golden folder and applies `change` to one of its files.
 fn copy(dir: &Path, name: &str, to: &str, file: &str, change: impl Fn(String) -> String) -> String {
     let target = dir.join(to);
     fs::create_dir(&target).unwrap();
@@ -167,25 +196,29 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
     fs::remove_file(dir.join("bare/rounds.csv")).unwrap();
     let traffic = golden("traffic");
     for (folders, expected) in [
-        (vec!["missing"], "missing is no results folder (it has no manifest.json)"),
+        (vec!["missing"], "missing is not a results folder (no manifest.json)"),
         (
             vec!["empty"],
-            "empty is no results folder (it has no manifest.json), and has none in it; name a folder made by",
+            "empty is not a results folder (no manifest.json) and contains none; name a folder made by",
         ),
         (vec![&trialless], "trialless is empty (trials.csv has no trial)"),
-        (vec![&newer], "newer is of layout 9, this program reads layout 1; use the program that made it"),
+        (vec![&newer], "newer uses layout 9, but this program reads layout 1; use the program that made it"),
         (vec![&damaged], "rounds.csv: row 1 cannot be read"),
-        (vec![&kindless], "is of the unknown kind \"thesis\""),
+        (vec![&kindless], "has the unknown kind \"thesis\""),
         (vec![&traffic, &traffic], "is named twice"),
-        (vec![&run, &traffic], "they are not mixed"),
-        (vec![&killed], "is of a run that has not ended"),
-        (vec![&traffic, "missing"], "missing is no results folder"),
+        (vec![&run, &traffic], "is an experiment; report them separately"),
+        (vec![&killed], "holds an unfinished run"),
+        (vec![&traffic, "missing"], "missing is not a results folder"),
         (vec![&bare], "bare has no rounds.csv; restore the file, or measure again"),
     ] {
         let words: Vec<&str> = ["report", "--out", "report"].into_iter().chain(folders).collect();
         refused(dir, &words, expected);
     }
-    refused(dir, &["report", &traffic, "--out", "newer"], "--out newer: holds something that is no report");
+    refused(
+        dir,
+        &["report", &traffic, "--out", "newer"],
+        "--out newer: contains files that are not a report",
+    );
     refused(
         dir,
         &["report", &traffic, "--out", "r", "--splice", "none.md"],
@@ -200,7 +233,7 @@ fn folders_that_cannot_be_reported_are_refused_by_name() {
 }
 
 #[test]
-fn results_are_found_below_a_folder_that_is_none() {
+fn results_are_found_in_subfolders() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     fs::create_dir_all(dir.join("results/traffic")).unwrap();
@@ -217,7 +250,7 @@ fn results_are_found_below_a_folder_that_is_none() {
 }
 
 #[test]
-fn folders_without_results_are_left_out_and_named_beside_others() {
+fn folders_without_results_are_skipped_and_named() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     fs::create_dir(dir.join("empty")).unwrap();
@@ -226,9 +259,7 @@ fn folders_without_results_are_left_out_and_named_beside_others() {
     let (code, out, error) = harness(dir, &["report", "--out", "out", "empty", &killed, &golden("traffic")]);
     assert_eq!(code, 0, "{error}");
     let page = fs::read_to_string(dir.join("out/report.md")).unwrap();
-    for expected in
-        ["empty is no results folder (it has no manifest.json)", "killed is of a run that has not ended"]
-    {
+    for expected in ["empty is not a results folder (no manifest.json)", "killed holds an unfinished run"] {
         assert!(out.contains(expected) && page.contains(expected), "{expected} in {out}");
     }
 }
@@ -252,10 +283,8 @@ fn tables_are_spliced_between_the_markers_of_a_document() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn an_entry_of_a_legend_hides_its_series_and_shows_it_again() {
-    if !is_installed("chromium") {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     report(dir.path(), "out", &GOLDEN);
     let profile = tempfile::tempdir().unwrap();
@@ -265,7 +294,7 @@ fn an_entry_of_a_legend_hides_its_series_and_shows_it_again() {
         let figures = page.evaluate("document.querySelectorAll('svg:has(.key[role=button])').length");
         (figures.as_u64() >= Some(5)).then_some(())
     });
-    // What is shown of the first series of each figure: before, without it, and again.
+    // Counts each figure's visible marks: initially, with the first series hidden, and with it shown again.
     let script = "[...document.querySelectorAll('svg:has(.key[role=button])')].map(svg => {
         const key = svg.querySelector('.key[role=button]');
         const shown = () => [...svg.querySelectorAll('*')].filter(mark => mark.getClientRects().length).length;
@@ -278,10 +307,10 @@ fn an_entry_of_a_legend_hides_its_series_and_shows_it_again() {
     }
 }
 
-/// What others read of the published results is what they are.
+/// The committed datapackage.json must match the committed results files that it describes.
 #[test]
-fn the_results_are_described_as_they_are() {
-    // Without what was run here since.
+fn the_description_of_the_results_is_up_to_date() {
+    // Only committed results count, not local runs.
     let mut git = Command::new("git");
     let listed = git.current_dir(workspace()).args(["ls-files", "results"]).output().unwrap();
     assert!(listed.status.success(), "{listed:?}");
@@ -300,7 +329,8 @@ fn the_results_are_described_as_they_are() {
     );
 }
 
-/// The README's tables are those that the report makes of the folders that its marker names.
+/// The README's generated tables must equal a fresh report of the results folders that the README's marker
+/// line names.
 #[test]
 fn the_readme_shows_what_the_committed_results_say() {
     let text = fs::read_to_string(workspace().join("README.md")).unwrap();
@@ -321,7 +351,7 @@ fn the_readme_shows_what_the_committed_results_say() {
 }
 
 #[test]
-fn a_comparison_says_which_differences_are_real() {
+fn a_comparison_reports_which_differences_are_significant() {
     let dir = tempfile::tempdir().unwrap();
     let (recovery, traffic) = (golden("recovery"), golden("traffic"));
     let (code, same, _) = harness(dir.path(), &["compare", &recovery, &recovery]);
@@ -347,5 +377,5 @@ fn a_comparison_says_which_differences_are_real() {
     let newer = copy(dir.path(), "traffic", "newer", "manifest.json", |text| {
         text.replace("\"layout\": 1", "\"layout\": 9")
     });
-    refused(dir.path(), &["compare", &traffic, &newer], "is of layout 9");
+    refused(dir.path(), &["compare", &traffic, &newer], "uses layout 9");
 }

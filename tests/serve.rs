@@ -62,7 +62,7 @@ impl Hosts {
 }
 
 #[test]
-fn two_wiped_hosts_wait_for_the_recovery_that_they_name() {
+fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
     let hosts = Hosts::new();
     let first = hosts.start(1, &[]);
     hosts.reads(1, 503, "the store is empty; waiting for nodes 2, 3");
@@ -90,7 +90,8 @@ fn two_wiped_hosts_wait_for_the_recovery_that_they_name() {
     hosts.put(12);
 }
 
-/// Revision 3f31e44 wrote the store: three rounds of the job `plates`, and round 7 of `cups`.
+/// The test's store file is in the old format 1, written by revision 3f31e44. It holds three rounds of the
+/// job `plates`, and round 7 of the job `cups`.
 #[test]
 fn a_store_of_format_1_is_refused_untouched_and_can_be_exported() {
     let hosts = Hosts::new();

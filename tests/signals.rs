@@ -1,4 +1,5 @@
-//! Nothing is left behind: signals to a running controller, its nodes included. Holds whatever the nodes do.
+//! Tests that a controller that is stopped by a signal leaves no node process or bound port behind, whatever
+//! state the nodes are in.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -12,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 const NODES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Waits until `condition` says something.
+/// Waits until `condition` returns a value.
 fn await_some<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -24,10 +25,10 @@ fn await_some<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// State letter and parent of a process; none if it is gone.
+/// Returns the state letter and parent of a process, or `None` if it is gone.
 fn state_and_parent(pid: i32) -> Option<(char, i32)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name before these fields is in parentheses and may hold anything.
+    // The process name before these fields is in parentheses and may contain any character.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     Some((fields.next()?.chars().next()?, fields.next()?.parse().ok()?))
 }
@@ -38,7 +39,7 @@ fn children_of(parent: i32) -> Vec<i32> {
     pids.filter(|pid| state_and_parent(*pid).is_some_and(|(_, its)| its == parent)).collect()
 }
 
-/// A dead process that nobody has reaped yet holds no socket and runs no code.
+/// A zombie counts as dead: it holds no socket and runs no code.
 fn is_dead(pid: i32) -> bool {
     state_and_parent(pid).is_none_or(|(state, _)| matches!(state, 'Z' | 'X'))
 }
@@ -47,7 +48,7 @@ fn send(pid: i32, signal: Signal) {
     kill_process(Pid::from_raw(pid).unwrap(), signal).unwrap();
 }
 
-/// A controller in the middle of a run, and its nodes.
+/// Starts a run and returns, mid-run, its controller and the process ids of its nodes.
 fn running(dir: &Path, network: &str) -> (Child, Vec<i32>) {
     let words = ["run", "--nodes", "3", "--rounds", "100000", "--network", network, "--out", "results"];
     let small = ["--examples-per-node", "64", "--test-examples-per-node", "32", "--json"];
@@ -81,7 +82,7 @@ fn results(dir: &Path) -> serde_json::Value {
     serde_json::from_slice(&fs::read(folder.join("manifest.json")).unwrap()).unwrap()
 }
 
-/// Addresses that a node's socket still holds.
+/// Returns the node addresses that are still bound.
 fn ports_in_use(network: &str) -> Vec<String> {
     let address = |node, port| format!("{}{}:{port}", network.strip_suffix('0').unwrap(), 10 + node);
     let addresses = (1..=NODES).flat_map(|node| [8080, 5000].map(|port| address(node, port)));
@@ -119,7 +120,7 @@ fn a_controller_that_is_killed_leaves_no_process_behind_stopped_ones_included() 
     controller.kill().unwrap();
     controller.wait().unwrap();
     await_some("the nodes' end", || nodes.iter().all(|node| is_dead(*node)).then_some(()));
-    // A process whose first thread is a zombie may have others that have not let go of its sockets yet.
+    // A process whose main thread is a zombie may have other threads that still hold its sockets.
     await_some("the ports", || ports_in_use(&network).is_empty().then_some(()));
 }
 

@@ -1,4 +1,4 @@
-//! `harness simulate`: the same stores and jobs in virtual time.
+//! Tests `harness simulate`, which runs the same stores and jobs in virtual time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ fn harness(folder: &Path, words: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_harness")).args(words).current_dir(folder).output().unwrap()
 }
 
-/// The only results folder in `out`.
+/// Returns the only results folder in `out`.
 fn results(out: &Path) -> PathBuf {
     let mut folders = fs::read_dir(out).unwrap().map(|entry| entry.unwrap().path());
     let folder = folders.next().unwrap();
@@ -22,8 +22,8 @@ fn results(out: &Path) -> PathBuf {
     folder
 }
 
-/// Every file of a simulated run, by name.
-fn simulated(words: &str) -> BTreeMap<String, Vec<u8>> {
+/// Runs a simulation and returns its files by name.
+pub(crate) fn simulated(words: &str) -> BTreeMap<String, Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
     let words: Vec<&str> =
         ["simulate", "--seed", "5", "--out", "out"].into_iter().chain(words.split(' ')).collect();
@@ -36,7 +36,7 @@ fn simulated(words: &str) -> BTreeMap<String, Vec<u8>> {
     files.filter(|path| path.is_file()).map(read).collect()
 }
 
-fn summary(files: &BTreeMap<String, Vec<u8>>) -> Value {
+pub(crate) fn summary(files: &BTreeMap<String, Vec<u8>>) -> Value {
     serde_json::from_slice(&files["summary.json"]).unwrap()
 }
 
@@ -56,7 +56,7 @@ fn the_same_seed_gives_the_same_folder_byte_for_byte() {
 }
 
 #[test]
-fn every_store_survives_what_it_survives_elsewhere() {
+fn every_store_survives_the_same_faults_as_with_real_processes() {
     let faults = [
         "--fault restart@aggregator,round:2",
         "--fault stop@aggregator,round:2,for:5s",
@@ -133,10 +133,11 @@ fn no_checkpoint_survives_a_wipe_of_all_nodes() {
     }
 }
 
-/// For every store and payload. Replication by digest is heartbeats alone, some thousandths of the bytes: docs/SCALE.md says how far
-/// off they are.
+/// Compares simulated traffic with traffic on real sockets, for every store and payload mode. With the digest
+/// payload, the replication traffic is only heartbeats, a few thousandths of all bytes; docs/SCALE.md gives
+/// the simulator's error for that traffic.
 #[test]
-fn as_many_bytes_are_sent_as_on_sockets() {
+fn simulated_traffic_matches_real_sockets() {
     let network = network();
     for options in [
         "--backend raft --payload inline",
@@ -170,9 +171,9 @@ fn as_many_bytes_are_sent_as_on_sockets() {
 
 const FIGURES: [&str; 3] = ["learning_sent_bytes", "replication_sent_bytes", "elapsed_ns"];
 
-/// What ten real nodes sent in a round of half a second (results/fidelity), by store and payload: bytes on the learning and on the
-/// replication plane, and how long it took, in ns. The difference of two lengths leaves out how connections are made and ended, which a
-/// simulation does not count.
+/// Returns the measurements of ten real nodes with rounds of half a second (results/fidelity), by store and
+/// payload: bytes per round on the learning and replication planes, and the round time in ns. Subtracting
+/// runs of two lengths removes connection setup and teardown, which a simulation does not count.
 fn measured_rounds() -> BTreeMap<(String, String), [f64; 3]> {
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/fidelity");
     let trials = rows(&results(&shipped).join("trials.csv"));
@@ -197,7 +198,8 @@ fn measured_rounds() -> BTreeMap<(String, String), [f64; 3]> {
     stores.map(of_store).collect()
 }
 
-/// The figures of a round, from those of a short and of a long run.
+/// Returns the measurements per round, computed from the difference between a long and a short run so that
+/// start-up costs cancel out.
 fn of_a_round(run: impl Fn(u64) -> [f64; 3]) -> [f64; 3] {
     let (few, many) = (2, 22);
     let (short, long) = (run(few), run(many));
@@ -205,11 +207,11 @@ fn of_a_round(run: impl Fn(u64) -> [f64; 3]) -> [f64; 3] {
 }
 
 #[test]
-fn a_round_has_the_bytes_that_were_measured() {
+fn simulated_bytes_per_round_match_measurements() {
     let measured = measured_rounds();
     assert_eq!(measured.len(), 7);
     side_by_side(measured, |((backend, payload), measured)| {
-        // That many there were then.
+        // Match the recorded real runs, which used two backups.
         let own = if backend == "backup" { " --backups 2" } else { "" };
         let simulate = |fit_ms: f64| {
             of_a_round(|rounds| {
@@ -220,13 +222,16 @@ fn a_round_has_the_bytes_that_were_measured() {
                 FIGURES.map(|figure| summary[figure].as_f64().unwrap())
             })
         };
-        // Processors take no time there, so training takes longer: what is left of replication by digest are heartbeats.
+        // Computation takes no time in a simulation, so lengthen the simulated training until a round lasts
+        // as long as a measured round. The length matters because, with the digest payload, most replication
+        // traffic is heartbeats.
         let longer_ms = (measured[2] - simulate(500.0)[2]) / 1e6;
         let simulated = simulate(500.0 + longer_ms);
         let [simulated, measured] =
             [simulated, measured].map(|[learning, replication, _]| [learning + replication, replication]);
         let [in_all, of_store] = [0, 1].map(|index| simulated[index] / measured[index]);
-        // By digest a store sends some thousandths of that: heartbeats, and how QUIC happens to acknowledge them.
+        // Allow a larger error with the digest payload. The store then sends only a few thousandths of all
+        // bytes: heartbeats and their QUIC acknowledgements, whose number varies.
         let near = if payload == "inline" { 0.03 } else { 0.05 };
         assert!(
             (in_all - 1.0).abs() < 0.03 && (of_store - 1.0).abs() < near,
@@ -235,7 +240,8 @@ fn a_round_has_the_bytes_that_were_measured() {
     });
 }
 
-/// The shipped elections of five real nodes, whose aggregator was killed: until all survivors followed a new one.
+/// Returns the recorded times until all survivors agreed on a new aggregator, from the committed election
+/// results of five real nodes whose aggregator was killed.
 fn measured_elections() -> BTreeMap<String, Vec<u64>> {
     let shipped = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/election")).unwrap();
     let mut measured: BTreeMap<String, Vec<u64>> = BTreeMap::new();
@@ -253,13 +259,13 @@ fn measured_elections() -> BTreeMap<String, Vec<u64>> {
 }
 
 #[test]
-fn elections_take_as_long_as_among_processes() {
+fn simulated_elections_take_as_long_as_real_ones() {
     let measured = measured_elections();
     assert_eq!(measured.keys().collect::<Vec<_>>(), ["backup", "gossip", "ledger", "raft"]);
     side_by_side(["raft", "gossip", "backup", "ledger"], |backend| {
         let dir = tempfile::tempdir().unwrap();
         let words = format!(
-            "election --placement simulated --backend {backend} --fault stop --window 150-300ms --heartbeat 30ms \
+            "election --placement simulated --backend {backend} --fault stop --election-timeout 150-300ms --heartbeat 30ms \
              --trials 200 --seed 5 --out out"
         );
         let output = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
@@ -267,7 +273,8 @@ fn elections_take_as_long_as_among_processes() {
         let simulated = rows(&results(&dir.path().join("out")).join("elections.csv"));
         let simulated: Vec<u64> = simulated.iter().map(|row| row["agreed_ns"].parse().unwrap()).collect();
         assert_eq!(simulated.len(), 200);
-        // With disks, which simulated elections do not use, a successor gives the old aggregator a heartbeat more to come back.
+        // The real nodes had disks and the simulated ones do not. With disks, the `backup` backend waits one
+        // more heartbeat interval before it replaces the aggregator, so add that interval.
         let for_disks = if backend == "backup" { 30_000_000 } else { 0 };
         let simulated = median(&simulated).unwrap() + for_disks;
         let measured = median(&measured[backend]).unwrap();
@@ -277,7 +284,7 @@ fn elections_take_as_long_as_among_processes() {
 }
 
 #[test]
-fn hundreds_of_nodes_go_on_without_their_aggregator() {
+fn hundreds_of_nodes_survive_the_loss_of_their_aggregator() {
     let files = simulated("--backend raft-subset --nodes 300 --fit-time 3s --fault kill@aggregator,round:2");
     let summary = summary(&files);
     assert_eq!((&summary["outcome"], &summary["nodes_alive"]), (&"completed".into(), &299.into()));
@@ -287,7 +294,7 @@ fn hundreds_of_nodes_go_on_without_their_aggregator() {
 fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
     let dir = tempfile::tempdir().unwrap();
     for (words, start) in [
-        ("--engine builtin", "--engine builtin: nobody trains in a simulation"),
+        ("--engine builtin", "--engine builtin: a simulation does not run real training"),
         ("--durability disk --store /stores", "--store /stores: simulated disks are in memory"),
         (
             "--durability memory --fault wipe@all,round:1",
@@ -298,9 +305,9 @@ fn what_cannot_be_simulated_is_refused_and_nothing_is_written() {
             "--fault wipe@all,round:1,after:1000ms: this backend has no replicas",
         ),
         ("--capture required", "--capture required: a simulation has no packets"),
-        ("--metrics 9464", "--metrics 9464: nobody can ask in virtual time"),
-        ("--workload kv", "--placement simulated: the workload kv is not simulated; use --placement process"),
-        ("--nodes 2001", "--nodes 2001: more than a simulation can have; use at most 2000"),
+        ("--metrics 9464", "--metrics 9464: a simulation cannot serve metrics"),
+        ("--workload kv", "--placement simulated: the workload kv cannot be simulated; use --placement"),
+        ("--nodes 2001", "--nodes 2001: too many for a simulation; use at most 2000"),
     ] {
         let words: Vec<&str> = ["simulate"].into_iter().chain(words.split(' ')).collect();
         let output = harness(dir.path(), &words);

@@ -1,5 +1,6 @@
-//! Random runs on the built binary, one after the other, for as long as a person likes: `scripts/verify runs`. Each has to end in
-//! time, may not fall silent, and loses nothing that its store promised. A seed is a run: the command of each failure is printed.
+//! Soak test: an open-ended sequence of random runs, started with `scripts/verify runs`. Each run must finish
+//! in time, keep making progress, and lose nothing that its store guarantees. A seed determines a run, and
+//! the command of each failed run is printed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -10,10 +11,12 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::federated::start_in;
 
-/// Longer than the controller waits for anything, all its timeouts together.
+/// Time limit for one run. It is longer than all of the controller's timeouts combined, so a run that exceeds
+/// it has hung.
 const LONGEST_RUN: Duration = Duration::from_secs(300);
 
-/// A run, and whether its store promises that nothing acknowledged is lost as long as it can elect.
+/// The options of a random run, and whether the run's store guarantees to keep every acknowledged write as
+/// long as an aggregator can be elected.
 struct Drawn {
     options: Vec<String>,
     promises: bool,
@@ -23,7 +26,7 @@ fn one_of<'a>(rng: &mut ChaCha8Rng, choices: &[&'a str]) -> &'a str {
     choices.choose(rng).unwrap()
 }
 
-/// The run of a seed.
+/// Generates the run for `seed`.
 fn draw(seed: u64) -> Drawn {
     let rng = &mut ChaCha8Rng::seed_from_u64(seed);
     let nodes = rng.random_range(3..=9_u64);
@@ -33,8 +36,8 @@ fn draw(seed: u64) -> Drawn {
         1 => ("--backend raft --payload digest".into(), true),
         2 => ("--backend raft-subset --voters 3 --voter-grace 3s".into(), true),
         3 => {
-            let holders = if rng.random() { majority } else { rng.random_range(1..=nodes) };
-            (format!("--backend gossip --holders {holders}"), holders >= majority)
+            let replicas = if rng.random() { majority } else { rng.random_range(1..=nodes) };
+            (format!("--backend gossip --replicas {replicas}"), replicas >= majority)
         }
         _ => (format!("--backend backup --backups {}", rng.random_range(1..=2)), false),
     };
@@ -67,7 +70,7 @@ fn draw(seed: u64) -> Drawn {
     Drawn { options: options.split(' ').map(str::to_owned).collect(), promises }
 }
 
-/// A fault that ends by itself, or ends its node.
+/// Returns a random fault that is temporary or kills its node.
 fn fault(rng: &mut ChaCha8Rng, rounds: u64) -> String {
     let who = one_of(rng, &["aggregator", "worker", "random", "minority", "majority", "all"]);
     let few = one_of(rng, &["aggregator", "worker", "random"]);
@@ -83,13 +86,13 @@ fn fault(rng: &mut ChaCha8Rng, rounds: u64) -> String {
     match rng.random_range(0..4) {
         0 => format!("kill@{few},{when}"),
         1 => format!("restart@{who},{when},after:{seconds}s"),
-        // Cutting all off from nobody is no fault.
+        // A partition that contains all nodes would have no effect.
         _ if lasting == "partition" => format!("partition@{few},{when},for:{}s", seconds + 1),
         _ => format!("{lasting}@{who},{when},for:{}s", seconds + 1),
     }
 }
 
-/// Runs it; an error says what was wrong.
+/// Executes a run. The error describes what went wrong.
 fn try_out(Drawn { options, promises }: &Drawn) -> Result<String, String> {
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
     let mut running = start_in(tempfile::tempdir().unwrap(), &options);
@@ -102,7 +105,7 @@ fn try_out(Drawn { options, promises }: &Drawn) -> Result<String, String> {
     }
     let judged = catch_unwind(AssertUnwindSafe(|| {
         let summary = run.summary();
-        // Too few nodes left is an end, too: then it says so.
+        // Exit code 3 (too few nodes left) is a valid outcome, too.
         assert!([0, 3].contains(&run.code()), "{}", summary["message"]);
         assert_eq!(summary["unexpected_deaths"], 0, "{}", run.text());
         if *promises {

@@ -1,10 +1,10 @@
-//! Which modules know each other.
+//! Checks the dependencies between modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The files of Rust below `folder`, tests left out.
+/// Returns the Rust files below `folder`, excluding tests.
 fn sources(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
     let of = |path: PathBuf| match path.file_name().unwrap().to_str().unwrap() {
@@ -15,9 +15,11 @@ fn sources(folder: &Path) -> Vec<PathBuf> {
     entries.flat_map(of).collect()
 }
 
-/// The modules at the top of the crate that `code` names, of those that there are. `at_top`: its `super` is the crate.
+/// Returns the names in `modules`, the crate's top-level modules, that `code` refers to. Set `at_top` if
+/// `super` in `code` means the crate root.
 fn named(code: &str, at_top: bool, modules: &BTreeSet<String>) -> BTreeSet<String> {
-    // Tests in the same file are its last module; those in another file only have their name here.
+    // Ignore the inline test module, which is always the last module in a file. A `mod` line without a body
+    // only declares a test module in another file, so it does not mark the start of the tests.
     let tests =
         code.find("#[cfg(test)]\nmod ").filter(|at| code[*at..].lines().nth(1).unwrap().ends_with('{'));
     let code: String = code[..tests.unwrap_or(code.len())]
@@ -38,9 +40,9 @@ fn named(code: &str, at_top: bool, modules: &BTreeSet<String>) -> BTreeSet<Strin
     uses.flat_map(words).filter(|name| modules.contains(name)).collect()
 }
 
-/// A circle among `uses`, if there is one.
+/// Returns the modules involved in a cycle of `uses`, if there is one.
 fn circle(uses: &BTreeMap<String, BTreeSet<String>>) -> Option<BTreeSet<String>> {
-    // What uses none of the others cannot be in a circle, and so on.
+    // Repeatedly remove modules that use none of the remaining ones; they cannot be in a cycle.
     let mut left: BTreeSet<String> = uses.keys().cloned().collect();
     while let Some(free) = left.iter().find(|name| uses[*name].is_disjoint(&left)).cloned() {
         left.remove(&free);
@@ -48,7 +50,7 @@ fn circle(uses: &BTreeMap<String, BTreeSet<String>>) -> Option<BTreeSet<String>>
     (!left.is_empty()).then_some(left)
 }
 
-/// Which modules at the top of the crate whose sources are in `root` use which.
+/// Returns the dependencies between the top-level modules of the crate in `root`.
 fn uses_in(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let module = |path: &Path| {
         let top = path.strip_prefix(root).unwrap().components().next().unwrap();
@@ -68,7 +70,7 @@ fn uses_in(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 #[test]
-fn no_modules_at_the_top_of_a_crate_import_each_other_in_a_circle() {
+fn top_level_modules_have_no_import_cycles() {
     let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (folder, name, used) in [
         ("schema/src", "plan", "fault"),
@@ -86,7 +88,7 @@ fn no_modules_at_the_top_of_a_crate_import_each_other_in_a_circle() {
 }
 
 #[test]
-fn a_circle_is_found_wherever_it_is() {
+fn a_cycle_is_found_wherever_it_is() {
     let all = BTreeSet::from(["a", "b", "c"].map(String::from));
     assert_eq!(
         named("use crate::{a::x, b};\n#[cfg(test)]\nmod tests;\nuse super::c;\n// crate::c\n", false, &all),

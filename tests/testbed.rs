@@ -1,5 +1,6 @@
-//! Boards without boards: hosts that are reached over ssh, each with a network, a clock, a home and temporary folders of its own,
-//! and an sshd that the test starts. Needs root and OpenSSH's server; the machine's own is left alone.
+//! Emulates several single-board computers (hosts) on one machine. Each host has its own network namespace,
+//! clock, home and temporary folders, and an sshd that the test starts. Needs root and the OpenSSH server;
+//! the machine's own sshd is not touched.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -19,14 +20,15 @@ use tempfile::TempDir;
 
 use crate::netns::{await_some, await_some_for, need_root};
 
-/// How far the clock of each host is ahead of the one before it, the first one's of the controller's.
+/// How far each host's clock is ahead of the previous host's, and the first host's ahead of the controller's.
 pub(crate) const AHEAD_S: u64 = 5000;
-/// How long a run may take to get somewhere on a busy machine.
+/// Time limit for a run to make progress on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
-/// The program on every host.
+/// Path of the `harness` binary, which is the same on every emulated host.
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_harness");
 
-/// The controller is in the first namespace, a host in each of the others.
+/// A set of emulated hosts. The controller runs in the first network namespace, and each host in one of the
+/// other namespaces.
 pub(crate) struct Testbed {
     network: Network,
     members: Vec<Member>,
@@ -58,7 +60,7 @@ impl Testbed {
         fs::create_dir_all("/run/sshd").unwrap();
         let members = Plan::members_in("10.8.8.0".parse().unwrap(), hosts + 1);
         let network = Network::build(&members, &Link::default(), false).unwrap();
-        // Not in /tmp, of which each host has one of its own.
+        // Keep the shared files out of /tmp, because each emulated host has a private /tmp.
         let dir = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         fs::write(dir.path().join("authorized_keys"), key(&dir.path().join("id"))).unwrap();
         let mut testbed = Self { network, members, dir, servers: Vec::new(), inventory: "hosts.ini" };
@@ -91,11 +93,11 @@ impl Testbed {
         self.network.namespace(NodeId(host + 1)).unwrap().run(work).unwrap()
     }
 
-    /// A folder that is a host's own, and where it sees it.
+    /// Returns a host's private folders, each with its mount point.
     fn own_folders(&self, host: u64) -> Vec<(PathBuf, PathBuf)> {
         let own = |name: &str| self.path(&format!("own{host}")).join(name);
         let mut folders = vec![(own("home"), own("home")), (own("var-tmp"), "/var/tmp".into())];
-        // A program that lies there is to be seen by all.
+        // Give the host a private /tmp, unless the binary under test is in /tmp and would be hidden by it.
         if !Path::new(PROGRAM).starts_with("/tmp") {
             folders.push((own("tmp"), "/tmp".into()));
         }
@@ -127,7 +129,8 @@ impl Testbed {
             config.display()
         )
         .unwrap();
-        // The clocks of boards begin when they are switched on.
+        // Give each host a different monotonic clock. On real boards this clock starts at power-on, so it
+        // differs between boards.
         let mut command = Command::new("unshare");
         command.args(["--mount", "--time", "--monotonic", &(host * AHEAD_S).to_string(), "/bin/sh", "-c"]);
         command.arg(script).stdin(Stdio::null()).stderr(Stdio::null());
@@ -149,27 +152,27 @@ impl Testbed {
         assert!(self.on_host(host, "mount").args(words).status().unwrap().success());
     }
 
-    /// A path as a host sees it.
+    /// Returns the local path of a file that a host sees at `path`.
     pub(crate) fn seen_from(&self, host: u64, path: &str) -> PathBuf {
         let server = &self.servers[usize::try_from(host).unwrap() - 1];
         PathBuf::from(format!("/proc/{}/root{path}", server.id()))
     }
 
-    /// `harness` in the controller's namespace.
+    /// Runs `harness` in the controller's namespace.
     pub(crate) fn harness(&self, words: &[&str]) -> Output {
         let mut command = Command::new(PROGRAM);
         command.args(words).current_dir(self.dir.path()).stdin(Stdio::null());
         self.inside(0, || command.output())
     }
 
-    /// An inventory of the first `hosts`.
+    /// Returns an inventory of the first `hosts` hosts.
     pub(crate) fn inventory(&self, hosts: u64, more: impl Fn(u64) -> String) -> String {
         let line = |host| format!("pi{host} ansible_host={} {}\n", self.address(host), more(host));
         let lines: String = (1..=hosts).map(line).collect();
         format!("[boards]\n{lines}[boards:vars]\nharness_program={PROGRAM}\nharness_interface=eth0\n")
     }
 
-    /// The same in YAML.
+    /// Returns an inventory of the first `hosts` hosts in YAML format.
     pub(crate) fn yaml_inventory(&self, hosts: u64) -> String {
         let line = |host| format!("        pi{host}: {{ansible_host: {}}}\n", self.address(host));
         let lines: String = (1..=hosts).map(line).collect();
@@ -179,19 +182,19 @@ impl Testbed {
         )
     }
 
-    /// `harness run` on the hosts of the inventory.
+    /// Starts `harness run` on the hosts of the inventory.
     pub(crate) fn run(&self, options: &[&str]) -> Child {
         let small = ["--examples-per-node", "64", "--test-examples-per-node", "32"];
         self.start("run", &[&small[..], options].concat())
     }
 
-    /// Another subcommand on these hosts.
+    /// Starts another subcommand on these hosts.
     pub(crate) fn start(&self, subcommand: &str, options: &[&str]) -> Child {
         let mut command = self.command(subcommand, options);
         self.inside(0, || command.spawn())
     }
 
-    /// The same, to be started by the controller's host.
+    /// Returns the command for a subcommand, to be started in the controller's namespace.
     pub(crate) fn command(&self, subcommand: &str, options: &[&str]) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args([subcommand, "--placement", "ssh", "--inventory", self.inventory]);
@@ -201,13 +204,13 @@ impl Testbed {
         command
     }
 
-    /// The results folder of the only run below `out`, if it is there.
+    /// Returns the results folder of the only run in `out`, if it exists.
     pub(crate) fn results(&self, out: &str) -> Option<PathBuf> {
         let folder = fs::read_dir(self.path(out)).ok()?.flatten().next()?.path();
         folder.join("events.jsonl").exists().then_some(folder)
     }
 
-    /// The same, once `run` has made it.
+    /// Waits until `run` has created its results folder, and returns it.
     pub(crate) fn await_results(&self, out: &str, run: &mut Child) -> PathBuf {
         await_some_for("a results folder", LONG, || {
             let ended = run.try_wait().unwrap();
@@ -221,7 +224,7 @@ impl Testbed {
         })
     }
 
-    /// Waits until so many rounds are in the results.
+    /// Waits until the results contain `count` rounds.
     pub(crate) fn await_rounds(&self, results: &Path, count: usize) {
         await_some_for("a round", LONG, || {
             let rounds = fs::read_to_string(results.join("rounds.csv")).ok()?;
@@ -229,7 +232,7 @@ impl Testbed {
         });
     }
 
-    /// No process and no file, at once: whoever started the run has waited for it.
+    /// Asserts, without waiting, that no process or file is left. The caller has already waited for the run.
     pub(crate) fn assert_nothing_left_now(&self, hosts: impl IntoIterator<Item = u64>) {
         for host in hosts {
             assert_eq!(self.left_behind(host), Vec::<String>::new(), "on host {host}");
@@ -251,26 +254,27 @@ impl Testbed {
         (output.status.code(), said)
     }
 
-    /// Name of a host's network namespace, as /proc shows it.
+    /// Returns the name of a host's network namespace, as shown in /proc.
     pub(crate) fn namespace(&self, host: u64) -> String {
         let name = self.inside(host, || fs::read_link("/proc/thread-self/ns/net"));
         name.to_str().unwrap().to_owned()
     }
 
-    /// Processes, files and ports of a host beside its sshd's.
+    /// Returns the processes, files and ports on a host, except those of its sshd.
     pub(crate) fn left_behind(&self, host: u64) -> Vec<String> {
         let processes = self.processes(host).into_iter().map(|(_, line)| line);
         processes.chain(self.files(host)).chain(self.ports(host)).collect()
     }
 
-    /// UDP ports in use, as the kernel lists them: the threads of a process that was killed may have them when it is gone
-    /// from every list of processes.
+    /// Returns the UDP ports in use on a host, from the kernel's socket table. Ports are checked separately
+    /// from processes, because the threads of a killed process may still hold ports after the process has
+    /// left the process list.
     fn ports(&self, host: u64) -> Vec<String> {
         let table = self.inside(host, || fs::read_to_string("/proc/thread-self/net/udp"));
         table.lines().skip(1).map(|line| format!("udp {}", line.trim())).collect()
     }
 
-    /// Files in what folders a host has of its own.
+    /// Returns the files in a host's private folders.
     pub(crate) fn files(&self, host: u64) -> Vec<String> {
         let folders = self.own_folders(host).into_iter();
         let entries = folders.flat_map(|(folder, _)| fs::read_dir(folder).unwrap().flatten());
@@ -288,7 +292,7 @@ impl Testbed {
             .collect()
     }
 
-    /// What a host does to its processes when it is shut down in order.
+    /// Signals a host's processes as an orderly shutdown would.
     pub(crate) fn shut_down(&self, host: u64) {
         for (pid, _) in self.processes(host) {
             let _ = kill_process(Pid::from_raw(pid).unwrap(), Signal::TERM);

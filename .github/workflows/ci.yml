@@ -15,11 +15,19 @@ concurrency:
 jobs:
   gate:
     runs-on: ubuntu-latest
-    # The oldest system that is supported, and the one whose libtorch the feature `torch` binds.
-    container: debian:12
+    strategy:
+      fail-fast: false
+      matrix:
+        # The gate, and in parallel the tests with libtorch.
+        steps: ["", torch]
+    container:
+      # The oldest supported system. It also has the libtorch version that the `torch` feature needs.
+      image: debian:12
+      # Tests create namespaces, mount file systems and use the IPv6 loopback address.
+      options: --privileged --sysctl net.ipv6.conf.all.disable_ipv6=0
     timeout-minutes: 60
     steps:
-      - name: What .ci/run expects of a machine
+      - name: Install the prerequisites of .ci/run
         run: |
           apt-get update
           apt-get install --yes --no-install-recommends ca-certificates curl gcc git libc6-dev
@@ -27,7 +35,7 @@ jobs:
             sh -s -- -y --profile minimal --component clippy,rustfmt
           echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
       - uses: actions/checkout@v4
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.steps }}
         shell: bash
         env:
           ADVISORIES: 1
@@ -37,7 +45,7 @@ jobs:
     container: debian:12
     timeout-minutes: 30
     steps:
-      - name: A C compiler and rustup
+      - name: Install a C compiler and rustup
         run: |
           apt-get update
           apt-get install --yes --no-install-recommends ca-certificates curl gcc git libc6-dev

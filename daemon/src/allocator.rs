@@ -9,14 +9,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mimalloc::MiMalloc;
 
-// From `mi_option_e` in mimalloc.h, which keeps its numbers stable. The crate exports neither.
+// Option numbers from `mi_option_e` in mimalloc.h, where they are stable. The crate does not export them.
 const ARENA_EAGER_COMMIT: c_int = 4;
 const PURGE_DELAY: c_int = 15;
 
-/// How long freed memory is kept for reuse. Without a delay every buffer of a stream is faulted in anew, and small operations
-/// cost a fifth more processor time.
+/// How long mimalloc keeps freed memory for reuse. Without this delay, every new stream buffer causes page
+/// faults, and small operations cost a fifth more processor time.
 const PURGE_DELAY_MS: c_long = 100;
-/// Larger blocks are returned at once. mimalloc purges only while it is being used, so a node would keep a dead copy of a model.
+/// Freed blocks above this size are returned to the system at once. mimalloc only releases memory during
+/// later calls, so an idle node would otherwise keep the memory of a freed model.
 const LARGE_BYTES: usize = 2 << 20;
 /// A multiple of every page size in use.
 const PAGE_BYTES: usize = 64 << 10;
@@ -31,8 +32,8 @@ unsafe extern "C" {
 #[derive(Debug)]
 pub struct Allocator;
 
-/// Has memory committed on demand, which saves an idle node 20 to 30 MB of huge pages. Only effective before the first
-/// allocation, so it belongs in `.init_array`.
+/// Makes mimalloc commit memory on demand, which saves an idle node 20 to 30 MB of huge pages. Only effective
+/// before the first allocation, so it belongs in `.init_array`.
 pub extern "C" fn before_main() {
     // SAFETY: this only stores a number, and no other thread exists yet.
     unsafe { mi_option_set_default(ARENA_EAGER_COMMIT, 0) };

@@ -26,7 +26,8 @@ use crate::jobs::{JobName, LeaseState};
 
 /// Pause before a request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The daemon repeats a lease's state every 5 s. After three missing lines it is taken to hang.
+/// How long the client waits for a lease update before it considers the daemon hung. The daemon sends the
+/// lease's state every 5 s, so this allows three missed updates.
 const LEASE_SILENCE: Duration = Duration::from_secs(15);
 /// Size of the pieces in which files are read and written.
 const PIECE_BYTES: usize = 256 * 1024;
@@ -65,10 +66,10 @@ pub(crate) async fn patiently<T>(
 #[derive(Debug, Clone)]
 pub(crate) struct Client(pub(crate) Endpoint);
 
-/// What a put says beside the bytes.
+/// The options of a put.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Put {
-    /// By default the one after the newest.
+    /// The round of the new checkpoint. Defaults to the round after the job's newest checkpoint.
     pub(crate) round: Option<u64>,
     pub(crate) lease: Option<u64>,
     pub(crate) metric: Option<f64>,
@@ -94,7 +95,7 @@ impl Client {
             NoAnswer(format!("no daemon answers at {} ({error}); {remedy}", self.0))
         })?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(socket)).await?;
-        // Ends when the response is dropped.
+        // The connection task exits when the response is dropped.
         tokio::spawn(connection);
         let request = Request::builder().method(method).uri(path).header(header::HOST, "localhost");
         let response =
@@ -126,7 +127,7 @@ impl Client {
         self.parse(self.send(Method::GET, path, JSON, Body::empty()).await?).await
     }
 
-    /// Claims the lease of `job`, until the result is dropped.
+    /// Requests the lease of `job`. Dropping the returned claim withdraws the request or releases the lease.
     pub(crate) async fn claim(
         &self,
         job: &JobName,
@@ -165,7 +166,8 @@ impl Client {
         let reading = tokio::task::spawn_blocking(move || {
             source.write(BufWriter::with_capacity(PIECE_BYTES, Pipe(pieces)), &bar)
         });
-        // The body ends with the outcome of reading, so that the daemon never takes a part for the whole.
+        // The body fails if reading fails, so that the daemon never mistakes a partial upload for a complete
+        // one.
         let (failed, mut failure) = mpsc::channel(1);
         let end = stream::once(reading).filter_map(move |outcome| {
             let error = outcome.unwrap_or_else(|error| Err(error.into())).err();
@@ -182,7 +184,7 @@ impl Client {
         }
     }
 
-    /// Begins to read the checkpoint of `round`, or the newest one.
+    /// Starts downloading the checkpoint of `round`, or the newest one.
     pub(crate) async fn open(
         &self,
         job: &JobName,
@@ -197,7 +199,7 @@ impl Client {
         let text =
             |name| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         Ok(Download {
-            round: text("checkpoint-round").parse().context("the response names no round")?,
+            round: text("checkpoint-round").parse().context("invalid checkpoint-round header")?,
             bytes: text("content-length").parse().unwrap_or(0),
             is_folder: text("content-type") == TAR,
             body: response.into_body(),
@@ -205,7 +207,7 @@ impl Client {
     }
 }
 
-/// An open claim to a lease.
+/// An open HTTP request for a job's lease, on which the daemon streams the state of the lease.
 #[derive(Debug)]
 pub(crate) struct Claim {
     body: Incoming,
@@ -213,7 +215,8 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// The next state that the daemon reports. A daemon that ends or hangs counts as a lost lease. Cancel-safe.
+    /// Returns the next state that the daemon reports. If the daemon exits or hangs, the lease counts as
+    /// lost. Cancel-safe.
     pub(crate) async fn next(&mut self) -> LeaseState {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -264,7 +267,7 @@ impl Source {
         Ok(Self { root: root.to_owned(), is_folder, files })
     }
 
-    /// Blocks.
+    /// Writes the file, or the folder as a tar archive. Blocks.
     fn write(&self, to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
         let mut to = if self.is_folder { Ok(tar::Builder::new(to)) } else { Err(to) };
         for (path, bytes) in &self.files {
@@ -292,7 +295,7 @@ impl Source {
     }
 }
 
-/// Passes what a thread writes to a task.
+/// A blocking writer that forwards its data to an async task.
 struct Pipe(mpsc::Sender<Bytes>);
 
 impl Write for Pipe {
@@ -318,7 +321,7 @@ impl<S: Stream<Item = hyper::Result<Bytes>> + Unpin> Read for Blocking<S> {
         while self.current.is_empty() {
             let Some(piece) = self.runtime.block_on(self.pieces.next()) else { return Ok(0) };
             self.current =
-                piece.map_err(|_| io::Error::other("the download broke off; see the daemon's log"))?;
+                piece.map_err(|_| io::Error::other("the download was interrupted; see the daemon's log"))?;
         }
         let length = buffer.len().min(self.current.len());
         self.current.copy_to_slice(&mut buffer[..length]);
@@ -335,7 +338,8 @@ pub(crate) struct Download {
 }
 
 impl Download {
-    /// Writes the checkpoint into a temporary folder in `parent`, as its entry `checkpoint`. The caller renames what it needs.
+    /// Downloads the checkpoint into a new temporary folder in `parent`, under the name `checkpoint`. Returns
+    /// the temporary folder and the checkpoint's path, so that the caller can move the files into place.
     pub(crate) async fn stage_in(
         self,
         parent: &Path,

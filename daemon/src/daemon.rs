@@ -1,4 +1,4 @@
-//! One host of a cluster, from start to stop.
+//! Starts, runs and stops the daemon on one host of a cluster.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,29 +23,31 @@ use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
 use crate::lock;
 
-/// What daemons need of the learning plane. The largest requests are Flower messages without their arrays.
+/// The daemon's settings for the learning plane. The largest requests are Flower messages without their
+/// arrays.
 pub const LEARNING_PLANE: LearningPlane =
     LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
 
-/// Rounds may be this far apart without a new handshake, in clusters that are too large for permanent bulk connections.
+/// How long an idle connection for bulk data stays open, in clusters that open such connections on demand.
+/// Training rounds can be this far apart without needing a new handshake.
 const BULK_UNUSED_AFTER: Duration = Duration::from_secs(3600);
-/// How long a leader that is told to stop tries to transfer leadership.
+/// How long a leader tries to transfer leadership when it shuts down.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a host that was removed keeps answering, so that the request that removed it gets its response.
 const REMOVAL_LINGER: Duration = Duration::from_millis(500);
-/// Lines that wait for a blocked standard output. Further ones are dropped.
+/// Maximum number of log lines that are queued while standard output is blocked. Further lines are dropped.
 const QUEUED_LINES: usize = 1024;
 
 /// The configuration of one host.
 #[derive(Debug, Clone)]
 pub struct Daemon {
-    /// The cluster.
+    /// The content of the cluster file.
     pub file: ClusterFile,
-    /// Where `file` is kept up to date.
+    /// The path of the cluster file, which the daemon rewrites when `file` changes.
     pub file_path: PathBuf,
-    /// Which of its hosts this is.
+    /// This host's node id.
     pub node: NodeId,
-    /// The backend, the same on every host.
+    /// The replication backend and its settings. They must be the same on every host.
     pub settings: Settings,
     /// The folder of the store. It must exist.
     pub store_dir: PathBuf,
@@ -53,15 +55,15 @@ pub struct Daemon {
     pub bootstrap: Bootstrap,
     /// The IP address and ports to bind, if they are not the advertised ones.
     pub bind: Option<Address>,
-    /// What this host has to offer, for backends that rank nodes.
+    /// This host's resources, for backends that rank nodes.
     pub resources: Resources,
     /// Where the jobs of this host reach the daemon.
     pub listen: Endpoint,
-    /// Where the read-only status is also served, to anyone.
+    /// An optional second address that serves the read-only status routes without authentication.
     pub monitor: Option<SocketAddr>,
 }
 
-/// A running daemon, as an application beside it sees it.
+/// Handles to a running daemon, for an application that runs alongside it.
 pub(crate) struct Running {
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) cluster: Arc<Cluster>,
@@ -74,12 +76,13 @@ pub fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
     store_dir.join(format!("node-{node}.redb"))
 }
 
-/// The jobs on `node`, with the lease timeout that follows from its `settings`.
+/// Creates the [`Jobs`] of `node`, with a lease timeout derived from `settings`.
 ///
 /// # Errors
 /// The system provides no random numbers.
 pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> anyhow::Result<Arc<Jobs>> {
-    let (random, lease_timeout) = (identity::secret()?, Duration::from_nanos(settings.shared.window_hi_ns));
+    let (random, lease_timeout) =
+        (identity::secret()?, Duration::from_nanos(settings.shared.election_timeout_hi_ns));
     let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
     Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, observer)))
 }
@@ -171,7 +174,7 @@ impl Daemon {
             ended = application(running) => ended,
         };
         if ended.is_ok() && jobs.own_epoch().is_ok() && !node.store.candidates().is_empty() {
-            // If it fails, the others elect a leader after their timeout.
+            // If the leadership transfer fails, the other hosts elect a leader after their election timeout.
             let _ = timeout(TRANSFER_TIMEOUT, jobs.step_down(None)).await;
         } else if ended.is_err()
             && let Err(cause) = node.check_disk().await
@@ -200,7 +203,7 @@ impl Daemon {
         };
         let members =
             roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
-        // Jobs choose their own retention; this is that of the roster.
+        // Keep two versions of the roster. Each job sets the retention of its own checkpoints.
         let store = StoreConfig::new(self.settings.clone(), members).retaining(2);
         let starting = Node::bind(NodeConfig {
             disk: Some(Disk::File(store_file(&self.store_dir, node))),
@@ -229,7 +232,7 @@ impl Daemon {
     }
 }
 
-/// What to do with a host that is no longer a member.
+/// Instructions for the operator on how to add a removed host to the cluster again.
 pub(crate) const REJOIN: &str = "To use it again, move its store away, run `checkpoint-store member add ADDRESS` on a \
                                  member, and copy that member's cluster file here";
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// Why a request failed. Unless stated otherwise, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Error {
-    /// This node does not lead, or not in the epoch that the request names.
+    /// This node is not the leader, or is the leader of a different epoch than the request names.
     #[error("this node does not lead in that epoch (current: {})", Epoch::describe(*.current))]
     NotLeader {
         /// The current epoch, as far as this node knows.
@@ -15,13 +15,13 @@ pub enum Error {
     /// The request's lease has ended.
     #[error("the lease has ended; acquire a new one and resume from the newest checkpoint")]
     LeaseLost,
-    /// The request has no lease, and a trainer holds the job's.
+    /// The request carries no lease token, but a training process currently holds the job's lease.
     #[error("a trainer on node {holder} holds the job's lease; stop it first")]
     Leased {
         /// The trainer's host.
         holder: NodeId,
     },
-    /// The job has a checkpoint of that round, or of a later one.
+    /// The job already has a checkpoint of the requested round or of a later round.
     #[error("the job's newest checkpoint is of round {newest}; use a later round, or roll back first")]
     OldRound {
         /// Round of the newest checkpoint.
@@ -37,7 +37,7 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
     /// The checkpoint is larger than the store accepts.
-    #[error("a checkpoint has at most {limit} bytes")]
+    #[error("the checkpoint exceeds the limit of {limit} bytes")]
     TooLarge {
         /// The limit in bytes.
         limit: u64,

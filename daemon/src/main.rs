@@ -9,7 +9,7 @@ use clap::Parser as _;
 #[global_allocator]
 static ALLOCATOR: checkpoint_store::allocator::Allocator = checkpoint_store::allocator::Allocator;
 
-/// Rust's runtime may allocate before `main`.
+/// Configures the allocator from `.init_array`, because Rust's runtime may allocate before `main` starts.
 #[cfg(target_pointer_width = "64")]
 #[used]
 #[unsafe(link_section = ".init_array")]

@@ -12,12 +12,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::Error;
 
-/// How long a request waits for a reachable leader. An election is over sooner.
+/// How long a request waits for a reachable leader. This is longer than an election normally takes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before a request is sent to the same leader again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The response to a request, before the caller gives it its type.
+/// The response to a request, before the caller deserializes it.
 pub(crate) type Reply = Result<Value, Error>;
 
 pub(crate) fn reply(value: impl Serialize) -> Reply {
@@ -35,19 +35,21 @@ pub(crate) fn encode(tag: u8, message: &impl Serialize) -> Frame {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(frame: Frame) -> Result<T, Refusal> {
-    // The parser's message could quote a secret.
+    // Discard the parser's error message, because it could quote a secret from the request.
     serde_json::from_slice(&frame.into_body())
-        .map_err(|_| Refusal("the message is not understood; run the same version on all hosts".into()))
+        .map_err(|_| Refusal("cannot parse the message; run the same version on all hosts".into()))
 }
 
-/// Sends one request. The outer error says that there was no response.
+/// Sends one request to another daemon. The outer error means that no valid response arrived; the inner error
+/// is the other daemon's.
 pub(crate) async fn send(transport: &dyn Transport, to: NodeId, request: Frame) -> Result<Reply, Error> {
     let response = transport.request(to, Class::LearningControl, request).await;
     let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;
     decode(response).map_err(|Refusal(reason)| Error::Unavailable(reason))
 }
 
-/// Has the leader handle `request`, and repeats it after a failover, so it must be idempotent. `local` handles it on this node.
+/// Sends `request` to the leader. Retries after a failover, so the request must be idempotent. Calls `local`
+/// if this node is the leader.
 pub(crate) async fn call_leader<F: Future<Output = Reply>>(
     node: &Node,
     request: Frame,

@@ -1,14 +1,17 @@
-//! One function for every decoder: takes any bytes, checks what must hold whatever they are, and says whether they were
-//! accepted. A check that fails panics.
+//! One fuzz target per decoder. Each takes arbitrary bytes, asserts the invariants that must hold for any
+//! input, and returns whether the input was accepted.
 //!
 //! ```text
-//!   planes    frames, and what nodes say to each other       lines     what controller, nodes and hosts say to each other
-//!   stores    what is found on disk and in images            texts     what people write: inventories, experiments, options
-//!   packets   what a capture sees, etcd, status              results   folders of results
+//!   planes    frames and messages between nodes
+//!   lines     messages between controller, nodes and hosts; HTTP requests
+//!   stores    node storage, datasets and tensor files
+//!   texts     user input: inventories, experiments, options
+//!   packets   captured packets, etcd responses, node status
+//!   results   results folders
 //! ```
 //!
-//! `fuzz_targets/` gives each of them to libFuzzer; `tests/fuzz/` of the workspace runs them over the seeds in `corpus/` and
-//! over mutations of these. They know nothing of either.
+//! `fuzz_targets/` passes the targets to libFuzzer. `tests/fuzz/` in the workspace runs them on the seeds in
+//! `corpus/` and on mutations of those seeds.
 
 use std::path::PathBuf;
 
@@ -21,11 +24,11 @@ mod results;
 mod stores;
 mod texts;
 
-/// Reads bytes; whether they were accepted.
+/// A fuzz target. Returns whether the input was accepted.
 pub type Target = fn(&[u8]) -> bool;
 
-/// Every target by its name, which is that of its folder in `corpus/`.
-pub const TARGETS: [(&str, Target); 23] = [
+/// All targets by name. The name is also that of the target's folder in `corpus/`.
+pub const TARGETS: [(&str, Target); 21] = [
     ("frame", planes::frame),
     ("replication_plane", planes::replication),
     ("gossip_state", planes::gossip),
@@ -40,8 +43,6 @@ pub const TARGETS: [(&str, Target); 23] = [
     ("manifest", results::manifest),
     ("results", results::report),
     ("tables", results::tables),
-    ("inventory_ini", texts::inventory_ini),
-    ("inventory_yaml", texts::inventory_yaml),
     ("cluster_file", texts::cluster_file),
     ("experiment", texts::experiment),
     ("link", texts::link),
@@ -61,7 +62,7 @@ pub fn run(name: &str, bytes: &[u8]) -> bool {
     target(bytes)
 }
 
-/// A folder of this thread's own, for files that a decoder reads from disk.
+/// Returns a thread-local scratch folder, for decoders that read from disk.
 fn scratch(name: &str) -> PathBuf {
     thread_local! {
         static FOLDER: TempDir = tempfile::tempdir().expect("a folder for files");
@@ -71,14 +72,14 @@ fn scratch(name: &str) -> PathBuf {
     folder
 }
 
-/// The outcome of `future` on a runtime of its own, in virtual time.
+/// Runs `future` on a new runtime in virtual time.
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
     runtime.block_on(future)
 }
 
-/// The first byte, and what follows.
+/// Splits the input into a selector byte and the rest.
 fn selected(bytes: &[u8]) -> Option<(u8, &[u8])> {
     bytes.split_first().map(|(first, rest)| (*first, rest))
 }

@@ -1,4 +1,4 @@
-//! What controller, nodes and hosts say to each other in lines of JSON, and what voters ask over HTTP.
+//! Targets for the JSON lines between controller, nodes and hosts, and for the voters' HTTP requests.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use workloads::leaderboard::{VoteService, router};
 
 use super::{block_on, selected};
 
-/// Who reads, and what it reads.
+/// Input: a selector for the message type, then the stream.
 pub(crate) fn control(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     match selector {
@@ -34,7 +34,7 @@ pub(crate) fn control(bytes: &[u8]) -> bool {
     }
 }
 
-/// Reads lines to the end of the stream; whether there were some, and all were messages.
+/// Reads the stream to its end. Returns whether it had at least one line and all lines were valid messages.
 async fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug + Sync>(bytes: &[u8]) -> bool {
     let (mut open, mut secret) = (LineReader::new(bytes), LineReader::secret(bytes));
     let (mut lines, mut good) = (0, 0);
@@ -46,9 +46,12 @@ async fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug + Sync>(by
             (Ok(Some(message)), Ok(Some(same))) => {
                 assert_eq!(message, same);
                 let mut written = Vec::new();
-                LineWriter::new(&mut written).send(&message).await.expect("it was within the limit");
+                LineWriter::new(&mut written)
+                    .send(&message)
+                    .await
+                    .expect("a parsed message is within the limit");
                 let read = LineReader::new(&written[..]).next::<T>().await;
-                assert_eq!(read.expect("what was written is read").as_ref(), Some(&message));
+                assert_eq!(read.expect("the message round-trips").as_ref(), Some(&message));
                 good += 1;
             }
             (Err(told), Err(kept)) => {
@@ -69,13 +72,14 @@ async fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug + Sync>(by
 
 const OPENAPI: &str = include_str!("../../workloads/src/leaderboard/openapi.json");
 
-/// A request as text: method and path, headers, an empty line, the body. The answer is one that the service's description has.
+/// Input: an HTTP request as text (method and path, headers, an empty line, the body). The response must be
+/// listed in the service's OpenAPI description.
 pub(crate) fn rest(bytes: &[u8]) -> bool {
     let Some(request) = request(bytes) else { return false };
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let (status, body) = block_on(asked(request));
     let described: Value = serde_json::from_str(OPENAPI).expect("a description");
-    // Methods are told apart by case, too.
+    // HTTP methods are case-sensitive.
     let name = [Method::GET, Method::POST].contains(&method).then(|| method.as_str().to_lowercase());
     let answers = &described["paths"][&path][name.unwrap_or_default()]["responses"];
     if answers.is_null() {
@@ -105,7 +109,7 @@ fn request(bytes: &[u8]) -> Option<Request<Body>> {
     request.body(Body::from(bytes[end + 2..].to_vec())).ok()
 }
 
-/// The answer of a node that leads alone.
+/// Returns the response of a single-node cluster to `request`.
 async fn asked(request: Request<Body>) -> (StatusCode, Vec<u8>) {
     let node = NodeId(1);
     let network = ChannelNetwork::new(1, LinkSpec::default(), [node]);
@@ -121,7 +125,7 @@ async fn asked(request: Request<Body>) -> (StatusCode, Vec<u8>) {
     (status, body.to_vec())
 }
 
-/// What a Flower server asks of a worker, a worker's reply, or the file of a trainer.
+/// Input: a Flower server's request to a worker, a worker's reply, or a trainer file.
 pub(crate) fn flower(bytes: &[u8]) -> bool {
     use checkpoint_store::cluster::TrainerFile;
     use checkpoint_store::flower::protocol::{Letter, Request};

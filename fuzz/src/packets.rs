@@ -1,4 +1,4 @@
-//! What a capture sees, answers of etcd, how a node is.
+//! Targets for captured packets, etcd responses and node statuses.
 
 use std::time::Instant;
 
@@ -9,11 +9,11 @@ use runner::capture::{Direction, head};
 use runner::metrics::status::NodeStatus;
 use runner::workload::kv::etcd::message::{status_of, value_of, version_of};
 
-/// Ports that are counted apart.
+/// Ports that are counted separately.
 const PORTS: [u16; 2] = [5000, 8080];
 
-/// Frames of Ethernet with their lengths in front: the first two bytes are those that were captured, the next two those that
-/// were not.
+/// Input: Ethernet frames, each preceded by its captured length (two bytes) and its uncaptured length (two
+/// bytes).
 pub(crate) fn packet(mut bytes: &[u8]) -> bool {
     let (mut all, mut some) = (Tally::new(&PORTS, true), Tally::new(&PORTS, false));
     let (mut packets, mut with_ports) = (0, 0);
@@ -44,7 +44,7 @@ pub(crate) fn packet(mut bytes: &[u8]) -> bool {
     with_ports > 0
 }
 
-/// The answer to a read, which is taken for one about a member, too.
+/// Input: the response to a read, which is also parsed as a member status.
 pub(crate) fn etcd(bytes: &[u8]) -> bool {
     let _ = (status_of(bytes), version_of(bytes));
     value_of(bytes).is_some_and(|value| {
@@ -53,7 +53,7 @@ pub(crate) fn etcd(bytes: &[u8]) -> bool {
     })
 }
 
-/// How a node is, which is written as it was read, and shown.
+/// Input: a node status, which must round-trip and render.
 pub(crate) fn node_status(bytes: &[u8]) -> bool {
     let Ok(status) = serde_json::from_slice::<NodeStatus>(bytes) else { return false };
     let again = serde_json::to_vec(&status).expect("a status is JSON");

@@ -1,4 +1,4 @@
-//! Frames, and what nodes say to each other.
+//! Targets for frames and for the messages between nodes.
 
 use bytes::Bytes;
 use replication::fuzz::{gossip_message, gossip_value, greeting};
@@ -10,20 +10,20 @@ use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use workloads::federated::{fuzz as learning_plane, model};
-use workloads::keyvalue::flood::Message;
 use workloads::keyvalue::journal::{Batch, Snapshot};
 use workloads::keyvalue::machine::Machine;
 use workloads::keyvalue::message::{self, Change, Command, Request, Response};
 
 use super::selected;
 
-/// Largest body, in bytes: more than arrives here, so that lengths can lie.
+/// Maximum body size in bytes. It exceeds any input, so that a header can claim more than arrives.
 const MAX_BODY_BYTES: u64 = 256 * 1024 * 1024;
-/// The bit of a selector that says that an answer follows, not a request.
+/// The selector bit that marks a response rather than a request.
 const ANSWER: u8 = 0x80;
 const EPOCH: Epoch = Epoch { counter: 1, node: NodeId(1) };
 
-/// The first byte is how the rest arrives: the size of a piece, and whether the checksum is put right first.
+/// Input: a control byte, then a frame. The byte sets the chunk size and whether the checksum is corrected
+/// first.
 pub(crate) fn frame(bytes: &[u8]) -> bool {
     let Some((how, rest)) = selected(bytes) else { return false };
     let mut wire = rest.to_vec();
@@ -38,7 +38,7 @@ pub(crate) fn frame(bytes: &[u8]) -> bool {
     for piece in wire.chunks(usize::from(how & 0x7f).max(1)) {
         arrived += piece.len();
         let outcome = decoder.push(piece);
-        // Capacities are rounded up by the allocator, of head and body each.
+        // The allocator rounds up the capacities of both head and body.
         assert!(decoder.reserved() <= 2 * arrived.max(MAX_UNPROVEN_BYTES) + 4096, "{}", decoder.reserved());
         if outcome.is_err() {
             return false;
@@ -47,14 +47,15 @@ pub(crate) fn frame(bytes: &[u8]) -> bool {
     let Ok((header, frame)) = decoder.finish() else { return false };
     assert_eq!(encoded_len(&frame), wire.len() as u64);
     let again = encode(header.status, header.class, &frame, MAX_BODY_BYTES)
-        .expect("what was accepted is within limits");
+        .expect("an accepted frame is within limits");
     assert_eq!(again.concat(), wire);
     let reason = refusal_text(&frame);
     assert!(reason.starts_with(&refusal_text(&refusal(&reason))));
     true
 }
 
-/// The tag of a message (with [`ANSWER`], of an answer to it), the length of its head, head and body. Tag 0: a greeting.
+/// Input: a message tag (with [`ANSWER`] for a response), the length of the head, the head and the body. Tag
+/// 0 is a greeting.
 pub(crate) fn replication(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     if selector == 0 {
@@ -69,13 +70,13 @@ pub(crate) fn replication(bytes: &[u8]) -> bool {
     read(&frame).is_ok()
 }
 
-/// A message of chitchat, or a value of its state.
+/// Input: a chitchat message, or a value of the gossip state.
 pub(crate) fn gossip(bytes: &[u8]) -> bool {
     gossip_message(bytes).is_ok() || std::str::from_utf8(bytes).is_ok_and(gossip_value)
 }
 
-/// The tag of a message as in [`replication`], and its head. Tag 0: where a checkpoint's tensors are. Tag 1: parameters, of which
-/// the bytes are the beginning, repeated.
+/// Input: a message tag as in [`replication`], then the head. Tag 0 is a checkpoint's tensor index. Tag 1 is
+/// model parameters, formed by repeating the remaining bytes.
 pub(crate) fn learning(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     let frame = Frame::new(selector & !ANSWER, rest.to_vec());
@@ -97,7 +98,7 @@ fn parameters(pattern: &[u8]) -> bool {
     true
 }
 
-/// Which kind of message or checkpoint, and its bytes.
+/// Input: a selector for the type of message or checkpoint, then its bytes.
 pub(crate) fn keyvalue(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     match selector {
@@ -109,7 +110,6 @@ pub(crate) fn keyvalue(bytes: &[u8]) -> bool {
             request => request.is_some(),
         },
         1 => said::<Response>(rest).is_some(),
-        2 => said::<Message>(rest).is_some(),
         3 => Batch::of(&checkpoint(rest)).is_ok_and(|batch| {
             assert_eq!(Batch::of(&batch.to_checkpoint(EPOCH, 1)).as_ref().ok(), Some(&batch));
             let mut machine = Machine::default();
@@ -132,7 +132,7 @@ pub(crate) fn keyvalue(bytes: &[u8]) -> bool {
     }
 }
 
-/// A message that was read and is read back as it is written.
+/// Decodes a message and asserts that it round-trips.
 fn said<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &[u8]) -> Option<T> {
     let frame = Frame::new(message::TAG, Bytes::new()).with_segment(bytes.to_vec().into());
     let message: T = message::decode(frame).ok()?;

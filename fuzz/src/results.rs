@@ -1,4 +1,4 @@
-//! Folders of results: what their manifests say, what a report makes of them, and an experiment that is continued.
+//! Targets for results folders: manifests, reports and resumed experiments.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use runner::workload::kv::cluster::ClusterAddress;
 
 use super::{scratch, selected};
 
-/// Files that a folder may have.
+/// The files that a folder may contain.
 const FILES: [&str; 11] = [
     "manifest.json",
     "summary.json",
@@ -28,10 +28,11 @@ const FILES: [&str; 11] = [
     "events.csv",
     "elections.csv",
 ];
-/// What a line before a file begins with.
+/// Prefix of the line that starts a file.
 const MARK: &str = "=== ";
 
-/// The files that `bytes` are made of: before each is a line with its name. None if something is before the first.
+/// Splits `bytes` into files, each preceded by a line with its name. Returns `None` if there is content
+/// before the first name.
 fn files(bytes: &[u8]) -> Option<BTreeMap<&'static str, Vec<u8>>> {
     let mut files: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
     let mut current = None;
@@ -45,7 +46,7 @@ fn files(bytes: &[u8]) -> Option<BTreeMap<&'static str, Vec<u8>>> {
     Some(files)
 }
 
-/// A folder with these files and no others.
+/// Returns a folder that contains exactly these files.
 fn folder(name: &str, files: &BTreeMap<&str, Vec<u8>>) -> PathBuf {
     let dir = scratch(name);
     for name in FILES {
@@ -57,7 +58,7 @@ fn folder(name: &str, files: &BTreeMap<&str, Vec<u8>>) -> PathBuf {
     dir
 }
 
-/// A folder that is reported.
+/// Input: a results folder to build a report from.
 pub(crate) fn report(bytes: &[u8]) -> bool {
     let Some(files) = files(bytes) else { return false };
     let dir = folder("results", &files);
@@ -74,7 +75,7 @@ pub(crate) fn report(bytes: &[u8]) -> bool {
     true
 }
 
-/// The folder of an experiment that is continued: the first line of trials.csv are its columns.
+/// Input: the folder of an experiment to resume. The first line of trials.csv defines its columns.
 pub(crate) fn tables(bytes: &[u8]) -> bool {
     let Some(files) = files(bytes) else { return false };
     let Some(columns) = files.get(TRIALS).and_then(|text| columns(text)) else { return false };
@@ -87,13 +88,14 @@ pub(crate) fn tables(bytes: &[u8]) -> bool {
     drop(tables);
     let content = |dir: &Path| FILES.map(|name| fs::read(dir.join(name)).ok());
     let kept = content(&dir);
-    let again = opened(&dir, &columns).expect("what was opened is opened again");
+    let again = opened(&dir, &columns).expect("the tables can be reopened");
     assert_eq!(again.done(), &done);
     assert_eq!(content(&dir), kept, "there is nothing left to remove");
     true
 }
 
-/// Opens tables. A child that somebody in this process has just forked may still hold the lock of those that were let go of.
+/// Opens the tables, retrying while they are locked. A child that another thread has just forked may still
+/// hold the lock of tables that were dropped.
 fn opened(dir: &Path, columns: &[String]) -> anyhow::Result<Tables> {
     loop {
         match Tables::open(dir, columns.to_vec()) {
@@ -103,19 +105,19 @@ fn opened(dir: &Path, columns: &[String]) -> anyhow::Result<Tables> {
     }
 }
 
-/// The fields of the first line.
+/// Returns the fields of the first line.
 fn columns(text: &[u8]) -> Option<Vec<String>> {
     let mut reader = csv::Reader::from_reader(text);
     Some(reader.headers().ok()?.iter().map(str::to_owned).collect())
 }
 
-/// Which file in JSON, and the file.
+/// Input: a selector for the type of JSON file, then its contents.
 pub(crate) fn manifest(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     let dir = scratch("manifest");
     let file = if selector == b'l' { CLUSTER_FILE } else { "manifest.json" };
     let _ = fs::remove_file(dir.join(CLUSTER_FILE));
-    // The stores of a run that can be continued.
+    // A run can be resumed only if its stores exist.
     fs::create_dir_all(dir.join("store")).expect("a folder");
     fs::write(dir.join("store").join(CLUSTER_FILE), []).expect("a file");
     fs::write(dir.join(file), rest).expect("a file");
@@ -124,7 +126,7 @@ pub(crate) fn manifest(bytes: &[u8]) -> bool {
         b'e' => Manifest::read(&dir).map(|manifest| {
             let written = serde_json::to_vec(&manifest).expect("it is JSON");
             fs::write(dir.join(file), written).expect("a file");
-            let read = Manifest::read(&dir).expect("what was written is read");
+            let read = Manifest::read(&dir).expect("the manifest round-trips");
             assert_eq!(format!("{read:?}"), format!("{manifest:?}"));
         }),
         b'l' => Label::read(&dir).map(|label| {

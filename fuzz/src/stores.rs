@@ -1,4 +1,4 @@
-//! What is found on disk: rows of a node's storage, and images.
+//! Targets for data on disk: node storage, datasets and tensor files.
 
 use std::fs::{self, File};
 use std::io::{Cursor, Write as _};
@@ -16,11 +16,13 @@ use workloads::tensors;
 
 use super::{block_on, scratch, selected};
 
-/// Tables of a node's storage, by their place in this list. Those of bytes come last: their keys are put right.
+/// The tables of a node's storage, selected by index. `blobs` comes last; its keys are replaced by the
+/// correct digests.
 const TABLES: [&str; 7] =
     ["raft_state", "raft_log", "raft_ledger", "raft_applied", "ledger", "facts", "blobs"];
 
-/// Rows of a node's storage: which table, the lengths of key and value, and these.
+/// Input: rows of a node's storage, each with a table index, the lengths of key and value, the key and the
+/// value.
 pub(crate) fn storage(mut bytes: &[u8]) -> bool {
     let mut batch = Batch::default();
     let mut rows = 0;
@@ -41,16 +43,16 @@ pub(crate) fn storage(mut bytes: &[u8]) -> bool {
     rows > 0 && block_on(survives(batch))
 }
 
-/// Reads the rows, begins a new cluster with them, and reads that.
+/// Reads the rows, seeds a new cluster from them, and reads the result back.
 async fn survives(rows: Batch) -> bool {
     let empty = || Storage::inline_on(InMemoryBackend::new()).expect("a storage in memory");
     let storage = empty();
     storage.write(rows);
-    storage.flush().await.expect("memory takes everything");
+    storage.flush().await.expect("an in-memory write succeeds");
     let Ok(Some(survivor)) = Survivor::read(&storage).await else { return false };
     let next = empty();
-    survivor.seed(&next, NodeId(2)).await.expect("a new storage takes what was read");
-    let read = Survivor::read(&next).await.expect("what was written is read");
+    survivor.seed(&next, NodeId(2)).await.expect("an empty storage can be seeded");
+    let read = Survivor::read(&next).await.expect("the seeded storage is readable");
     if let Some(newest) = survivor.newest() {
         let read = read.expect("something was written");
         assert_eq!(read.newest(), Some(newest));
@@ -59,16 +61,21 @@ async fn survives(rows: Batch) -> bool {
     true
 }
 
-/// An archive as it is (0) or what is in it (1), the note beside the images of one node (2), the first records of a
-/// folder (3), or what is changed in a file of the Python version (4): two bytes say where, the third what is there.
+/// Input: a selector, then one of the following.
+///
+/// - 0: a compressed archive.
+/// - 1: an uncompressed archive.
+/// - 2: the shard file next to a node's images.
+/// - 3: the first records of a dataset folder.
+/// - 4: patches to a file of the Python version, each a two-byte offset and a new byte.
 pub(crate) fn cifar(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     match selector {
         0 => archive(rest),
         1 => {
             let mut packed = GzEncoder::new(Vec::new(), Compression::none());
-            packed.write_all(rest).expect("memory takes everything");
-            archive(&packed.finish().expect("memory takes everything"))
+            packed.write_all(rest).expect("an in-memory write succeeds");
+            archive(&packed.finish().expect("an in-memory write succeeds"))
         }
         2 => {
             let folder = folder();
@@ -111,7 +118,7 @@ pub(crate) fn cifar(bytes: &[u8]) -> bool {
     }
 }
 
-/// What a file of the Python version has before its images.
+/// Returns the bytes that precede the images in a file of the Python version.
 fn python_head() -> Vec<u8> {
     let labels = [&b"("[..], &b"K\x07".repeat(1000), b"e"].concat().repeat(10);
     let array = b"U\x04datacnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nK\x00\x85U\x01b\x87R(K\x01M\x10'M\x00\x0c\x86cnumpy\n\
@@ -119,7 +126,7 @@ fn python_head() -> Vec<u8> {
     [&b"\x80\x02}(U\x06labels]"[..], &labels, array].concat()
 }
 
-/// A folder with the Python version, as [`folder`].
+/// Like [`folder`], for the Python version.
 fn python_folder() -> PathBuf {
     let folder = scratch("cifar-python");
     if !folder.join("test_batch").exists() {
@@ -137,7 +144,7 @@ fn python_folder() -> PathBuf {
 /// A label and an image.
 const RECORD_BYTES: usize = 1 + 3 * 32 * 32;
 
-/// A folder with all images of CIFAR-10, black; its files take no room.
+/// Returns a folder of sparse files with a complete CIFAR-10 of black images.
 fn folder() -> PathBuf {
     let folder = scratch("cifar");
     if !folder.join("test_batch.bin").exists() {
@@ -151,7 +158,7 @@ fn folder() -> PathBuf {
     folder
 }
 
-/// What reads images out of an archive, and what unpacks one.
+/// Exercises both reading images from an archive and unpacking it.
 fn archive(bytes: &[u8]) -> bool {
     let folder = scratch("archive");
     let (file, unpacked) = (folder.join("cifar.tar.gz"), folder.join("unpacked"));
@@ -173,7 +180,7 @@ fn archive(bytes: &[u8]) -> bool {
     taken
 }
 
-/// A file of parameters, which is written as it was read; and a checkpoint, whose arrays have as many bytes as they say.
+/// Input: a parameter file or a checkpoint. No tensor may be larger than the input.
 pub(crate) fn tensors(bytes: &[u8]) -> bool {
     for tensor in tensors::of_checkpoint(bytes) {
         assert!(tensor.bytes.len() <= bytes.len());

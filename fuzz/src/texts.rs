@@ -1,21 +1,20 @@
-//! What people write: inventories, experiments, links, options.
+//! Targets for user input: cluster files, experiments, links and options.
 
 use std::fmt::Display;
 use std::str::FromStr;
 use std::sync::OnceLock;
 
-use harness::cli::{Known, PartitionArg, PolicyArg, Size, Thousandths, Window, run_options};
+use harness::cli::{DurationRange, Known, PartitionArg, PolicyArg, Size, Thousandths, run_options};
 use harness::experiment::cells;
 use harness::experiment::definition::Definition;
 use report::{Document, cell};
 use runner::workload::kv::prompt::Action;
+use schema::fault::replay::Replay;
 use schema::fault::{Change, Fault};
-use schema::inventory::{self, Host, MAX_HOSTS};
 use schema::link::{self, Link};
 use schema::plan::MetricsAt;
 use schema::shell;
 use schema::units::{Bare, exact_ms, nanoseconds, parse_duration};
-use serde_json::{Map, Value, json};
 
 use super::selected;
 
@@ -23,7 +22,7 @@ fn text(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok()
 }
 
-/// What is accepted is written as a file that says the same.
+/// An accepted cluster file must round-trip.
 pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
     use checkpoint_store::cluster::ClusterFile;
     let Some(Ok(file)) = text(bytes).map(ClusterFile::parse) else { return false };
@@ -31,65 +30,7 @@ pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
     true
 }
 
-pub(crate) fn inventory_ini(bytes: &[u8]) -> bool {
-    text(bytes).is_some_and(|text| inventory(text, false))
-}
-
-pub(crate) fn inventory_yaml(bytes: &[u8]) -> bool {
-    text(bytes).is_some_and(|text| inventory(text, true))
-}
-
-/// What is accepted says the same when it is written as YAML, of which JSON is a part.
-fn inventory(text: &str, is_yaml: bool) -> bool {
-    let hosts = match inventory::parse(text, is_yaml, None) {
-        Ok(hosts) => hosts,
-        Err(error) => {
-            assert!(!error.to_string().is_empty());
-            return false;
-        }
-    };
-    assert!((1..=MAX_HOSTS).contains(&hosts.len()));
-    let written: Map<String, Value> = hosts.iter().map(|host| (host.name.clone(), variables(host))).collect();
-    let written = json!({ "all": { "hosts": written } }).to_string();
-    // YAML wants more characters escaped than JSON does.
-    let escaped = |c: char| match u32::from(c) {
-        0x20..=0x7e => c.to_string(),
-        code @ ..=0xffff => format!("\\u{code:04x}"),
-        code => format!("\\U{code:08x}"),
-    };
-    let written: String = written.chars().map(escaped).collect();
-    let mut read =
-        inventory::parse(&written, true, None).unwrap_or_else(|error| panic!("{written}: {error}"));
-    let place = |host: &Host| hosts.iter().position(|known| known.name == host.name);
-    // JSON's maps here have an order of their own.
-    read.sort_by_key(place);
-    assert_eq!(read, hosts, "{written}");
-    true
-}
-
-fn variables(host: &Host) -> Value {
-    let quoted =
-        |word: &String| word.split('\'').map(|part| format!("'{part}'")).collect::<Vec<_>>().join("\"'\"");
-    let given = [
-        ("ansible_host", Some(host.destination.clone())),
-        ("ansible_user", host.user.clone()),
-        ("ansible_port", host.port.map(|port| port.to_string())),
-        ("harness_address", Some(host.address.to_string())),
-        ("harness_interface", host.interface.clone()),
-        ("harness_program", Some(host.program.clone())),
-        ("harness_cpu_mb_per_s", host.cpu_mb_per_s.map(|speed| speed.to_string())),
-        ("harness_memory_bytes", host.memory_bytes.map(|bytes| bytes.to_string())),
-        ("harness_bandwidth_bits_per_s", host.bandwidth_bits_per_s.map(|bits| bits.to_string())),
-        ("harness_mains_power", host.mains_power.map(|mains| if mains { "yes" } else { "no" }.to_owned())),
-        (
-            "harness_power_off",
-            host.power_off.as_ref().map(|words| words.iter().map(quoted).collect::<Vec<_>>().join(" ")),
-        ),
-    ];
-    given.into_iter().filter_map(|(name, value)| Some((name.to_owned(), Value::String(value?)))).collect()
-}
-
-/// Cells that are made of an experiment here at most.
+/// Experiments with more cells than this are not expanded.
 const MAX_CELLS: u64 = 200;
 
 pub(crate) fn experiment(bytes: &[u8]) -> bool {
@@ -106,7 +47,7 @@ pub(crate) fn experiment(bytes: &[u8]) -> bool {
     let written = toml::to_string(&definition).unwrap_or_else(|error| panic!("{definition:?}: {error}"));
     let read = Definition::parse(&written, "written.toml", known);
     let read = read.unwrap_or_else(|error| panic!("{error}: {written}"));
-    // Numbers that are none differ from themselves.
+    // Compare the text, because NaN is not equal to itself.
     assert_eq!(toml::to_string(&read).ok().as_ref(), Some(&written));
     if let Some(count) = cells::count(&definition).filter(|count| *count <= MAX_CELLS) {
         let cells = cells::cells(&definition);
@@ -122,6 +63,7 @@ pub(crate) fn experiment(bytes: &[u8]) -> bool {
 
 pub(crate) fn link(bytes: &[u8]) -> bool {
     let Some(text) = text(bytes) else { return false };
+    let _ = (link::parse_trace(text), link::parse_topology(text), Replay::parse(text, None, 1.0));
     let link = match link::parse("x.toml", text) {
         Ok(link) => link,
         Err(error) => {
@@ -136,7 +78,7 @@ pub(crate) fn link(bytes: &[u8]) -> bool {
     true
 }
 
-/// Which kind of words, and the words.
+/// Input: a selector for the type of option value, then its text.
 pub(crate) fn words(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     let Some(text) = text(rest) else { return false };
@@ -145,7 +87,7 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
         b'c' => same::<Change>(text),
         b'p' => same::<PartitionArg>(text),
         b'o' => same::<PolicyArg>(text),
-        b'w' => same::<Window>(text),
+        b'w' => same::<DurationRange>(text),
         b's' => same::<Size>(text),
         b't' => same::<Thousandths>(text),
         b'm' => same::<MetricsAt>(text),
@@ -167,7 +109,7 @@ pub(crate) fn words(bytes: &[u8]) -> bool {
     }
 }
 
-/// What is read is written in a way that is read alike.
+/// Parses `text` and asserts that the value round-trips.
 fn same<T: FromStr<Err = String> + Display>(text: &str) -> bool {
     let value: T = match text.parse() {
         Ok(value) => value,
@@ -182,7 +124,7 @@ fn same<T: FromStr<Err = String> + Display>(text: &str) -> bool {
     true
 }
 
-/// A README with a report's section, which another section leaves as it is.
+/// Replacing the report section of a README must leave the rest unchanged.
 fn document(text: &str) -> bool {
     let Ok(document) = Document::parse(text) else { return false };
     let Ok(spliced) = document.with(&document.dirs, "a table\n") else { return false };

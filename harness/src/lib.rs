@@ -1,19 +1,19 @@
-//! The `harness` command: options to a plan, a plan to a run, results to a report.
+//! The `harness` command: turns options into a plan, runs it, and reports the results.
 //!
 //! ```text
 //!   harness      cli: options to a plan    cmd: one file per subcommand    experiment: many runs from a file
-//!                advise: what a store would cost    watch    preflight
+//!                map: stores side by side    watch    preflight
 //!   report       recorded files to pages, figures and comparisons
-//!   runner       the controller, the nodes, and where they run
+//!   runner       the controller, the nodes, and their placement
 //!   schema       plans, rows, quantities, statistics
 //! ```
 //!
-//! Each is a crate, and knows those below it only; report and runner do not know each other. docs/ARCHITECTURE.md has the whole
-//! picture.
+//! Each layer is a crate that depends only on those below it; `report` and `runner` are independent of each
+//! other. See docs/ARCHITECTURE.md for the full picture.
 
-pub mod advise;
 pub mod cli;
 pub mod cmd;
 pub mod experiment;
+pub mod map;
 pub mod preflight;
 pub mod watch;

@@ -10,7 +10,7 @@ use schema::exit;
 #[global_allocator]
 static ALLOCATOR: checkpoint_store::allocator::Allocator = checkpoint_store::allocator::Allocator;
 
-/// Rust's runtime may allocate before `main`.
+/// Sets up the allocator before `main` runs, because Rust's runtime may allocate memory before then.
 #[cfg(target_pointer_width = "64")]
 #[used]
 #[unsafe(link_section = ".init_array")]

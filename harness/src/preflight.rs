@@ -1,5 +1,5 @@
-//! What has to be asked of the machine before anything starts: data, results folder, ports. Reads and probes; writes
-//! nothing and keeps nothing.
+//! Checks that a run can start: the dataset is readable, the results folder is writable and the ports are
+//! free. The checks leave no files or processes behind.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
@@ -24,13 +24,14 @@ use workloads::tensors;
 /// Checks that this machine can run `trial`.
 ///
 /// # Errors
-/// The first obstacle, by option, with its remedy.
+/// Returns the first problem, with the option concerned and a remedy.
 pub fn check(trial: &Trial) -> Result<(), Usage> {
     let here = !trial.plan.placement.is_remote();
     if let Some(job) = trial.plan.job().filter(|_| here) {
         check_engine(job.engine)?;
         if let Some(path) = &job.data {
-            // All nodes read the same.
+            // On this machine all nodes read the same dataset, so check that it can supply every node's
+            // shard.
             let devices = trial.plan.devices().len();
             let cut = ShardPlan::of(job, devices);
             let pieces: Vec<_> = (1..=devices as u64).map(|place| ShardId { place, cut }).collect();
@@ -59,15 +60,16 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     match trial.plan.placement {
         PlacementKind::Process => check_ports(&trial.plan),
         PlacementKind::Netns => check_namespaces(&trial.plan),
-        // The hosts are asked before anything is started there; a simulation needs nothing.
+        // Nothing to check here. Each remote host is checked later, just before its node starts, and a
+        // simulation uses no real ports.
         PlacementKind::Ssh | PlacementKind::Command | PlacementKind::Simulated => Ok(()),
     }
 }
 
-/// Checks that there is an app , and that its Python can run it.
+/// Checks that the app exists and that its Python interpreter can run it.
 ///
 /// # Errors
-/// What is missing, with the remedy.
+/// Names what is missing, with a remedy.
 fn check_flower(app: &FlowerApp) -> Result<(), Usage> {
     if !app.is_built_in() && !app.dir.join("pyproject.toml").is_file() {
         let remedy = "name the folder that `flwr run` takes";
@@ -76,10 +78,10 @@ fn check_flower(app: &FlowerApp) -> Result<(), Usage> {
     check_python(&app.python)
 }
 
-/// Checks that `python` has what a Flower app needs here, in versions that fit.
+/// Checks that `python` has compatible versions of the packages that a Flower app needs.
 ///
 /// # Errors
-/// What it says, with the remedy.
+/// Returns Python's error message, with a remedy.
 fn check_python(python: &Path) -> Result<(), Usage> {
     let refuse = |wrong: String| {
         let remedy =
@@ -103,27 +105,27 @@ fn check_python(python: &Path) -> Result<(), Usage> {
     }
 }
 
-/// Whether this process may make network namespaces, and has the commands for it.
+/// Checks that this process may create network namespaces and that the required tools are installed.
 fn check_namespaces(plan: &Plan) -> Result<(), Usage> {
     let refuse = |wrong| {
         let remedy = "run it as root, for example with sudo, or use --placement process";
         Err(Usage::option("--placement", "netns", wrong, remedy))
     };
     if let Some(missing) = capability::missing(&[SYS_ADMIN, NET_ADMIN]) {
-        return refuse(format!("network namespaces need {missing}, which root has and this process has not"));
+        return refuse(format!("network namespaces need {missing}, which this process lacks"));
     }
     if let Err(error) = Namespace::new() {
-        return refuse(format!("a network namespace cannot be made ({error})"));
+        return refuse(format!("cannot create a network namespace ({error})"));
     }
     network::check_tools().map_err(|missing| {
-        let wrong = format!("the command {missing} is not there");
+        let wrong = format!("the command {missing} was not found");
         Usage::option("--placement", "netns", wrong, "install iproute2, or use --placement process")
     })?;
     if plan.link.netem {
         network::check_netem().map_err(|error| {
             let wrong = format!("this kernel has no netem: {error:#}");
             let remedy =
-                "load or build sch_netem, or leave netem out: nodes then do the same to what they send";
+                "load or build sch_netem, or omit netem so that the nodes emulate the link themselves";
             Usage::option("--link", "with netem", wrong, remedy)
         })?;
     }
@@ -138,12 +140,12 @@ fn check_engine(engine: EngineKind) -> Result<(), Usage> {
     Ok(())
 }
 
-/// Whether a folder can be made at `out`: its nearest ancestor that exists must be a folder that can be written.
+/// Checks that `out` can be created: its nearest existing ancestor must be a writable folder.
 fn check_out(out: &Path) -> Result<(), Usage> {
     let refuse = |wrong: String| {
         Err(Usage::option("--out", out.display(), wrong, "name a folder that can be written"))
     };
-    // An empty ancestor is the current folder of a relative path.
+    // The last ancestor of a relative path is the empty path, which stands for the current folder.
     let existing =
         out.ancestors().map(|path| if path.as_os_str().is_empty() { Path::new(".") } else { path });
     for path in existing {
@@ -164,7 +166,7 @@ fn check_out(out: &Path) -> Result<(), Usage> {
     refuse("no part of it exists".into())
 }
 
-/// Binds every address of the run, all at the same time, and lets them go.
+/// Checks that the run's ports are free, by binding all of them at the same time and then releasing them.
 fn check_ports(plan: &Plan) -> Result<(), Usage> {
     let mut bound = Vec::new();
     check_metrics(plan)?;
@@ -184,7 +186,7 @@ fn check_ports(plan: &Plan) -> Result<(), Usage> {
     Ok(())
 }
 
-/// Binds every address that nodes show their metrics at, and lets them go.
+/// Checks that the nodes' metrics ports are free, by binding all of them and then releasing them.
 fn check_metrics(plan: &Plan) -> Result<(), Usage> {
     let mut bound = Vec::new();
     for at in plan.metrics.map(|at| at.all(plan)).into_iter().flatten().map(|(_, at)| at) {
@@ -202,7 +204,7 @@ fn port_error(option: &str, port: u16, (protocol, ip): (&str, Ipv4Addr), error: 
         }
         io::ErrorKind::PermissionDenied => {
             let wrong = format!("{address} needs privileges");
-            Usage::option(option, port, wrong, "use a port from 1024 on")
+            Usage::option(option, port, wrong, "use port 1024 or higher")
         }
         _ => Usage::option(option, port, format!("{address}: {error}"), "use another --network 127.X.Y.0"),
     }
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_results_folder_need_not_exist_but_must_be_possible() {
+    fn the_results_folder_need_not_exist_but_must_be_creatable() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         std::fs::write(&file, "").unwrap();
@@ -241,6 +243,6 @@ mod tests {
             let message = check_out(&out).unwrap_err().to_string();
             assert!(message.starts_with("--out "), "{message}");
         }
-        assert!(!dir.path().join("a").exists(), "looking makes nothing");
+        assert!(!dir.path().join("a").exists(), "the check creates nothing");
     }
 }

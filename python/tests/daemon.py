@@ -40,7 +40,7 @@ def wait_until(condition: Callable[[], object], what: str) -> None:
 
 
 def stop(process: subprocess.Popen[Any]) -> None:
-    """SIGKILL, and close the pipes."""
+    """Send SIGKILL and close the pipes."""
     with process:
         process.kill()
 
@@ -98,7 +98,7 @@ class Cluster:
         return self._processes[name]
 
     def log(self, *names: int | str) -> str:
-        """The output of these processes since their last start; by default, of all."""
+        """Return the output of the named processes (default: all) since their last start."""
         return "".join((self.folder / f"{name}.log").read_text() for name in names or self._processes)
 
     def kill(self, node: int | str) -> None:
@@ -146,7 +146,7 @@ class Cluster:
 
 @functools.cache
 def shared_cluster() -> Cluster:
-    """Three nodes for all tests that kill none."""
+    """Return the three-node cluster shared by all tests that kill no node."""
     cluster = Cluster(3)
     atexit.register(cluster.close)
     return cluster
@@ -164,9 +164,9 @@ class Proxy:
         self.delays_s: list[float] = []
         # Status and code of errors that a test cannot provoke in the daemon, such as a full disk. The request is not forwarded.
         self.refusals: list[tuple[int, str]] = []
-        # After how many bytes the body of a response stops, and for how long. None drops the connection; at 0, with the headers.
+        # (Bytes, seconds): pause the response body at that offset. None drops the connection; at offset 0, before the headers.
         self.cuts: list[tuple[int, float | None]] = []
-        # Says whether a poll for progress gets through.
+        # Decides whether a progress poll is forwarded.
         self.passes_poll: Callable[[], bool] = lambda: True
         # While this is cleared, uploads are held back.
         self.uploads = threading.Event()

@@ -25,7 +25,7 @@ def config(**changes: Any) -> dict[str, Any]:
 
 
 def uninterrupted(**changes: Any) -> str:
-    """The last line of the ServerApp if nothing fails."""
+    """Return the ServerApp's last line in a run without failures."""
     logging.getLogger("flwr").setLevel(logging.CRITICAL)
     with redirect_stdout(io.StringIO()) as output:
         Loopback(client.app, config(**changes)["nodes"], config(**changes)).run(server.app)

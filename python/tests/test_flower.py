@@ -1,4 +1,4 @@
-"""Flower apps that are killed anywhere end as if they had not been. The daemons are stood in for, except under `Replicated`."""
+"""Flower apps give the same result wherever they are killed. The daemons are simulated, except in the `Replicated` tests."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ ROUNDS = 3
 
 
 class Killed(BaseException):
-    """Stands for SIGKILL: no app catches it."""
+    """Simulates SIGKILL: no app catches it."""
 
 
 class Mortal(Loopback):
-    """Its server is killed after the daemon has carried out each of the requests `kill_at`."""
+    """A loopback that kills the server after each request whose number is in `kill_at`."""
 
     def __init__(self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = ()) -> None:
         super().__init__(app, nodes, run_config or {})
         self.requests, self.kill_at, self.is_dead = 0, set(kill_at), False
 
     def send(self, message: Json, files: Files) -> None:
-        # The legacy server's threads turn any exception into a failed client, and go on.
+        # The legacy server's threads turn any exception into a failed client, and continue.
         if not self.is_dead:
             super().send(message, files)
             self.requests += 1
@@ -60,7 +60,7 @@ class Mortal(Loopback):
             raise Killed
 
     def finish(self, app: Callable[[Grid, Context], Any]) -> Any:
-        """Start `app` until it returns, and return that."""
+        """Restart `app` until it returns, and return its result."""
         results: list[Any] = []
         while not results or self.is_dead:
             self.is_dead = False
@@ -74,7 +74,7 @@ class Mortal(Loopback):
 
 
 def answer(message: Message, context: Context) -> Message:
-    """A ClientApp whose answers depend on all that it is told."""
+    """A ClientApp whose reply depends on every part of the message."""
     node = int(context.node_config["partition-id"]) + 1
     settings: Any = message.content.config_records["config"]
     current_round, lr = settings["server-round"], settings.get("lr", 0.5)
@@ -92,7 +92,7 @@ def echo(message: Message, _: Context) -> Message:
 
 
 class Plain(Grid):
-    """Clients that are called directly, with nothing of the runtime between. Killed at the request `kill_at`."""
+    """A Grid that calls clients directly, bypassing the runtime. Raises `Killed` at request number `kill_at`."""
 
     def __init__(self, kill_at: int | None = None) -> None:
         self.requests, self.kill_at = 0, kill_at
@@ -112,7 +112,7 @@ class Plain(Grid):
 
 
 class Inventive(FedAvg):
-    """A strategy of somebody's own: state that changes in place, numpy scalars, a config that it adapts."""
+    """A custom strategy with state that changes in place, numpy scalars and an adaptive config."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -145,7 +145,7 @@ class Inventive(FedAvg):
 
 
 def model() -> ArrayRecord:
-    """Names out of order, integers that averaging turns into floats, no dimension, nothing in it, and columns first."""
+    """Return a model of edge cases: unsorted names, and integer, zero-dimensional, empty and column-major arrays."""
     return ArrayRecord(
         {
             "weight": Array(np.asfortranarray(np.linspace(-1, 1, 6, dtype=np.float32).reshape(3, 2))),
@@ -216,7 +216,7 @@ class FlowerTest(unittest.TestCase):
 
 
 class RuntimeTest(FlowerTest):
-    def test_every_strategy_ends_as_without_the_runtime_wherever_it_is_killed(self) -> None:
+    def test_every_strategy_matches_stock_flower_wherever_it_is_killed(self) -> None:
         for name, make in STRATEGIES.items():
             # It subtracts in place, which integers do not allow.
             arrays = {key: array for key, array in model().items() if name != "QFedAvg" or key != "batches"}
@@ -258,7 +258,7 @@ class RuntimeTest(FlowerTest):
             executed: list[int] = []
             self.assertEqual((Mortal(count, 1, kill_at=[5, 6]).finish(app), executed), ([1, 2, 3, 4], calls))
 
-    def test_seeded_noise_is_neither_drawn_again_nor_stored(self) -> None:
+    def test_seeded_noise_is_neither_reused_nor_stored(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             random.seed(0)
             np.random.seed(0)
@@ -292,7 +292,7 @@ class RuntimeTest(FlowerTest):
         with np.errstate(all="ignore"), patch("flwr.serverapp.strategy.dp_fixed_clipping.compute_clip_model_update"):
             self.assertEqual(Mortal(echo, kill_at=[5]).finish(app), Mortal(echo).finish(app))
 
-    def test_changed_attributes_are_restored_and_unchanged_ones_are_the_new_servers(self) -> None:
+    def test_changed_attributes_are_restored_and_unchanged_ones_keep_the_new_servers_values(self) -> None:
         class Keeper(FedAvg):
             def __init__(self, host: str, shared: list[int]) -> None:
                 super().__init__()
@@ -392,7 +392,7 @@ class RuntimeTest(FlowerTest):
             reasons.add(str(failed.exception).partition("(")[0])
         self.assertGreater(len(reasons), 1)
 
-    def test_the_legacy_api_samples_alike_in_whichever_order_clients_have_connected(self) -> None:
+    def test_the_legacy_api_samples_the_same_clients_in_any_connection_order(self) -> None:
         def sample(order: Iterable[int]) -> list[str]:
             def app(*_: Any) -> Any:
                 random.seed(0)
@@ -416,7 +416,7 @@ class RuntimeTest(FlowerTest):
             hosts.finish(server.app)
         self.assertEqual([record.getMessage() for record in logs.records], ["The ClientApp on node 2 has lost its Context.state, and continues with an empty one"])
 
-    def test_objects_of_libraries_outside_this_environment_are_not_taken_for_the_apps(self) -> None:
+    def test_objects_of_libraries_outside_this_environment_are_not_treated_as_app_objects(self) -> None:
         files = ["/home/pi/.local/lib/python3.11/site-packages/torch/_tensor.py", "/opt/torch/_C.so", "/home/pi/app/strategy.py"]
         self.assertEqual(list(map(state._is_of_app, files)), [False, False, True])
 
@@ -483,7 +483,7 @@ class RuntimeTest(FlowerTest):
             hosts.finish(lambda grid, _: start(FedAvg(), grid))
         self.assertEqual(list(hosts.checkpoints), [1, 2, 3])
 
-    def test_an_own_loop_without_checkpoints_is_warned_of(self) -> None:
+    def test_a_custom_loop_without_checkpoints_gets_a_warning(self) -> None:
         with self.assertLogs("flwr.checkpoint_store", logging.WARNING) as logs:
             Mortal(echo).finish(lambda grid, _: grid.send_and_receive([Message(RecordDict({"arrays": model()}), 1001, "train")] * 2))
         self.assertRegex("".join(logs.output), "^WARNING[^.]*.[^.]*nothing is stored, and a failover starts it again from round 1")

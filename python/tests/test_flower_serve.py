@@ -112,7 +112,7 @@ class FailoverTest(unittest.TestCase):
 
 
 class FailureTest(unittest.TestCase):
-    def test_a_server_app_that_raises_is_shown_once_and_given_up(self) -> None:
+    def test_a_server_app_that_raises_is_logged_once_and_not_retried_forever(self) -> None:
         with Hosts(1, run_config="nodes=1 fault='server'") as hosts:
             hosts.wait_for("giving up .* 3 times in a row: KeyError: 'accuracy'")
             self.assertEqual(hosts.log().count("Traceback"), 1)
@@ -142,7 +142,7 @@ class FailureTest(unittest.TestCase):
         cases = [
             ("import absent_package", [], r"imports absent_package, which .* lacks; run `.* pip install"),
             ("1 / 0", [], r"cannot be imported: ZeroDivisionError.*\n(.*\n)+.*__init__.py\", line 1"),
-            ("import os; os._exit(3)", [], "Python ended while it imported the app"),
+            ("import os; os._exit(3)", [], "Python exited while importing the app"),
             ("", ["--run-config", "rouds=3"], "--run-config: .*rouds"),
             ("", ["--node-config", "a=b"], "--node-config: "),
             ("", ["--trainer", "absent.toml"], "--trainer absent.toml: .* trainer add"),

@@ -53,7 +53,7 @@ class LeaseTest(DaemonTest):
         with claim.result(TIMEOUT_S) as second:
             self.assertGreater(second.token, first.token)
             self.assertEqual(self.latest(other), (1, b"one"))
-        # Not even when nobody holds the lease.
+        # The write is fenced even while the lease is free.
         with self.assertRaisesRegex(LeaseLost, "released"):
             self.store.put(2, b"late")
         self.assertEqual(self.latest(), (1, b"one"))

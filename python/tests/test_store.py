@@ -144,7 +144,7 @@ class RetryTest(DaemonTest):
         cluster.start(1, wait=False)
         self.assertEqual(self.latest(store), (1, b"one"))
 
-    def test_a_daemon_that_never_answered_is_not(self) -> None:
+    def test_a_daemon_that_never_answered_is_not_waited_for(self) -> None:
         for url in ("http://127.0.0.1:1", f"unix:{self.folder}/missing.sock"):
             store = Store("plates", url, timeout_s=math.inf)
             for ask in (store.acquire, store.wait_until_leading):

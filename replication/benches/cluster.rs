@@ -15,7 +15,7 @@ use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{CheckpointStore, CheckpointStoreExt, Epoch, NodeId, Payload, Silent, Site};
 use tokio::runtime::{Builder, Runtime};
 
-/// Nodes of the clusters, all of them voters.
+/// Cluster sizes. All nodes vote.
 const NODES: [u64; 5] = [1, 3, 5, 7, 10];
 
 /// Sizes of a checkpoint, in bytes.

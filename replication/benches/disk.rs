@@ -1,10 +1,10 @@
-//! The cost of durability: `put` of 248,024 B among three nodes over QUIC in one process, two of which must
-//! hold it. The state is in memory, on the file system of the current directory, or on tmpfs (/dev/shm),
-//! where flushes are free. For every backend that replicates.
+//! Measures the cost of durability for each replicating backend except the ledger: a `put` of 248,024 B among
+//! three nodes over QUIC in one process, two of which must hold it. The state is in memory, on the file
+//! system of the current directory, or on tmpfs (/dev/shm), where flushes are free.
 //!
-//! `cargo bench -p checkpoint-store-replication --bench disk [-- FILTER]`. After criterion's own figures, the last part
-//! measures all variants in alternation and prints medians and ratios. Compare those, because they were
-//! measured under the same load.
+//! Run it with `cargo bench -p checkpoint-store-replication --bench disk [-- FILTER]`. After criterion's own
+//! output, a final pass interleaves all variants and prints medians and ratios. Use those for comparisons,
+//! because they were measured under the same load.
 
 mod common;
 
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use common::{HEARTBEAT_MS, PUT_TIMEOUT_MS, WINDOW};
+use common::{ELECTION_TIMEOUT, HEARTBEAT_MS, PUT_TIMEOUT_MS};
 use criterion::Criterion;
 use replication::backup::Backup;
 use replication::conformance::parameters;
@@ -42,16 +42,16 @@ fn raft(payload: Payload) -> StoreConfig {
 
 fn backends() -> [(&'static str, StoreConfig); 4] {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders: 2,
+        replicas: 2,
         fan_out: 2,
-        phi_milli: 15_000,
-        detector: Detector::Phi,
+        suspicion_milli: 15_000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
     let settings = Settings::new(Scheme::Backup(Backup { backups: 1 }))
-        .with_window(WINDOW)
+        .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     let backup =
         StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes()) };
@@ -73,7 +73,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Three nodes with their files in a folder below `dir`; in memory without it.
+    /// Starts three nodes that keep their state in a temporary folder in `dir`, or in memory if it is `None`.
     async fn start(name: String, backend: &StoreConfig, dir: Option<&Path>) -> Self {
         let authority = Authority::new("bench").expect("a certificate authority");
         let bind = |node: &NodeId| {
@@ -98,7 +98,7 @@ impl Cluster {
         }
         let epoch = rest[0].1.await_aggregator().await.expect("an aggregator");
         let aggregator =
-            rest.iter().find(|(quic, _)| quic.local() == epoch.node).expect("one of us").1.clone();
+            rest.iter().find(|(quic, _)| quic.local() == epoch.node).expect("a member").1.clone();
         Self { name, epoch, aggregator, round: 0, _rest: rest, _files: files }
     }
 

@@ -1,4 +1,5 @@
-//! Instructions of this crate's hot paths, counted by Callgrind. `scripts/bench-gate` runs them and compares.
+//! Counts the instructions of this crate's hot paths with Callgrind. `scripts/bench-gate` runs these benches
+//! and compares them with the baseline.
 //!
 //! The benches do not depend on time, threads or randomness, so the counts are reproducible.
 

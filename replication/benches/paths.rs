@@ -1,4 +1,5 @@
-//! Times of this crate's hot paths. `instructions.rs` counts the instructions of the same paths.
+//! Measures the run time of this crate's hot paths. `instructions.rs` counts the instructions of the same
+//! paths.
 
 mod inputs;
 
@@ -9,7 +10,7 @@ use replication::transport::Class;
 use replication::transport::frame::{self, Decoder, Status};
 use replication::{Checkpoint, Metadata};
 
-/// Nodes of the clusters that gossip.
+/// Cluster sizes for the gossip benches.
 const NODES: [u64; 3] = [10, 100, 1_000];
 
 fn checkpoint(c: &mut Criterion) {

@@ -1,8 +1,8 @@
-//! Overhead of replication: `put` of 248,024 B to 10 nodes with Raft, compared with sending the same bytes to
-//! 9 peers over plain quinn streams, on loopback in one process.
+//! Measures the overhead of replication: a `put` of 248,024 B to 10 nodes with Raft, compared with sending
+//! the same bytes to 9 peers over plain quinn streams, on loopback in one process.
 //!
-//! After criterion's own figures, the last part measures all variants in alternation and prints the ratios of
-//! their medians. Compare those, because they were measured under the same load.
+//! After criterion's own output, a final pass interleaves all variants and prints the ratios of their
+//! medians. Use those for comparisons, because they were measured under the same load.
 
 mod common;
 
@@ -61,7 +61,7 @@ impl RaftCluster {
         }
         let epoch = nodes[0].1.await_aggregator().await.expect("a leader");
         let leader =
-            nodes.iter().find(|(quic, _)| quic.local() == epoch.node).expect("it is one of us").1.clone();
+            nodes.iter().find(|(quic, _)| quic.local() == epoch.node).expect("it is a member").1.clone();
         Self { epoch, leader, round: 0, _rest: nodes }
     }
 
@@ -73,7 +73,7 @@ impl RaftCluster {
     }
 }
 
-/// One endpoint with nine connections, whose other ends read a stream to its end and answer one byte.
+/// One endpoint with nine plain quinn connections. Each peer reads a whole stream and replies with one byte.
 struct Bare {
     connections: Vec<Connection>,
     round: u64,

@@ -1,8 +1,8 @@
-//! What a request costs beside bare QUIC: the round trip of a small one, and the throughput of 10 MB, between two nodes on loopback,
-//! on the transport and on bare quinn streams.
+//! Measures the overhead of this crate's transport over plain quinn streams: the round trip of a small
+//! request and the throughput of a 10 MB one, between two nodes on loopback.
 //!
-//! After criterion's own figures a last part measures both in turn and prints the ratios of their medians: compare those, since
-//! only they saw the same machine.
+//! After criterion's own output, a final pass interleaves both variants and prints the ratios of their
+//! medians. Use those for comparisons, because they were measured under the same load.
 
 mod common;
 
@@ -37,7 +37,7 @@ impl Handler for Taker {
     }
 }
 
-/// Two nodes on the transport.
+/// Two nodes connected by this crate's transport.
 struct Ours {
     from: Arc<QuicTransport>,
     _to: Arc<QuicTransport>,
@@ -69,13 +69,13 @@ impl Ours {
     }
 }
 
-/// A bare connection, whose other end reads a stream to its end and answers one byte.
+/// A plain quinn connection. The peer reads a whole stream and replies with one byte.
 struct Bare {
     connection: Connection,
     _endpoint: Endpoint,
 }
 
-/// Windows as the transport's largest.
+/// Returns a configuration with the largest flow-control windows that the transport uses.
 fn windows() -> Arc<TransportConfig> {
     let mut windows = TransportConfig::default();
     windows.stream_receive_window(VarInt::from_u32(MAX_BULK_WINDOW_BYTES));
@@ -150,6 +150,6 @@ fn main() {
     let (ours, bare) = runtime.block_on(async { (Ours::start().await, Bare::start().await) });
     criterion_part(&runtime, &ours, &bare);
     interleaved(&runtime, &ours, &bare);
-    // Nobody need take leave of anybody.
+    // No graceful shutdown is needed.
     runtime.shutdown_timeout(Duration::ZERO);
 }

@@ -1,5 +1,7 @@
-//! Checkpoints that outlive the process that writes them. Start `cargo run --example three_nodes 1`, and the same with 2 and 3,
-//! each in a terminal of its own. Then stop the one that writes.
+//! A three-process Raft cluster whose checkpoints survive the loss of the writer.
+//!
+//! Run `cargo run --example three_nodes 1` in one terminal, and the same with 2 and 3 in two others. Then
+//! stop the process that is writing: another one resumes from its last checkpoint.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -15,11 +17,15 @@ use replication::{
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let node = NodeId(std::env::args().nth(1).ok_or("which node is this: 1, 2 or 3?")?.parse()?);
+    run(NodeId(std::env::args().nth(1).ok_or("usage: three_nodes <1|2|3>")?.parse()?)).await
+}
+
+/// Runs `node`, which writes a checkpoint every second while it is the aggregator.
+pub(crate) async fn run(node: NodeId) -> Result<(), Box<dyn Error>> {
     let hosts = BTreeMap::from([1, 2, 3].map(|n: u8| (NodeId(n.into()), IpAddr::from([127, 0, 0, n]))));
     let raft = StoreConfig::new(Settings::new(Scheme::Raft), hosts.keys().copied());
 
-    // Whoever has the secret belongs to the cluster.
+    // Any process that knows this secret can join the cluster. Use a random one in production.
     let identity = Authority::shared("three-nodes", &[7; 32])?.issue(node)?;
     let network = Network::Quic(Box::new(QuicNetwork::new(identity, hosts, 5002, 5001)));
     let running = Node::start(NodeConfig::new(raft, network)).await?;

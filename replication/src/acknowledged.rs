@@ -1,7 +1,8 @@
-//! The acknowledged checkpoints of a store and the order rules of the contract, as a pure data structure.
+//! Tracks which checkpoints a store has acknowledged, and enforces the ordering rules of the
+//! `CheckpointStore` contract.
 //!
-//! It holds ids, digests and sizes. It knows neither bytes nor time nor the network, so every backend
-//! and the reference implementation share the same rules.
+//! The data structure holds only ids, digests and sizes, and does no I/O, so all backends and the reference
+//! implementation can share it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,14 +11,14 @@ use serde::{Deserialize, Serialize};
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId, Record, Slot, retained_digests};
 use crate::error::StoreError;
 
-/// The verdict of the order rules on a record.
+/// The result of checking a record against the ordering rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Admission {
-    /// Newer than everything acknowledged in its slot.
+    /// The record is newer than every acknowledged checkpoint of its slot.
     New,
-    /// Acknowledged already, with the same digest.
+    /// The record is already acknowledged, with the same digest.
     Repeat,
-    /// Not newer than this acknowledged checkpoint of its slot.
+    /// The record is not newer than this acknowledged checkpoint of its slot.
     Superseded(CheckpointId),
 }
 
@@ -34,8 +35,9 @@ impl Admission {
     }
 }
 
-/// Checks that `from` may write `id` through `local`, the aggregator that `current` names: it writes everything, and
-/// others their own slots.
+/// Checks that node `from` may write checkpoint `id` through this node, `local`. This node must be the
+/// aggregator of the `current` epoch, and `id` must belong to that epoch. The aggregator may write any slot;
+/// other nodes may write only their own worker slots.
 ///
 /// # Errors
 /// [`StoreError::Fenced`] or [`StoreError::NotAggregator`].
@@ -61,14 +63,17 @@ pub(crate) fn may_write(
 /// Selects a checkpoint to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// The newest acknowledged one of a slot.
+    /// The newest acknowledged checkpoint of a slot.
     Newest(Slot),
-    /// The one with this id.
+    /// The checkpoint with this id.
     Named(CheckpointId),
 }
 
-/// Discards those of `records`, which are oldest first, that the one at index `at` replaces: all that its
-/// [`RETAIN_KEY`](crate::RETAIN_KEY) does not list, or else all but `retained`, itself included. Returns their digests.
+/// Discards the records that `records[at]` makes obsolete, and returns their digests. `records` is sorted
+/// oldest first.
+///
+/// If that record has a [`RETAIN_KEY`](crate::RETAIN_KEY), only the earlier records listed there are kept.
+/// Otherwise `retained` records are kept, counting the record itself. Later records are always kept.
 pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained: usize) -> Vec<Digest> {
     let Some(mut listed) = records.get(at).and_then(|record| retained_digests(&record.metadata)) else {
         let surplus = (at + 1).saturating_sub(retained.max(1));
@@ -83,32 +88,32 @@ pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Acknowledged {
     retained: usize,
-    /// Per slot, oldest first.
+    /// The retained checkpoints of each slot, oldest first.
     slots: BTreeMap<Slot, VecDeque<Record>>,
 }
 
 impl Acknowledged {
-    /// Keeps the newest `retained` of each slot.
+    /// Creates an empty set that keeps the newest `retained` checkpoints of each slot.
     pub(crate) fn new(retained: usize) -> Self {
         Self { retained: retained.max(1), slots: BTreeMap::new() }
     }
 
-    /// Restores them from their rows (see [`row`](Self::row)).
+    /// Restores the set from its rows (see [`row`](Self::row)).
     pub(crate) fn of_rows(retained: usize, rows: impl IntoIterator<Item = (Slot, VecDeque<Record>)>) -> Self {
         Self { slots: rows.into_iter().collect(), ..Self::new(retained) }
     }
 
-    /// The retained checkpoints of a slot, oldest first: the unit that is written to disk.
+    /// Returns the retained checkpoints of a slot, oldest first. This is the unit that is written to disk.
     pub(crate) fn row(&self, slot: Slot) -> Option<&VecDeque<Record>> {
         self.slots.get(&slot)
     }
 
-    /// Slots with checkpoints, in order.
+    /// Returns the slots that have checkpoints, in order.
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> {
         self.slots.keys().copied()
     }
 
-    /// Applies the order rules without changing anything.
+    /// Checks `record` against the ordering rules without changing anything.
     pub(crate) fn admit(&self, record: &Record) -> Admission {
         let Some(slot) = self.slots.get(&record.id.slot) else { return Admission::New };
         if slot.iter().any(|known| known.id == record.id && known.digest == record.digest) {
@@ -121,8 +126,10 @@ impl Acknowledged {
         }
     }
 
-    /// The job's state only advances. In its parts and the workers' slots a later epoch may repeat the newest
-    /// phase, because the previous epoch may have left it unfinished.
+    /// Returns whether checkpoint `id` may be written after `newest`, the newest checkpoint of its slot. The
+    /// epoch must not decrease, and the round and phase must advance. As an exception, in part and worker
+    /// slots a later epoch may repeat the newest phase, because the previous epoch may have left that phase
+    /// unfinished.
     fn follows(id: CheckpointId, newest: CheckpointId) -> bool {
         let (now, before) = ((id.round, id.phase), (newest.round, newest.phase));
         id.epoch >= newest.epoch
@@ -155,8 +162,8 @@ impl Acknowledged {
         digests
     }
 
-    /// `id` takes the place of older checkpoints: with it `retained` of them stay, and all newer ones. Returns the digests that
-    /// no retained checkpoint refers to any more.
+    /// Discards checkpoints older than `id`, keeping `retained` (counting `id`) plus all newer ones. Returns
+    /// the digests that no retained checkpoint refers to any more.
     pub(crate) fn replace_older(&mut self, id: CheckpointId, retained: usize) -> Vec<Digest> {
         let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
         let older = slot.partition_point(|known| known.id < id);
@@ -164,8 +171,9 @@ impl Acknowledged {
         self.unreferenced(discarded)
     }
 
-    /// Acknowledges `record` on the authority of `epoch`: checkpoints of earlier epochs that `record` does
-    /// not build on are dropped. Returns the same as [`Acknowledged::insert`].
+    /// Acknowledges `record`, which the aggregator of `epoch` has written or adopted. First drops every
+    /// checkpoint of the slot that is from an epoch before `epoch` and that `record` may not follow under the
+    /// ordering rules. Returns the same as [`Acknowledged::insert`].
     pub(crate) fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {
         let mut dropped = Vec::new();
         if let Some(slot) = self.slots.get_mut(&record.id.slot) {
@@ -183,9 +191,9 @@ impl Acknowledged {
         (admission, released)
     }
 
-    /// Inserts an acknowledged record that may be older than others at its place. A record that is known, or
-    /// too old to be retained, counts as a repeat. Returns the digests that no retained checkpoint refers to
-    /// any more.
+    /// Inserts an acknowledged record in sorted position, even if newer ones exist. A record that is already
+    /// known, or too old to be retained, counts as a repeat. Returns the digests that no retained checkpoint
+    /// refers to any more.
     pub(crate) fn fill(&mut self, record: Record) -> (Admission, Vec<Digest>) {
         let slot = self.slots.entry(record.id.slot).or_default();
         let at = slot.partition_point(|known| known.id < record.id);
@@ -203,12 +211,12 @@ impl Acknowledged {
         (Admission::New, self.unreferenced(discarded))
     }
 
-    /// Whether a retained checkpoint has these bytes.
+    /// Returns whether any retained checkpoint has this digest.
     pub(crate) fn refers_to(&self, digest: Digest) -> bool {
         self.records().any(|record| record.digest == digest)
     }
 
-    /// The newest checkpoint of [`Slot::Global`].
+    /// Returns the newest checkpoint of [`Slot::Global`].
     pub(crate) fn latest(&self) -> Option<&Record> {
         self.newest(Slot::Global)
     }
@@ -220,12 +228,12 @@ impl Acknowledged {
         }
     }
 
-    /// A retained checkpoint by id.
+    /// Looks up a retained checkpoint by id.
     pub(crate) fn find(&self, id: CheckpointId) -> Option<&Record> {
         self.slots.get(&id.slot)?.iter().find(|record| record.id == id)
     }
 
-    /// Every retained checkpoint, by slot, oldest first.
+    /// Returns all retained checkpoints, grouped by slot, oldest first.
     pub(crate) fn records(&self) -> impl Iterator<Item = &Record> {
         self.slots.values().flatten()
     }
@@ -318,13 +326,13 @@ mod tests {
         assert_eq!((admission, dropped), (Admission::New, vec![Digest::of(&[5]), Digest::of(&[6])]));
         assert_eq!(acknowledged.records().cloned().collect::<Vec<_>>(), [stays.clone(), later.clone()]);
         let late = acknowledged.overrule(stays, later.id.epoch);
-        assert_eq!(late, (Admission::Repeat, vec![]), "a late message of the same epoch takes nothing back");
+        assert_eq!(late, (Admission::Repeat, vec![]), "a late message of the same epoch drops nothing");
         let stale = record(1, 5, Phase::AggregateFit, 5);
         assert_eq!(acknowledged.overrule(stale, later.id.epoch).0, Admission::Superseded(later.id));
     }
 
     #[test]
-    fn the_next_one_takes_the_place_of_older_ones() {
+    fn a_checkpoint_replaces_only_older_ones() {
         let mut acknowledged = Acknowledged::new(3);
         let at = |round| record(1, round, Phase::AggregateFit, round as u8);
         for round in 1..=3 {
@@ -337,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_released_only_when_nothing_retained_has_them() {
+    fn bytes_are_released_once_no_retained_checkpoint_refers_to_them() {
         let mut acknowledged = Acknowledged::new(2);
         acknowledged.insert(record(1, 1, Phase::AggregateFit, 7));
         acknowledged.insert(record(1, 2, Phase::AggregateFit, 7));

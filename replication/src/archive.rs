@@ -1,9 +1,9 @@
-//! Persistent state of backends without a log: acknowledged checkpoints with their bytes, and a few small
-//! values.
+//! Persists the state of backends that have no log: the acknowledged checkpoints with their bytes, and a few
+//! small values such as the last epoch.
 //!
-//! The checkpoints of a slot are one row, which is rewritten whenever they change. The bytes that a row
-//! refers to are written before it. Without storage nothing is kept. This module knows neither the order
-//! rules nor when a write has to be durable.
+//! All checkpoint records of a slot form one database row, which is rewritten whenever they change. The bytes
+//! of a checkpoint are written before the row that refers to them. If the node has no storage, nothing is
+//! persisted. Callers apply the ordering rules and decide when a write must be durable.
 
 use std::collections::VecDeque;
 
@@ -23,7 +23,7 @@ pub(crate) const NODE_STATE: &str = "facts";
 /// A slot with its checkpoints, oldest first.
 pub(crate) type Row = (Slot, VecDeque<Record>);
 
-/// Copies `blobs` to a `storage` that no store has open. They are durable after the next flush.
+/// Copies `blobs` to `storage`, which must not be in use by a store. They are durable after the next flush.
 pub(crate) async fn copy_blobs(
     blobs: impl Iterator<Item = &PinnedBlob>,
     storage: &Storage,
@@ -44,15 +44,15 @@ pub(crate) async fn copy_blobs(
 #[derive(Debug, Clone)]
 pub(crate) struct Archive(Option<Storage>);
 
-/// The state that a node finds when it starts.
+/// The persistent state that a node loads at startup.
 pub(crate) struct Opened {
     pub(crate) archive: Archive,
     pub(crate) rows: Vec<Row>,
 }
 
 impl Archive {
-    /// Loads the state of `node` of `cluster` from `storage`, and has `blobs` keep its checkpoints. Nothing without
-    /// storage.
+    /// Loads the state of `node` in `cluster` from `storage`, and marks the bytes of its checkpoints as
+    /// referenced in `blobs`. Returns an empty state if there is no storage.
     ///
     /// # Errors
     /// [`StorageError`]: the file belongs to another node, or its content is invalid.
@@ -76,7 +76,7 @@ impl Archive {
         rows.map(|(slot, records)| Ok((storage.decode(&slot)?, storage.decode(&records)?))).collect()
     }
 
-    /// Whether there is storage.
+    /// Returns whether the state is backed by storage.
     pub(crate) fn is_durable(&self) -> bool {
         self.0.is_some()
     }
@@ -100,7 +100,8 @@ impl Archive {
         }
     }
 
-    /// Writes a small value with priority: on a full disk it often still fits.
+    /// Queues a small value for writing under `name`. The write may overtake other queued rows, so it often
+    /// succeeds even on a full disk.
     pub(crate) fn save_state<T: Serialize>(&self, name: &'static str, value: &T) {
         let Some(storage) = &self.0 else { return };
         let mut batch = Batch::default();

@@ -1,4 +1,7 @@
-//! The list of backends. This is the only file that matches on one: what is said and decided of it is in its folder.
+//! The list of backends, their [`Settings`], and [`open`], which starts the store of one node.
+//!
+//! This is the only file that matches on the backend. Each backend defines its options, defaults and rules in
+//! its own folder.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,77 +11,85 @@ use serde::{Deserialize, Serialize};
 
 use crate::backup::{self, BackupStore};
 use crate::checkpoint::{DEFAULT_RETAINED, NodeId};
-use crate::config::{ConfigError, Opening, Payload, Resolved, Site, Window};
+use crate::config::{ConfigError, ElectionTimeout, Opening, Payload, Resolved, Site};
 use crate::gossip::{self, GossipStore};
 use crate::ledger::{self, LedgerStore};
 use crate::local::{self, LocalStore};
 use crate::raft::{self, Electorate, RaftStore, Voting};
 use crate::refill::Refill;
 use crate::settings::{
-    Conditions, Description, Given, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Refusal, Rules, Shared, Shortfall,
+    Conditions, Description, GivenOptions, InvalidSetting, Membership, NS_PER_MS, PUT_TIMEOUT_MS, Rules,
+    Shared, Shortfall,
 };
 use crate::storage::Storage;
 use crate::store::AnyStore;
 
 use crate::watchdog;
 
-/// A backend that can be chosen.
+/// An entry of [`BACKENDS`]: a backend that the user can select.
 #[derive(Debug)]
-pub struct Choice {
+pub struct BackendChoice {
+    /// The backend's name, options and capabilities.
     pub description: &'static Description,
-    /// The backend with the options that were given, and defaults for the others.
-    pub with: fn(given: &Given, shared: &Shared, conditions: &Conditions) -> Scheme,
+    /// Builds the backend's [`Scheme`] from the given options, using defaults for the rest.
+    pub with: fn(given: &GivenOptions, shared: &Shared, conditions: &Conditions) -> Scheme,
 }
 
-/// Every backend, in the order in which they are shown.
-pub static BACKENDS: &[Choice] = &[
-    Choice { description: &local::NONE, with: |_, _, _| Scheme::None },
-    Choice { description: &local::LOCAL, with: |_, _, _| Scheme::Local },
-    Choice { description: &raft::EVERYONE, with: |_, _, _| Scheme::Raft },
-    Choice {
+/// All backends, in display order.
+pub static BACKENDS: &[BackendChoice] = &[
+    BackendChoice { description: &local::NONE, with: |_, _, _| Scheme::None },
+    BackendChoice { description: &local::LOCAL, with: |_, _, _| Scheme::Local },
+    BackendChoice { description: &raft::EVERYONE, with: |_, _, _| Scheme::Raft },
+    BackendChoice {
         description: &raft::SUBSET,
         with: |given, shared, conditions| Scheme::RaftSubset(raft::Subset::with(given, shared, conditions)),
     },
-    Choice {
+    BackendChoice {
         description: &gossip::GOSSIP,
         with: |given, shared, conditions| {
             Scheme::Gossip(gossip::Gossip::with(given, shared, conditions.nodes))
         },
     },
-    Choice {
+    BackendChoice {
         description: &backup::BACKUP,
         with: |given, _, conditions| Scheme::Backup(backup::Backup::with(given, conditions)),
     },
-    Choice { description: &ledger::LEDGER, with: |_, _, _| Scheme::Ledger },
+    BackendChoice { description: &ledger::LEDGER, with: |_, _, _| Scheme::Ledger },
 ];
 
-/// The description of the backend with this name.
+/// Returns the description of the backend called `name`.
 #[must_use]
 pub fn described(name: &str) -> Option<&'static Description> {
     BACKENDS.iter().map(|choice| choice.description).find(|backend| backend.name == name)
 }
 
-/// A backend as a user chooses it, with the settings that only it has.
+/// The selected backend, with its backend-specific settings.
+///
+/// Settings that apply to every backend are in [`Shared`]. [`Settings`] combines the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "backend", rename_all = "snake_case")]
 pub enum Scheme {
-    /// The lowest node aggregates and keeps everything in memory; nobody takes over.
+    /// No replication and no failover. The node with the lowest id is the aggregator and keeps all
+    /// checkpoints in memory.
     None,
-    /// The same, from its own disk.
+    /// Like [`None`](Self::None), but the aggregator keeps checkpoints on disk and resumes from them after a
+    /// restart.
     Local,
-    /// Raft: every node votes and stores.
+    /// Raft in which every node votes and stores checkpoints. A write is acknowledged by a majority.
     Raft,
-    /// Raft among the most suitable nodes.
+    /// Raft among the most suitable nodes (see [`suitability`](crate::suitability)). The other nodes store
+    /// nothing.
     RaftSubset(raft::Subset),
+    /// Nodes announce checkpoints by gossip and pull the bytes from any replica, without a log.
     Gossip(gossip::Gossip),
-    /// Primary and backups, without consensus.
+    /// Primary-backup replication, without consensus.
     Backup(backup::Backup),
-    /// A ledger by Byzantine agreement.
+    /// A Byzantine fault tolerant ledger (Tendermint consensus). Requires at least four nodes.
     Ledger,
 }
 
 impl Scheme {
-    /// What the backend is, and its rules.
+    /// Returns the backend's description and rules.
     pub(crate) fn parts(&self) -> (&'static Description, &dyn Rules) {
         match self {
             Self::None => (&local::NONE, &local::Alone),
@@ -92,25 +103,30 @@ impl Scheme {
     }
 }
 
-/// A backend with its settings, the same on every node.
+/// A backend and its settings. They must be the same on every node of a cluster.
+///
+/// Start from [`Settings::new`] and adjust it with the `with_*` methods. [`Node::start`](crate::Node::start)
+/// validates the result with [`Settings::check`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// The backend, with the settings that only it has.
+    /// The backend and its backend-specific settings.
     #[serde(flatten)]
     pub scheme: Scheme,
+    /// The settings that all backends share.
     #[serde(flatten)]
     pub shared: Shared,
 }
 
 impl Settings {
-    /// `scheme` with its default timers for a small cluster on fast links. Bytes travel by digest.
+    /// Creates settings for `scheme`, with default timers for a small cluster on fast links and
+    /// [`Payload::Digest`].
     #[must_use]
     pub fn new(scheme: Scheme) -> Self {
         let defaults = Shared::of(scheme.parts().0, &Conditions::default());
         Self { scheme, shared: Shared { payload: Payload::Digest, ..defaults } }
     }
 
-    /// Sets how the bytes of checkpoints travel.
+    /// Sets how checkpoint bytes are replicated.
     #[must_use]
     pub fn with_payload(mut self, payload: Payload) -> Self {
         self.shared.payload = payload;
@@ -119,66 +135,74 @@ impl Settings {
 
     /// Sets the election timeout.
     #[must_use]
-    pub fn with_window(mut self, window: Window) -> Self {
-        self.shared.window_lo_ns = window.from_ms.saturating_mul(NS_PER_MS);
-        self.shared.window_hi_ns = window.to_ms.saturating_mul(NS_PER_MS);
+    pub fn with_election_timeout(mut self, election_timeout: ElectionTimeout) -> Self {
+        self.shared.election_timeout_lo_ns = election_timeout.from_ms.saturating_mul(NS_PER_MS);
+        self.shared.election_timeout_hi_ns = election_timeout.to_ms.saturating_mul(NS_PER_MS);
         self
     }
 
-    /// Sets the interval between heartbeats, or between rounds of gossip.
+    /// Sets the interval between heartbeats, or between gossip rounds.
     #[must_use]
     pub fn with_heartbeat_ms(mut self, heartbeat_ms: u64) -> Self {
         self.shared.heartbeat_ns = heartbeat_ms.saturating_mul(NS_PER_MS);
         self
     }
 
+    /// Returns the static description of the backend.
     #[must_use]
     pub fn description(&self) -> &'static Description {
         self.scheme.parts().0
     }
 
+    /// Returns the name of the backend, as used on the command line.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.description().name
     }
 
+    /// Returns the quorum and failure detection rules of the backend.
     #[must_use]
     pub fn rules(&self) -> &dyn Rules {
         self.scheme.parts().1
     }
 
-    /// How many checkpoints of a slot a node should keep if each has so many `bytes`.
+    /// Returns how many checkpoints per slot a node should retain if each is `bytes` long.
     #[must_use]
     pub fn retained(&self, bytes: u64, on_disk: bool) -> usize {
-        // Whether nobody needs the one before the newest: what Raft or a ledger has applied is on a majority, and under gossip and
-        // backup a node has the one before until the newest takes its place.
+        // With these backends, retaining only the newest checkpoint is safe. Under Raft and the ledger, an
+        // applied checkpoint is already on a majority. A gossip or backup node keeps the previous checkpoint
+        // anyway until the newest one replaces it.
         let one_is_enough = match self.scheme {
             Scheme::Raft | Scheme::RaftSubset(_) => self.shared.payload == Payload::Digest,
             Scheme::Gossip(_) | Scheme::Backup(_) | Scheme::Ledger => true,
             Scheme::None | Scheme::Local => false,
         };
-        // A disk keeps it for `recover`.
+        // On disk, the previous checkpoint is kept as a fallback for `recover`.
         let least = if one_is_enough && !on_disk { 1 } else { 2 };
         ((RETAINED_BYTES / bytes.max(1)) as usize).clamp(least, DEFAULT_RETAINED)
     }
 
-    /// Checks the settings for a cluster of so many nodes.
+    /// Validates the settings for a cluster of `nodes` nodes.
     ///
     /// # Errors
-    /// The first that cannot be.
-    pub fn check(&self, nodes: u64) -> Result<(), Refusal> {
+    /// Returns the first invalid setting.
+    pub fn check(&self, nodes: u64) -> Result<(), InvalidSetting> {
         self.shared.check_timers(self.rules())?;
         self.rules().check(&self.shared, nodes)
     }
 
-    /// Earliest and latest suspicion after the last contact with the aggregator, as the backend really sets it: with gossip about
-    /// `interval x phi`; with backup for the first successor. 0 where nobody is suspected, because nobody takes over.
+    /// Returns the shortest and the longest time, in nanoseconds, from a node's last contact with the
+    /// aggregator until the node suspects that the aggregator has failed.
+    ///
+    /// These values can differ from the configured election timeout. For gossip they are about the gossip
+    /// interval times the `suspicion` option. For backup they are the times of the node that is first in line
+    /// to take over. Both are 0 for backends without failover.
     #[must_use]
     pub fn detection_ns(&self) -> (u64, u64) {
         self.rules().detection_ns(&self.shared)
     }
 
-    /// The effective settings in a line.
+    /// Returns a one-line summary of the effective settings.
     #[must_use]
     pub fn describe(&self) -> String {
         let said = self.rules().describe(&self.shared);
@@ -192,30 +216,33 @@ impl Settings {
         format!("backend {}, payload {}{compression}: {said}", self.name(), self.shared.payload)
     }
 
-    /// Whether too few nodes are alive for anything more to be acknowledged.
+    /// Checks whether enough nodes are alive to acknowledge writes. If not, returns how many are alive and
+    /// how many are needed.
     #[must_use]
     pub fn shortfall(&self, membership: &Membership) -> Option<Shortfall> {
         self.rules().quorum(membership).shortfall(membership)
     }
 }
 
-/// The store of one cluster: the [`Settings`] that a user chooses, and what follows from the cluster and its workload.
+/// The configuration of a cluster's store: the user's [`Settings`], plus values that depend on the cluster
+/// and its workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreConfig {
     /// The backend and its timers.
     pub settings: Settings,
-    /// The founding nodes. A node that joins later lists the nodes that it knows, and itself.
+    /// The initial members. A node that joins later lists itself and the nodes that it knows.
     pub nodes: BTreeSet<NodeId>,
-    /// How long a `put` may make no progress, in milliseconds. A large checkpoint is given more time. Reads wait as long.
+    /// How long a `put` or a read may make no progress before it fails, in milliseconds. Large checkpoints
+    /// get more time. Defaults to [`PUT_TIMEOUT_MS`].
     pub min_put_timeout_ms: u64,
-    /// Checkpoints kept per slot; see [`Settings::retained`].
+    /// Number of checkpoints kept per slot; see [`Settings::retained`]. Defaults to [`DEFAULT_RETAINED`].
     pub retained: usize,
-    /// Seed of timers and other random choices. Each node mixes in its id.
+    /// Seed for timers and other random choices. Each node mixes in its id.
     pub seed: u64,
 }
 
 impl StoreConfig {
-    /// A store among `nodes`, with defaults for the other fields.
+    /// Creates the configuration of a cluster of `nodes`, with defaults for the other fields.
     #[must_use]
     pub fn new(settings: Settings, nodes: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
@@ -239,7 +266,7 @@ impl StoreConfig {
             own,
             nodes: self.nodes.clone(),
             payload: shared.payload,
-            window: shared.window(),
+            election_timeout: shared.election_timeout(),
             heartbeat_ms: shared.heartbeat_ms(),
             min_put_timeout_ms: self.min_put_timeout_ms,
             retained: self.retained,
@@ -247,7 +274,7 @@ impl StoreConfig {
         }
     }
 
-    /// How a lost store is rebuilt; `None` without replicas.
+    /// Returns the backend's procedure for rebuilding a lost store, or `None` if it has no replicas.
     pub(crate) fn refill(&self) -> Option<Box<dyn Refill>> {
         Some(match self.settings.scheme {
             Scheme::None | Scheme::Local => return None,
@@ -264,12 +291,13 @@ impl StoreConfig {
     }
 }
 
-/// Memory for the checkpoints of a slot, in bytes.
+/// Memory budget for the retained checkpoints of one slot, in bytes.
 const RETAINED_BYTES: u64 = 16 << 20;
 const ALL_VOTE: Voting = Voting { electorate: Electorate::Everyone };
 
 impl RaftStore {
-    /// Opens the bare backend, without the swarm and the supervision that [`open`] adds.
+    /// Opens the Raft backend directly. Unlike [`open`], this function does not monitor the disk,
+    /// and does not close the store after a fatal failure.
     ///
     /// # Errors
     /// As [`open`], and [`ConfigError::OtherBackend`].
@@ -283,7 +311,8 @@ impl RaftStore {
 }
 
 impl GossipStore {
-    /// Opens the bare backend, without the swarm and the supervision that [`open`] adds.
+    /// Opens the gossip backend directly. Unlike [`open`], this function does not monitor the disk,
+    /// and does not close the store after a fatal failure.
     ///
     /// # Errors
     /// As [`open`], and [`ConfigError::OtherBackend`].
@@ -294,7 +323,8 @@ impl GossipStore {
 }
 
 impl BackupStore {
-    /// Opens the bare backend, without the swarm and the supervision that [`open`] adds.
+    /// Opens the primary-backup backend directly. Unlike [`open`], this function does not monitor the disk,
+    /// and does not close the store after a fatal failure.
     ///
     /// # Errors
     /// As [`open`], and [`ConfigError::OtherBackend`].
@@ -304,11 +334,13 @@ impl BackupStore {
     }
 }
 
-/// Opens this node's store. With storage, pass the site that [`admit`](crate::admit) returns:
-/// otherwise a node that has lost its store votes as if it were intact.
+/// Opens this node's store. Most callers use [`Node::start`](crate::Node::start) instead.
+///
+/// If the node has storage, pass the site returned by [`admit`](crate::admit). Otherwise a node that has lost
+/// its store would vote as if the store were intact.
 ///
 /// # Errors
-/// An invalid configuration, or a storage that cannot be used.
+/// Fails if the configuration is invalid or the storage cannot be used.
 pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
     Box::pin(start(config, site))
 }
@@ -345,7 +377,7 @@ mod tests {
     use crate::config::Exchange;
     use crate::gossip::{Detector, Gossip};
     use crate::raft::Subset;
-    use crate::settings::Holders;
+    use crate::settings::Replicas;
 
     fn plan(scheme: Scheme) -> Settings {
         Settings {
@@ -355,8 +387,8 @@ mod tests {
                 payload: Payload::Inline,
                 exchange: Exchange::Star,
                 compression: Default::default(),
-                window_lo_ns: 1_000_000_000,
-                window_hi_ns: 2_000_000_000,
+                election_timeout_lo_ns: 1_000_000_000,
+                election_timeout_hi_ns: 2_000_000_000,
                 heartbeat_ns: 100_000_000,
                 fast_failover: false,
             },
@@ -373,22 +405,22 @@ mod tests {
         voters: impl IntoIterator<Item = u64>,
     ) -> Membership {
         let members = ids(members);
-        Membership { founders: members.len(), members, alive: ids(alive), voters: ids(voters) }
+        Membership { initial_members: members.len(), members, alive: ids(alive), voters: ids(voters) }
     }
 
     const SUBSET: Scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 10_000_000_000 });
     const GOSSIP: Scheme =
-        Scheme::Gossip(Gossip { holders: 6, fan_out: 2, phi_milli: 6000, detector: Detector::Phi });
+        Scheme::Gossip(Gossip { replicas: 6, fan_out: 2, suspicion_milli: 6000, detector: Detector::Swim });
 
     #[test]
-    fn a_run_goes_on_while_its_backend_can_acknowledge() {
+    fn a_shortfall_is_reported_once_the_backend_cannot_acknowledge() {
         let short = |scheme, alive: u64, voters: &[u64]| {
             plan(scheme).shortfall(&membership(1..=10, 1..=alive, voters.iter().copied()))
         };
         assert_eq!(short(Scheme::Raft, 6, &[]), None);
         let words = short(Scheme::Raft, 5, &[]).unwrap().to_string();
         assert_eq!(words, "no majority is left: 5 of 10 nodes alive, 6 needed");
-        assert_eq!(short(SUBSET, 2, &[]), None, "nobody told of voters yet");
+        assert_eq!(short(SUBSET, 2, &[]), None, "the voters are not known yet");
         assert_eq!(short(SUBSET, 2, &[1, 2, 9]), None);
         let words = short(SUBSET, 5, &[1, 8, 9]).unwrap().to_string();
         assert_eq!(words, "no majority is left: 1 of 3 voters alive, 2 needed");
@@ -400,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_takes_more_than_two_thirds_of_four_or_more() {
+    fn a_ledger_needs_four_nodes_and_more_than_two_thirds_alive() {
         let mut ledger = plan(Scheme::Ledger);
         ledger.shared.payload = Payload::Digest;
         let short = |nodes, alive: u64| ledger.shortfall(&membership(1..=nodes, 1..=alive, []));
@@ -412,62 +444,62 @@ mod tests {
         assert_eq!(words, "fewer than two thirds are left: 2 of 4 nodes alive, 3 needed");
         let refused = ledger.check(3).unwrap_err().to_string();
         assert!(refused.starts_with("--nodes 3: ") && ledger.check(4).is_ok(), "{refused}");
-        assert!(plan(Scheme::Ledger).check(4).is_err(), "its blocks carry no parameters");
+        assert!(plan(Scheme::Ledger).check(4).is_err(), "a ledger rejects inline payloads");
     }
 
     #[test]
-    fn members_that_came_and_went_are_counted_as_they_are() {
-        // Of five, 1 and 2 have left; of those that are left 3 is dead.
+    fn quorums_follow_membership_changes() {
+        // Of five nodes, 1 and 2 have left and 3 is dead.
         let after = membership([3, 4, 5], [4, 5], [3, 4, 5]);
         assert_eq!(plan(Scheme::Raft).shortfall(&after), None);
-        assert_eq!(plan(Scheme::Raft).rules().holders(&after), Holders::Nodes(ids([4, 5])));
-        // Gossip's holders remain a majority.
-        let grown = Membership { founders: 10, ..membership(1..=13, 1..=6, []) };
+        assert_eq!(plan(Scheme::Raft).rules().replicas(&after), Replicas::Nodes(ids([4, 5])));
+        // Gossip still requires a majority after the cluster has grown.
+        let grown = Membership { initial_members: 10, ..membership(1..=13, 1..=6, []) };
         assert_eq!(plan(GOSSIP).shortfall(&grown).map(|short| (short.alive, short.needed)), Some((6, 7)));
-        // The group votes as it is, whatever is about to join.
+        // A node that is still joining does not count towards the quorum.
         let joining = membership(1..=6, [1, 2, 6], 1..=5);
         assert_eq!(plan(Scheme::Raft).shortfall(&joining).map(|short| (short.alive, short.of)), Some((2, 5)));
     }
 
     #[test]
-    fn without_replication_everything_is_with_the_lowest_node() {
+    fn without_replication_only_the_lowest_node_is_required() {
         for scheme in [Scheme::None, Scheme::Local] {
             assert_eq!(plan(scheme).shortfall(&membership(1..=4, [1], [])), None);
             let words = plan(scheme).shortfall(&membership(1..=4, [2, 3, 4], [])).unwrap().to_string();
-            assert_eq!(words, "the aggregator is gone, and nobody takes over");
+            assert_eq!(words, "the aggregator is down, and this backend has no failover");
             assert_eq!(
-                plan(scheme).rules().holders(&membership(1..=4, [1, 2], [])),
-                Holders::Nodes(ids([1]))
+                plan(scheme).rules().replicas(&membership(1..=4, [1, 2], [])),
+                Replicas::Nodes(ids([1]))
             );
             assert_eq!(plan(scheme).detection_ns(), (0, 0));
         }
     }
 
     #[test]
-    fn only_nodes_that_promised_to_hold_have_to_show() {
+    fn expected_replicas_depend_on_the_backend() {
         let expected = |scheme, voters: &[u64]| {
-            plan(scheme).rules().holders(&membership(1..=4, [1, 2, 4], voters.iter().copied()))
+            plan(scheme).rules().replicas(&membership(1..=4, [1, 2, 4], voters.iter().copied()))
         };
-        assert_eq!(expected(Scheme::Raft, &[]), Holders::Nodes(ids([1, 2, 4])));
-        assert_eq!(expected(SUBSET, &[2, 3, 4]), Holders::Nodes(ids([2, 4])));
-        assert_eq!(expected(SUBSET, &[]), Holders::AnyOf(2));
-        assert_eq!(expected(GOSSIP, &[]), Holders::AnyOf(3));
-        assert_eq!(expected(Scheme::Backup(Backup { backups: 1 }), &[]), Holders::AnyOf(2));
+        assert_eq!(expected(Scheme::Raft, &[]), Replicas::Nodes(ids([1, 2, 4])));
+        assert_eq!(expected(SUBSET, &[2, 3, 4]), Replicas::Nodes(ids([2, 4])));
+        assert_eq!(expected(SUBSET, &[]), Replicas::AnyOf(2));
+        assert_eq!(expected(GOSSIP, &[]), Replicas::AnyOf(3));
+        assert_eq!(expected(Scheme::Backup(Backup { backups: 1 }), &[]), Replicas::AnyOf(2));
     }
 
     #[test]
-    fn gossip_states_the_timeout_that_is_in_force() {
+    fn gossip_reports_its_effective_timeout() {
         let mut gossip = plan(GOSSIP);
         gossip.shared.heartbeat_ns = 250_000_000;
         assert_eq!(gossip.detection_ns(), (1_500_000_000, 1_500_000_000));
-        assert!(gossip.describe().contains("about 1500ms (250ms x phi 6)"), "{}", gossip.describe());
+        assert!(gossip.describe().contains("about 1500ms"), "{}", gossip.describe());
         assert_eq!(plan(SUBSET).detection_ns(), (1_000_000_000, 2_000_000_000));
     }
 
     #[test]
-    fn a_large_checkpoint_is_in_memory_once() {
+    fn only_one_large_checkpoint_is_retained_in_memory() {
         let mut raft = plan(Scheme::Raft);
-        assert_eq!(raft.retained(16_000_000, false), 2, "its log has the bytes, too");
+        assert_eq!(raft.retained(16_000_000, false), 2, "the log also holds the bytes");
         raft.shared.payload = Payload::Digest;
         let backup = plan(Scheme::Backup(Backup { backups: 2 }));
         for plan in [raft, plan(GOSSIP), backup, plan(Scheme::Ledger)] {
@@ -478,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn an_even_number_of_voters_is_warned_of() {
+    fn an_even_number_of_voters_causes_a_warning() {
         assert!(plan(SUBSET).rules().warnings().is_empty());
         let even = plan(Scheme::RaftSubset(Subset { voters: 4, voter_grace_ns: 1 }));
         assert!(
@@ -489,7 +521,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scheme_is_read_back() {
+    fn every_scheme_round_trips_through_json() {
         let backup = Scheme::Backup(Backup { backups: 2 });
         for scheme in [Scheme::None, Scheme::Local, Scheme::Raft, SUBSET, GOSSIP, backup, Scheme::Ledger] {
             let plan = plan(scheme);

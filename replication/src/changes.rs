@@ -1,10 +1,10 @@
-//! Notifies tasks of changes to shared state, in the order in which they began to wait.
+//! Notifies tasks of changes to shared state, in the order in which they started to wait.
 
 use std::pin::pin;
 
 use tokio::sync::Notify;
 
-/// Notifications of changes to a state that lives elsewhere.
+/// Change notifications for state that is stored elsewhere.
 #[derive(Default)]
 pub(crate) struct Changes(Notify);
 

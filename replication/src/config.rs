@@ -1,5 +1,5 @@
-//! Configuration shared by all backends: the node's environment, how bytes travel, the election window, and
-//! configuration errors.
+//! Configuration shared by all backends: the node's environment, how checkpoint bytes are sent, the election
+//! timeout, and configuration errors.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,46 +12,55 @@ use serde::{Deserialize, Serialize};
 use crate::blobs::Blobs;
 use crate::checkpoint::NodeId;
 use crate::event::Observer;
-use crate::lifeline::Lifeline;
+use crate::liveness::Liveness;
 use crate::storage::{Storage, StorageError};
 use crate::suitability::Resources;
 use crate::supervisor::Supervisor;
 use crate::timers::Timers;
 use crate::transport::Transport;
 
-/// The environment in which a node's store runs.
+/// The node-local environment of a store: its transport, storage, observer and role at startup.
+///
+/// [`Node::start`](crate::Node::start) builds one from a [`NodeConfig`](crate::NodeConfig). Build it yourself
+/// only to call [`admit`](crate::admit) and [`open`](crate::open) directly.
 #[derive(Clone)]
 pub struct Site {
-    /// This node's end of the replication plane.
+    /// This node's transport on the replication plane.
     pub transport: Arc<dyn Transport>,
+    /// Receives the store's events.
     pub observer: Arc<dyn Observer>,
+    /// This node's hardware resources, for backends that rank nodes.
     pub resources: Resources,
     /// Persistent state. Without it, the state is lost with the process.
     pub storage: Option<Storage>,
-    /// Whether this node joins a running cluster instead of bootstrapping one. Its configuration then lists
-    /// the nodes it knows, itself included.
+    /// Whether this node joins a running cluster instead of bootstrapping one. If so, its configuration lists
+    /// itself and the nodes that it knows.
     pub joins: bool,
-    /// The failed node that a joining node replaces: without storage, a restarted node needs a new id. Raft
-    /// among the most suitable nodes replaces failed voters by itself.
+    /// The failed node that this joining node replaces. A node without storage must rejoin under a new id
+    /// after a restart, and names its old id here. The `raft-subset` backend replaces failed voters
+    /// automatically.
     pub replaces: Option<NodeId>,
-    /// Reports a crash of the aggregator at once. Without it, only the failure detector does.
-    pub lifeline: Option<Arc<dyn Lifeline>>,
+    /// The liveness connection, which reports a crash of the aggregator immediately. Without it, only the
+    /// failure detector notices a crash.
+    pub liveness: Option<Arc<dyn Liveness>>,
+    /// How this node distributes a blob that several nodes need.
     pub exchange: Exchange,
-    /// When this node compresses the chunks that it sends or asks for.
+    /// When this node compresses the chunks that it sends or requests.
     pub compression: Compression,
     /// The chunk store, if [`admit`](crate::admit) has opened it already.
     pub blobs: Option<Blobs>,
-    /// The transport over which the caller sends checkpoint bytes itself ([`Carrier::Caller`](crate::Carrier)).
-    /// The store keeps waiting for such bytes while this transport makes progress.
+    /// The transport that the application uses if it sends checkpoint bytes to the replicas itself
+    /// ([`Carrier::Caller`](crate::Carrier)). As long as data moves on this transport, the store keeps
+    /// waiting for those bytes instead of transferring them again.
     pub carrier: Option<Arc<dyn Transport>>,
     /// Whether the election timeout grows beyond the configured one when measured round trips require it.
     pub adaptive: bool,
-    /// Reports a failure after which the store is closed.
+    /// Reports fatal failures, after which the store is closed.
     pub supervisor: Supervisor,
 }
 
 impl Site {
-    /// A site with the reference resources, without storage.
+    /// Creates a site with default resources and no storage.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, observer: Arc<dyn Observer>) -> Self {
         Self {
@@ -61,7 +70,7 @@ impl Site {
             storage: None,
             joins: false,
             replaces: None,
-            lifeline: None,
+            liveness: None,
             exchange: Exchange::default(),
             compression: Compression::default(),
             blobs: None,
@@ -90,14 +99,14 @@ impl fmt::Debug for Site {
     }
 }
 
-/// A backend's view of a [`StoreConfig`](crate::StoreConfig): timers in milliseconds, and its own settings `Own`, to which it
-/// dereferences. It has no defaults and no options of its own.
+/// The parts of a [`StoreConfig`](crate::StoreConfig) that a backend needs, with timers converted to
+/// milliseconds. Dereferences to the backend-specific settings `Own`.
 #[derive(Debug, Clone)]
 pub(crate) struct Resolved<Own> {
     pub(crate) own: Own,
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) payload: Payload,
-    pub(crate) window: Window,
+    pub(crate) election_timeout: ElectionTimeout,
     pub(crate) heartbeat_ms: u64,
     pub(crate) min_put_timeout_ms: u64,
     pub(crate) retained: usize,
@@ -114,13 +123,13 @@ impl<Own> Deref for Resolved<Own> {
 
 #[cfg(any(test, feature = "bench"))]
 impl<Own> Resolved<Own> {
-    /// A configuration of nodes 1 to `nodes`, for tests and benchmarks of a backend's parts.
+    /// Returns a configuration with nodes 1 to `nodes`, for tests and benchmarks of a backend's components.
     pub(crate) fn example(own: Own, nodes: u64) -> Self {
         Self {
             own,
             nodes: (1..=nodes).map(NodeId).collect(),
             payload: Payload::Digest,
-            window: Window { from_ms: 300, to_ms: 600 },
+            election_timeout: ElectionTimeout { from_ms: 300, to_ms: 600 },
             heartbeat_ms: 100,
             min_put_timeout_ms: 1000,
             retained: crate::checkpoint::DEFAULT_RETAINED,
@@ -129,17 +138,20 @@ impl<Own> Resolved<Own> {
     }
 }
 
-/// A store that is being opened. The future is boxed where it is made: a crate that awaits the `async fn` of another one
-/// compiles its body again, and with it whole stores.
+/// The future that opens a store.
+///
+/// It is boxed to save compile time: a crate that awaits another crate's `async fn` compiles its body again,
+/// which here would include entire backends.
 pub type Opening<S> = BoxFuture<'static, Result<S, ConfigError>>;
 
-/// How Raft replicates the bytes of a checkpoint.
+/// How Raft replicates the bytes of a checkpoint. Gossip, primary-backup and the ledger require
+/// [`Digest`](Self::Digest).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Payload {
-    /// In the log, as in the paper.
+    /// The bytes are part of the log entry, as in Dautov and Husom (2024).
     Inline,
-    /// Beside the log, whose entries carry id, digest and size only.
+    /// The bytes are transferred separately. The log entry carries only the id, digest and size.
     Digest,
 }
 
@@ -152,17 +164,19 @@ impl fmt::Display for Payload {
     }
 }
 
-/// Whether the chunks of a checkpoint travel as compressed differences from their previous version. It is lossless, and
-/// does not change what is stored. Chunks that a receiver has already are never sent, whatever this says.
+/// When the chunks of a checkpoint are sent as compressed deltas against their previous version.
+///
+/// Compression is lossless and does not affect what is stored. Chunks that the receiver already has are never
+/// sent, regardless of this setting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Compression {
-    /// Chunks travel as they are.
+    /// Never compress.
     #[default]
     Off,
-    /// On links that are measured to be slower than 200 Mbit/s.
+    /// Compress on links whose measured throughput is below 200 Mbit/s.
     Auto,
-    /// On all links.
+    /// Compress on all links.
     On,
 }
 
@@ -176,21 +190,23 @@ impl fmt::Display for Compression {
     }
 }
 
-/// How bytes that several nodes need reach them.
+/// How a blob is distributed when several nodes need it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Exchange {
-    /// Whoever has them sends them to each.
+    /// The sender transfers the whole blob to each receiver.
     #[default]
     Star,
-    /// In pieces, which each node passes on to the others.
+    /// The sender splits the blob into pieces, and the receivers forward their pieces to each other.
     Swarm,
-    /// As in a swarm, but few nodes are given pieces at once: where all share one medium, more of them would only lose packets.
+    /// Like [`Swarm`](Self::Swarm), but the sender serves only two receivers at a time. Meant for a shared
+    /// medium such as Wi-Fi, where more concurrent transfers only cause packet loss.
     Turns,
 }
 
 impl Exchange {
-    /// How many nodes a sender gives pieces at once; none if nobody passes them on.
+    /// Returns how many receivers a sender serves pieces to concurrently, or `None` if receivers do not
+    /// forward pieces.
     #[must_use]
     pub fn given_at_once(self) -> Option<usize> {
         match self {
@@ -201,77 +217,92 @@ impl Exchange {
     }
 }
 
-/// Earliest start of a window. Timers count in milliseconds, so a shorter window leaves no margin.
-const MIN_WINDOW_MS: u64 = 10;
+/// Minimum election timeout. Timers have millisecond resolution, so a shorter one leaves no margin.
+const MIN_ELECTION_TIMEOUT_MS: u64 = 10;
 
-/// Latest end of a window.
-const MAX_WINDOW_MS: u64 = 3_600_000;
+/// Maximum election timeout.
+const MAX_ELECTION_TIMEOUT_MS: u64 = 3_600_000;
 
-/// The election timeout: a node suspects the aggregator at a random moment of this window after the last
-/// contact.
+/// The range of the election timeout. A node suspects the aggregator after a random time in this range has
+/// passed without contact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Window {
+pub struct ElectionTimeout {
+    /// Lower bound, in milliseconds. At least 10 ms, and at least two heartbeat intervals.
     pub from_ms: u64,
-    /// Latest (exclusive), in milliseconds.
+    /// Upper bound (exclusive), in milliseconds. At most one hour.
     pub to_ms: u64,
 }
 
-impl Window {
-    /// Checks that a node that receives a heartbeat every `heartbeat_ms` never suspects a healthy aggregator.
+impl ElectionTimeout {
+    /// Checks that the range is valid and long enough for a heartbeat interval of `heartbeat_ms`, so that a
+    /// healthy aggregator is not suspected.
     ///
     /// # Errors
-    /// The settings that contradict each other.
+    /// [`ConfigError::NoHeartbeat`], [`ConfigError::InvalidElectionTimeout`] or
+    /// [`ConfigError::HeartbeatTooSlow`].
     pub fn validate(self, heartbeat_ms: u64) -> Result<(), ConfigError> {
         let Self { from_ms, to_ms } = self;
         if heartbeat_ms == 0 {
             return Err(ConfigError::NoHeartbeat);
         }
-        if from_ms >= to_ms || to_ms > MAX_WINDOW_MS {
-            return Err(ConfigError::EmptyWindow(self));
+        if from_ms >= to_ms || to_ms > MAX_ELECTION_TIMEOUT_MS {
+            return Err(ConfigError::InvalidElectionTimeout(self));
         }
-        if from_ms < (2 * heartbeat_ms).max(MIN_WINDOW_MS) {
+        if from_ms < (2 * heartbeat_ms).max(MIN_ELECTION_TIMEOUT_MS) {
             return Err(ConfigError::HeartbeatTooSlow { heartbeat_ms, from_ms });
         }
         Ok(())
     }
 }
 
+/// An error that prevents a store from opening: an invalid configuration, unusable storage, or a backend that
+/// fails to start.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ConfigError {
-    #[error("the election window {}-{} ms is empty or ends after an hour", .0.from_ms, .0.to_ms)]
-    EmptyWindow(Window),
-    /// Followers would suspect a healthy leader.
-    #[error("a heartbeat every {heartbeat_ms} ms needs an election window that begins at {} ms or later, not at {from_ms} ms",
-        (2 * heartbeat_ms).max(MIN_WINDOW_MS))]
+    /// The range of the election timeout is empty or exceeds one hour.
+    #[error("the election timeout {}-{} ms is an empty range or exceeds one hour", .0.from_ms, .0.to_ms)]
+    InvalidElectionTimeout(ElectionTimeout),
+    /// The election timeout is below two heartbeat intervals or below 10 ms, so followers would suspect a
+    /// healthy leader.
+    #[error("a {heartbeat_ms} ms heartbeat needs an election timeout of at least {} ms, not {from_ms} ms",
+        (2 * heartbeat_ms).max(MIN_ELECTION_TIMEOUT_MS))]
     HeartbeatTooSlow {
+        /// The heartbeat interval.
         heartbeat_ms: u64,
-        /// Start of the window.
+        /// Lower bound of the election timeout.
         from_ms: u64,
     },
+    /// The heartbeat interval is 0.
     #[error("the heartbeat interval must be at least 1 ms")]
     NoHeartbeat,
-    #[error("node {0} is not among the nodes")]
+    /// This node is not in [`StoreConfig::nodes`](crate::StoreConfig::nodes).
+    #[error("node {0} is not in the cluster's list of nodes")]
     NotANode(NodeId),
-    /// An impossible number of voters, holders or backups.
-    #[error("{count} {what} are impossible with {nodes} nodes")]
+    /// The number of voters, replicas or backups does not fit the size of the cluster.
+    #[error("cannot have {count} {what} with {nodes} nodes")]
     OutOfRange {
-        /// Their role.
+        /// The role that is counted, for example "voters".
         what: &'static str,
+        /// The number that the configuration requires.
         count: u32,
+        /// The size of the cluster.
         nodes: u32,
     },
+    /// The setting `what` is outside the inclusive range from `least` to `most`.
     #[error("{what} must be from {least} to {most}")]
     OutOfBounds { what: &'static str, least: u64, most: u64 },
-    /// The `open` of one backend was given the settings of another.
-    #[error("these settings are for the backend {0}")]
+    /// The `open` function of one backend was called with the settings of another backend. Contains the name
+    /// of the backend in the settings.
+    #[error("these settings are for a different backend ({0})")]
     OtherBackend(&'static str),
-    /// chitchat did not start.
+    /// The gossip library, chitchat, failed to start.
     #[error("chitchat: {0}")]
     Chitchat(String),
-    /// openraft refused its configuration or the state on disk.
+    /// openraft rejected its configuration or the state on disk.
     #[error("openraft: {0}")]
     Openraft(String),
-    #[error("this backend's set of nodes is fixed: its quorums are counted among the initial nodes")]
+    /// The node tried to join a running cluster, but the backend has a fixed set of members.
+    #[error("this backend does not support membership changes")]
     FixedMembers,
     /// The state on disk cannot be used.
     #[error(transparent)]

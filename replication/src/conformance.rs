@@ -1,8 +1,7 @@
-//! The conformance suite for every store: one function per property of the contract, on any cluster.
+//! The conformance suite: one check per property of the store contract, which runs on any cluster.
 //!
-//! [`conformance_suite!`](crate::conformance_suite) generates one test per property. The suite skips
-//! properties that a backend does not guarantee, according to its [`Guarantees`](crate::Guarantees), never by
-//! its name.
+//! [`conformance_suite!`](crate::conformance_suite) generates one test per property. Properties that a
+//! backend does not promise are skipped based on its [`Guarantees`](crate::Guarantees), never on its name.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,34 +16,36 @@ use tokio::sync::Notify;
 
 use crate::Query;
 use crate::checkpoint::{
-    Checkpoint, CheckpointId, Digest, Epoch, Held, MAX_METADATA_BYTES, Metadata, NodeId, Phase, Slot,
+    Checkpoint, CheckpointId, Digest, Epoch, HeldCheckpoint, MAX_METADATA_BYTES, Metadata, NodeId, Phase,
+    Slot,
 };
 use crate::error::{Outcome, StoreError};
 use crate::store::{AnyStore, Carrier, Receipt};
 
-/// Timeout of every condition. The suite then fails with the last observed state.
+/// How long the suite waits for any condition. It then fails and prints the last observed state.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A small cluster of the stores under test, on any network.
 #[async_trait]
 pub trait Cluster: Send {
-    /// All nodes, live and crashed, in ascending order.
+    /// Returns all nodes, live and crashed, in ascending order.
     fn nodes(&self) -> Vec<NodeId>;
 
-    /// The store of a live node.
+    /// Returns the store of a live node.
     fn store(&self, node: NodeId) -> AnyStore;
 
     /// Crashes a node, as SIGKILL would.
     async fn crash(&mut self, node: NodeId);
 
-    /// Partitions the network between `side` and the other nodes; false if this cluster does not support it.
+    /// Partitions the network between `side` and the other nodes. Returns false if this cluster does not
+    /// support partitions.
     fn isolate(&mut self, side: &BTreeSet<NodeId>) -> bool;
 
-    /// Ends all partitions.
+    /// Heals all partitions.
     fn repair(&mut self);
 
-    /// Whether the cluster runs in virtual time. Then no node is starved, and an operation that may time out
-    /// does not.
+    /// Returns whether the cluster runs in virtual time. In virtual time no node is starved of CPU, so the
+    /// suite does not tolerate spurious timeouts.
     fn in_virtual_time(&self) -> bool {
         false
     }
@@ -104,7 +105,7 @@ pub async fn until(what: &str, met: impl Fn() -> bool) {
     tokio::time::timeout(TIMEOUT, waiting).await.unwrap_or_else(|_| panic!("waited {TIMEOUT:?} for {what}"));
 }
 
-/// Pseudorandom bytes that depend on `seed`.
+/// Returns `length` pseudorandom bytes derived from `seed`.
 #[must_use]
 pub fn parameters(seed: u64, length: usize) -> Bytes {
     let mut output = vec![0; length];
@@ -124,7 +125,7 @@ fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
 }
 
 impl<C: Cluster> Suite<C> {
-    /// A suite over a fresh cluster.
+    /// Creates a suite for a freshly started cluster.
     pub fn new(cluster: C) -> Self {
         let live = cluster.nodes().into_iter().collect();
         Self { cluster, live }
@@ -135,7 +136,7 @@ impl<C: Cluster> Suite<C> {
         self.cluster.crash(node).await;
     }
 
-    /// Waits until all nodes of `among` know the same aggregator, later than `not`, and returns its epoch.
+    /// Waits until all nodes of `among` agree on an epoch that is later than `not`, and returns it.
     async fn agreed(&self, among: &BTreeSet<NodeId>, not: Option<Epoch>) -> Epoch {
         let mut watches: Vec<_> =
             among.iter().map(|node| (*node, self.cluster.store(*node).aggregator())).collect();
@@ -175,8 +176,8 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
-    /// Transfers leadership. Returns the old epoch and the next one. The contract allows a transfer to fail
-    /// if the successor is starved; it is then repeated.
+    /// Transfers leadership and returns the old and the new epoch. In real time, retries a failed transfer,
+    /// because the contract allows it to fail if the successor gets no CPU time.
     async fn transfer_leadership(&self, mut epoch: Epoch) -> (Epoch, Epoch) {
         let transfer = async {
             loop {
@@ -199,8 +200,8 @@ impl<C: Cluster> Suite<C> {
             .unwrap_or_else(|error| panic!("node {node} could not read: {error}"))
     }
 
-    /// Waits until `node` knows a checkpoint: a store that is not `in_order` may learn of it after a later
-    /// one.
+    /// Waits until `node` knows checkpoint `id`. Waiting is necessary because a store without the `in_order`
+    /// guarantee may learn of a later checkpoint first.
     async fn learns_of(&self, node: NodeId, id: CheckpointId) {
         let store = self.cluster.store(node);
         let known = async {
@@ -229,33 +230,34 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
-    /// An acknowledged write names its holders, and every node reads it back with intact bytes and metadata.
-    pub async fn what_is_acknowledged_is_read_back(self) {
+    /// Checks that a receipt lists the replicas, and that every node reads the checkpoint back with intact
+    /// bytes and metadata.
+    pub async fn acknowledged_checkpoints_are_read_back(self) {
         let epoch = self.aggregator(None).await;
         assert!(self.latest(epoch.node).await.is_none());
         let written = checkpoint(epoch, 1);
         let receipt = self.put(written.clone()).await;
         assert_eq!((receipt.id, receipt.digest), (written.id(), written.digest()));
-        assert!(receipt.holders.contains(&epoch.node), "{receipt:?}");
+        assert!(receipt.replicas.contains(&epoch.node), "{receipt:?}");
         for node in &self.live {
             self.serves(*node, written.digest()).await;
             assert_eq!(self.latest(*node).await, Some(written.clone()));
         }
-        let held = Some(Held { id: written.id(), digest: written.digest() });
-        for node in &receipt.holders {
-            // It has the bytes, and may learn only later that they are acknowledged.
+        let held = Some(HeldCheckpoint { id: written.id(), digest: written.digest() });
+        for node in &receipt.replicas {
+            // The replica has the bytes, but may learn only later that they are acknowledged.
             let learns = async {
                 while self.cluster.store(*node).held() != held {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             };
             let learned = tokio::time::timeout(TIMEOUT, learns).await;
-            assert!(learned.is_ok(), "node {node} is named as a holder, and does not hold the checkpoint");
+            assert!(learned.is_ok(), "node {node} is listed as a replica but lacks the checkpoint");
         }
     }
 
-    /// Folders that are streamed in under names of their own are listed with their history, and every node reads any
-    /// range of them.
+    /// Checks that folders streamed into named slots are listed with their history, and that every node can
+    /// read a byte range of them.
     pub async fn streamed_folders_are_listed_by_name_and_read_back(self) {
         let epoch = self.aggregator(None).await;
         let (writer, weights) = (self.cluster.store(epoch.node), |round| parameters(round, 400_000));
@@ -263,19 +265,19 @@ impl<C: Cluster> Suite<C> {
         for (name, round) in [("cups", 5), ("plates", 1), ("plates", 2)] {
             let mut upload = writer.blobs().upload_folder();
             for (path, bytes) in [("frozen", weights(0)), ("head/weights", weights(round))] {
-                upload.next_file(path).await.expect("the store takes it");
+                upload.next_file(path).await.expect("the upload succeeds");
                 for piece in bytes.chunks(70_001) {
-                    upload.write(piece).await.expect("the store takes it");
+                    upload.write(piece).await.expect("the upload succeeds");
                 }
             }
             let folder = Checkpoint::pinned(
                 id(name, round),
-                upload.finish().await.expect("the store takes it"),
+                upload.finish().await.expect("the upload succeeds"),
                 Metadata::new(),
             );
-            writer.commit(folder, Carrier::Store).await.expect("the store takes it");
+            writer.commit(folder, Carrier::Store).await.expect("the upload succeeds");
         }
-        assert!(self.latest(epoch.node).await.is_none(), "the global slot is another one");
+        assert!(self.latest(epoch.node).await.is_none(), "the global slot must stay empty");
         for node in &self.live {
             let store = self.cluster.store(*node);
             let reads = async || {
@@ -298,7 +300,7 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
-    /// A write can be repeated; a different one with the same id is refused.
+    /// Checks that a write is idempotent, and that different bytes under the same id are refused.
     pub async fn a_write_can_be_repeated(self) {
         let epoch = self.aggregator(None).await;
         let first = self.put(checkpoint(epoch, 1)).await;
@@ -310,7 +312,7 @@ impl<C: Cluster> Suite<C> {
         self.serves(epoch.node, first.digest).await;
     }
 
-    /// Rounds and phases only grow.
+    /// Checks that a checkpoint of an earlier round is refused.
     pub async fn older_checkpoints_are_refused(self) {
         let epoch = self.aggregator(None).await;
         self.put(checkpoint(epoch, 5)).await;
@@ -321,8 +323,9 @@ impl<C: Cluster> Suite<C> {
         assert_eq!(self.latest(epoch.node).await.map(|latest| latest.id().round), Some(5));
     }
 
-    /// Only the aggregator may write the job's state. A worker may write its own slot.
-    pub async fn others_write_only_their_own_slot(self) {
+    /// Checks that only the aggregator can write the job's state, and that a worker can write only its own
+    /// slot.
+    pub async fn workers_write_only_their_own_slot(self) {
         let epoch = self.aggregator(None).await;
         let worker = *self.live.iter().find(|node| **node != epoch.node).expect("more than one node");
         let store = self.cluster.store(worker);
@@ -345,7 +348,7 @@ impl<C: Cluster> Suite<C> {
         assert_eq!(self.latest(epoch.node).await, None, "a worker's slot is not the job's state");
     }
 
-    /// A checkpoint beyond the limits is refused without any effect.
+    /// Checks that an oversized checkpoint is refused without any effect.
     pub async fn limits_are_enforced(self) {
         let epoch = self.aggregator(None).await;
         let metadata = Metadata::from([("note".to_owned(), "x".repeat(MAX_METADATA_BYTES as usize + 1))]);
@@ -355,21 +358,22 @@ impl<C: Cluster> Suite<C> {
         assert_eq!(self.latest(epoch.node).await, None);
     }
 
-    /// Acknowledged checkpoints survive the tolerated number of losses, the aggregator first.
-    pub async fn acknowledged_survives_the_losses_promised(mut self) {
+    /// Crashes the current aggregator as many times as the store claims to tolerate, and checks after each
+    /// crash that the acknowledged checkpoint has survived.
+    pub async fn checkpoints_survive_the_tolerated_losses(mut self) {
         let mut epoch = self.aggregator(None).await;
         let losses = self.cluster.store(epoch.node).guarantees().tolerated_losses as usize;
         for round in 1..=losses.min(self.live.len() - 1) as u64 {
             let receipt = self.put(checkpoint(epoch, round)).await;
             self.crash(epoch.node).await;
             epoch = self.aggregator(Some(epoch)).await;
-            let latest = self.latest(epoch.node).await.expect("what was acknowledged is there");
+            let latest = self.latest(epoch.node).await.expect("the checkpoint survives");
             assert_eq!((latest.id(), latest.digest()), (receipt.id, receipt.digest), "after loss {round}");
         }
     }
 
-    /// Every change of aggregator increases the epoch, and writes of the old epoch are refused. Without
-    /// failover, a leadership transfer fails.
+    /// Checks that every change of aggregator increases the epoch, and that writes of the old epoch are
+    /// refused. On a backend without failover, checks that a leadership transfer fails.
     pub async fn epochs_grow_and_fence(mut self) {
         let mut epoch = self.aggregator(None).await;
         let store = self.cluster.store(epoch.node);
@@ -395,8 +399,8 @@ impl<C: Cluster> Suite<C> {
         self.put(checkpoint(next, 3)).await;
     }
 
-    /// Every node finds acknowledged checkpoints by id as long as they are retained.
-    pub async fn acknowledged_is_retrievable_by_id(self) {
+    /// Checks that every node finds retained checkpoints by id.
+    pub async fn checkpoints_are_retrievable_by_id(self) {
         let epoch = self.aggregator(None).await;
         for round in 1..=3 {
             self.put(checkpoint(epoch, round)).await;
@@ -415,7 +419,8 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
-    /// `latest` never returns an older checkpoint than before, during writes and after a failover.
+    /// Checks that `latest` never returns an older checkpoint than before, during writes and after a
+    /// failover.
     pub async fn reads_are_monotonic(mut self) {
         let mut epoch = self.aggregator(None).await;
         let readers: Vec<_> = self
@@ -451,13 +456,13 @@ impl<C: Cluster> Suite<C> {
         for reader in readers {
             tokio::time::timeout(TIMEOUT, reader)
                 .await
-                .expect("readers see the end")
+                .expect("readers reach round 12")
                 .expect("no reader went back");
         }
     }
 
-    /// The minority side of a partition acknowledges nothing. After the partition all nodes hold what the
-    /// majority acknowledged.
+    /// Checks that the minority side of a partition acknowledges nothing, and that after the partition heals,
+    /// all nodes serve the checkpoint that the majority acknowledged.
     pub async fn a_minority_acknowledges_nothing(mut self) {
         let epoch = self.aggregator(None).await;
         if !self.cluster.store(epoch.node).guarantees().minority_refuses {
@@ -483,7 +488,7 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
-    /// After a partition all nodes hold the same newest checkpoint.
+    /// Checks that all nodes serve the same newest checkpoint after a partition heals.
     pub async fn nodes_converge_after_a_partition(mut self) {
         let epoch = self.aggregator(None).await;
         self.put(checkpoint(epoch, 1)).await;
@@ -500,6 +505,7 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
+    /// Checks that `close` is idempotent and that later writes fail.
     pub async fn a_closed_store_acknowledges_nothing(self) {
         let epoch = self.aggregator(None).await;
         let store = self.cluster.store(epoch.node);
@@ -516,14 +522,14 @@ impl<C: Cluster> Suite<C> {
 macro_rules! conformance_suite {
     ($(#[$attribute:meta])+ $cluster:expr) => {
         $crate::conformance_suite!(@each { $(#[$attribute])+ } { $cluster }
-            what_is_acknowledged_is_read_back
+            acknowledged_checkpoints_are_read_back
             a_write_can_be_repeated
             older_checkpoints_are_refused
-            others_write_only_their_own_slot
+            workers_write_only_their_own_slot
             limits_are_enforced
-            acknowledged_survives_the_losses_promised
+            checkpoints_survive_the_tolerated_losses
             epochs_grow_and_fence
-            acknowledged_is_retrievable_by_id
+            checkpoints_are_retrievable_by_id
             reads_are_monotonic
             a_minority_acknowledges_nothing
             nodes_converge_after_a_partition

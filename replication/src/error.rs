@@ -1,11 +1,11 @@
-//! Errors of a store, typed by meaning. Each one says whether the write may have happened.
+//! Errors of store operations. Each error indicates whether the write may have taken effect.
 
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
 use crate::storage::StorageError;
 
-/// What the caller may assume about a failed [`put`](crate::CheckpointStore::put).
+/// Whether a failed [`put`](crate::CheckpointStore::put) may have taken effect. See [`StoreError::outcome`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The checkpoint was not written and never will be.
@@ -15,22 +15,40 @@ pub enum Outcome {
     Unknown,
 }
 
+/// An error returned by a [`CheckpointStore`](crate::CheckpointStore) operation. All backends use the same
+/// variants.
+///
+/// A failed write is not always a write that did not happen: after a timeout, for example, the checkpoint may
+/// still be committed. [`outcome`](Self::outcome) tells the two cases apart.
+///
+/// # Handling errors
+///
+/// | error | what to do |
+/// |---|---|
+/// | `NotAggregator`, `Fenced` | Stop writing in this epoch and wait for the next one. |
+/// | `Superseded` | Read the newest checkpoint of the slot and resume from it. |
+/// | `Unavailable`, `Missing`, `Corrupt` | Retry. Repeating a write within its epoch is safe. |
+/// | `DiskFull` | Free disk space, then retry. |
+/// | `TooLarge`, `FixedMembers`, `TooFewWouldBeLeft` | Change the request or the cluster. |
+/// | `Closed` | Restart the node. [`Node::failure`](crate::Node::failure) reports a fatal cause. |
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum StoreError {
-    /// This node may not write the checkpoint, because it is not the aggregator. Nothing was written.
+    /// The operation requires the aggregator, and this node is not the aggregator. Nothing was written.
     #[error("this node is not the aggregator (current: {})", Epoch::describe(*.current))]
     NotAggregator {
-        /// The aggregator this node knows of.
+        /// The current epoch, if this node knows one.
         current: Option<Epoch>,
     },
-    /// The epoch of the checkpoint has ended. Nothing was written.
+    /// The checkpoint's epoch is not the current one, usually because the aggregator has changed. Nothing was
+    /// written.
     #[error("epoch {epoch} has ended (current: {})", Epoch::describe(*.current))]
     Fenced {
         /// The epoch of the refused checkpoint.
         epoch: Epoch,
+        /// The current epoch, if this node knows one.
         current: Option<Epoch>,
     },
-    /// A newer checkpoint of the same slot is already acknowledged. Nothing was written.
+    /// The slot already has an acknowledged checkpoint that is at least as new. Nothing was written.
     #[error("checkpoint {id} is not newer than the acknowledged {latest}")]
     Superseded {
         /// The refused checkpoint.
@@ -38,54 +56,58 @@ pub enum StoreError {
         /// The newest acknowledged checkpoint of that slot.
         latest: CheckpointId,
     },
-    /// Parameters or metadata exceed the store's limit. Nothing was written.
+    /// The checkpoint's bytes or metadata exceed a size limit. Nothing was written.
     #[error("checkpoint {id} has {bytes} bytes, the limit is {limit}")]
     TooLarge {
+        /// The refused checkpoint.
         id: CheckpointId,
+        /// The size of its bytes or metadata, whichever exceeds the limit.
         bytes: u64,
         /// The limit in bytes.
         limit: u64,
     },
-    /// The guarantee was not reached before the deadline. The write may still happen.
+    /// The operation did not complete in time, for example because no quorum was reachable. A write may still
+    /// take effect.
     #[error("no acknowledgement within the deadline: {reason}")]
     Unavailable {
-        /// What the write was waiting for.
+        /// What the operation was waiting for.
         reason: String,
     },
     /// The checkpoint is known, but no reachable node serves its bytes.
     #[error("no reachable node holds the bytes of {digest}")]
     Missing {
-        /// Digest of the requested parameters.
+        /// Digest of the requested bytes.
         digest: Digest,
     },
-    /// The bytes do not match their digest. They were dropped.
+    /// The bytes received from node `from` do not match the `expected` digest, and were discarded.
     #[error("bytes from {from} do not match digest {expected}")]
     Corrupt { expected: Digest, from: NodeId },
-    /// This backend does not support changes of membership. Nothing was done.
-    #[error("this backend's set of nodes is fixed: its quorums are counted among the initial nodes")]
+    /// This backend does not support membership changes. Nothing was changed.
+    #[error("this backend does not support membership changes")]
     FixedMembers,
-    /// Without this node, too few live members would be left to keep the guarantees. Nothing was done.
+    /// Removing the node would leave too few live members to keep the backend's guarantees. Nothing was
+    /// changed.
     #[error("only {left} live members would be left, and the backend's guarantees need {needed}")]
     TooFewWouldBeLeft {
-        /// Live members that would be left.
+        /// Number of live members that would remain.
         left: u32,
-        /// Members that the guarantees need.
+        /// Number of live members that the guarantees require.
         needed: u32,
     },
-    /// The disk is full. Everything acknowledged is on it, and the store resumes writing when there is space.
-    /// The write may have happened on other nodes.
+    /// The local disk is full. Acknowledged checkpoints are intact, and the store resumes writing once there
+    /// is space. The write may have taken effect on other nodes.
     #[error("{reason}")]
     DiskFull {
-        /// The file that could not grow.
+        /// A message that names the file that could not grow.
         reason: String,
     },
-    /// The store was closed, or its protocol core failed. The write may still happen.
+    /// The store was closed, or one of its protocol tasks failed. A write may still take effect.
     #[error("the store is closed: {reason}")]
     Closed { reason: String },
 }
 
 impl StoreError {
-    /// Whether the write that failed with this error may have happened.
+    /// Returns whether a write that failed with this error may have taken effect.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         match self {
@@ -103,7 +125,8 @@ impl StoreError {
     }
 }
 
-/// A write that could not be flushed is not acknowledged.
+/// Converts a disk error into the error of the write that could not be flushed. Such a write is never
+/// acknowledged.
 impl From<StorageError> for StoreError {
     fn from(error: StorageError) -> Self {
         match error {

@@ -1,4 +1,4 @@
-//! Events that a store reports while it works, and the trait that receives them.
+//! Events that a store emits, and the trait that receives them.
 
 use std::fmt;
 
@@ -6,22 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
 
-/// The observer adds the time.
+/// An event that a store emits to its [`Observer`]. Events have no timestamp; the observer adds one if
+/// needed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum StoreEvent {
-    /// This node suspects the aggregator and starts looking for a successor: it received no heartbeat for a
-    /// whole detection window, or its lifeline ended.
+    /// This node suspects the aggregator and starts looking for a successor, because its election timeout
+    /// expired or its liveness connection closed.
     Suspected {
-        /// The last epoch it knew.
+        /// The last epoch that this node knew.
         epoch: Option<Epoch>,
-        /// Time since the last contact in nanoseconds; none if the backend does not report it.
+        /// Time since the last contact in nanoseconds, or `None` if the backend does not report it.
         #[serde(default)]
         silence_ns: Option<u64>,
-        /// Whether the end of a lifeline caused the suspicion.
+        /// Whether a closed liveness connection caused the suspicion.
         #[serde(default)]
-        lifeline: bool,
+        #[serde(rename = "lifeline")]
+        connection_closed: bool,
     },
     /// This node learned of a new aggregator (itself included), or that there is none.
     AggregatorChanged { epoch: Option<Epoch> },
@@ -35,7 +37,7 @@ pub enum StoreEvent {
     },
     /// This node's state was replaced by a snapshot from the aggregator.
     SnapshotInstalled {
-        /// Newest checkpoint in it.
+        /// The newest checkpoint in the snapshot.
         latest: Option<CheckpointId>,
     },
     /// A peer sent bytes that do not match their digest. They were dropped.
@@ -44,7 +46,7 @@ pub enum StoreEvent {
         /// The expected digest.
         digest: Digest,
     },
-    /// A peer that announced bytes does not serve them. Another holder was asked.
+    /// A peer advertised bytes but did not serve them. The node asked another replica instead.
     FalseClaim { from: NodeId, digest: Digest },
     /// This node learned that two nodes led at the same time.
     RivalAggregators {
@@ -64,18 +66,19 @@ pub enum StoreEvent {
     Admission { state: AdmissionState },
     /// This node's disk failed, or recovered.
     Disk {
-        /// The file, its problem and the remedy; none once the disk has recovered.
+        /// A message with the file, the problem and the remedy, or `None` once the disk has recovered.
         trouble: Option<String>,
     },
     /// A message was refused because its sender is not authorized to send it.
     Refused {
-        /// The sender, by its certificate.
+        /// The sender, as identified by its certificate.
         from: NodeId,
         reason: String,
     },
 }
 
-/// A step or an obstacle on the way of a node into its cluster. Nodes are listed in ascending order.
+/// The progress of a node's admission to its cluster, or the reason why it is blocked. Nodes are listed in
+/// ascending order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdmissionState {
@@ -83,7 +86,8 @@ pub enum AdmissionState {
     Connecting { unreachable: Vec<NodeId> },
     /// All reachable stores are empty, but an unreachable one may hold checkpoints.
     Empty { unreachable: Vec<NodeId> },
-    /// A peer has seen a later state of this store.
+    /// This node's store is out of date, for example restored from a backup: a peer has seen a later state of
+    /// it.
     RolledBack,
     /// Too few stores are intact to refill a lost one without the risk of losing acknowledged writes.
     NoQuorum { intact: Vec<NodeId>, unreachable: Vec<NodeId> },
@@ -93,10 +97,10 @@ pub enum AdmissionState {
     Refilling { from: Vec<NodeId> },
     /// The node has formed a new cluster; see [`Bootstrap::Recover`](crate::Bootstrap::Recover).
     Recovered,
-    /// A peer's store is of another cluster, so the two nodes ignore each other.
+    /// A peer's store belongs to another cluster, so the two nodes ignore each other.
     OtherCluster {
         peer: NodeId,
-        /// Whether that cluster has replaced this one in a disaster recovery.
+        /// Whether the peer's cluster has replaced this node's cluster in a disaster recovery.
         recovered: bool,
     },
     /// A peer runs another backend.
@@ -140,6 +144,7 @@ impl fmt::Display for AdmissionState {
 
 /// Receives a store's events, in order, from any thread. Must not block.
 pub trait Observer: Send + Sync + 'static {
+    /// Called once for each event that the store emits.
     fn observe(&self, event: StoreEvent);
 }
 

@@ -1,4 +1,4 @@
-//! Requests to a node that stores what this one does not: a worker's write, and the list of checkpoints.
+//! Requests that a node forwards to the aggregator: a worker's writes, and listing the checkpoints.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::transfer::Transfers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
-/// Pause before a request to a peer is retried whose connections are not both established.
+/// Delay before a request is retried if only one of the two connections to the peer (control and bulk) is
+/// established yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a peer may take to list its checkpoints.
@@ -23,11 +24,12 @@ fn unavailable(reason: impl ToString) -> StoreError {
     StoreError::Unavailable { reason: reason.to_string() }
 }
 
-/// Sends a write to the aggregator of the checkpoint's epoch. Waits for a connection to it; the caller sets
-/// the timeout.
+/// Forwards a write to the aggregator of the checkpoint's epoch, as soon as that node is connected. Has no
+/// timeout of its own.
 ///
-/// With `attach`, small bytes go along. Otherwise the aggregator pulls them if it has to: workers often write what it
-/// has sent them.
+/// If `attach` is true and the blob is small, its bytes are included in the request. Otherwise the aggregator
+/// fetches the bytes from this node, and only if it lacks them. That often saves a transfer, because workers
+/// often write back bytes that the aggregator sent them.
 pub(crate) async fn put(
     transport: &dyn Transport,
     checkpoint: &Checkpoint<PinnedBlob>,
@@ -42,7 +44,7 @@ pub(crate) async fn put(
     wire::decode(&response.map_err(unavailable)?.head).map_err(unavailable)?
 }
 
-/// As [`put`], until it makes no progress for `timeout` or the aggregator loses its leadership.
+/// Like [`put`], but fails if there is no progress for `timeout` or the aggregator loses its leadership.
 pub(crate) async fn put_within(
     (timers, timeout): (&Timers, Duration),
     transport: &dyn Transport,
@@ -61,7 +63,8 @@ pub(crate) async fn put_within(
     }
 }
 
-/// A node may learn of an aggregator before both connections to it are established.
+/// Sends a request once `to` is connected. A node may learn of an aggregator before both connections to it
+/// are established.
 async fn request_once_connected(
     transport: &dyn Transport,
     to: NodeId,
@@ -78,10 +81,11 @@ async fn request_once_connected(
     }
 }
 
-/// Answers a request that [`put`] sent from `from`; `write` performs the write.
+/// Answers a write that node `from` forwarded with [`put`]: obtains the checkpoint's bytes, calls `write`,
+/// and returns the result as the response.
 ///
 /// # Errors
-/// A malformed request.
+/// Fails if the request is malformed.
 pub(crate) async fn answer(
     from: NodeId,
     request: Frame,
@@ -102,13 +106,13 @@ pub(crate) async fn records(
     (timers, transport): (&Timers, &dyn Transport),
     epoch: Option<Epoch>,
 ) -> Result<Vec<Record>, StoreError> {
-    let to = epoch.ok_or_else(|| unavailable("no node leads"))?.node;
+    let to = epoch.ok_or_else(|| unavailable("there is no leader"))?.node;
     let request = transport.request(to, Class::Blob, Frame::new(wire::RECORDS, Vec::new()));
     let response = timers.transfer(Some(to), LIST_TIMEOUT, request).await.map_err(unavailable)?;
     wire::decode(&response.map_err(unavailable)?.into_body()).map_err(unavailable)
 }
 
-/// The response to [`records`]. The list may be too long for a head.
+/// Builds the response to [`records`]. The list goes into the body, because it may be too long for the head.
 pub(crate) fn list(records: &[Record]) -> Frame {
     Frame::default().with_segment(wire::encode(&records))
 }

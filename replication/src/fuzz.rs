@@ -1,7 +1,8 @@
-//! Access to this crate's private decoders for fuzz targets (feature `fuzz`; the targets are in `fuzz/`).
+//! Exposes this crate's private decoders to the fuzz targets in `fuzz/` (feature `fuzz`).
 //!
-//! Each function decodes bytes as the receiving node does, and checks what must hold for accepted input: its
-//! encoding is not longer, is accepted again, and encodes to the same bytes. A failed check panics.
+//! Each function decodes bytes as a receiving node does. If the input is accepted, the function re-encodes it
+//! and panics unless the result is no longer than the input, is accepted again, and encodes to the same
+//! bytes.
 
 use crate::acknowledged::Query;
 use crate::checkpoint::{Epoch, Manifest, Record};
@@ -15,7 +16,8 @@ pub use crate::gossip::fuzz::{gossip_message, gossip_value};
 pub use crate::transport::quic::greeting;
 pub use crate::wire::{again, stable};
 
-/// Decodes a manifest without its digest, which no fuzzer would guess. The chunks of an accepted one cover it exactly.
+/// Decodes a manifest without verifying its digest, which a fuzzer could not guess. Checks that the chunks of
+/// an accepted manifest cover the blob exactly.
 fn manifest(encoded: bytes::Bytes) {
     let Some(manifest) = Manifest::decode(encoded) else { return };
     for index in 0..manifest.chunks().len() as u32 {
@@ -24,10 +26,10 @@ fn manifest(encoded: bytes::Bytes) {
     }
 }
 
-/// Decodes a request of the replication plane, by its tag.
+/// Decodes a request of the replication plane according to its tag.
 ///
 /// # Errors
-/// Why it is refused.
+/// Returns the reason why a node would refuse the request.
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::FORWARD_PUT => stable(frame, again::<Record>),
@@ -55,7 +57,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 /// Decodes the response to a request with the tag of `frame`.
 ///
 /// # Errors
-/// Why it is refused.
+/// Returns the reason why a node would refuse the response.
 pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::FORWARD_PUT => stable(frame, again::<Result<Receipt, StoreError>>),
@@ -70,6 +72,6 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         32..=41 => gossip::fuzz::response(frame),
         48..=57 => backup::fuzz::response(frame),
         64..=67 => ledger::fuzz::response(frame),
-        unknown => Err(Refusal(format!("nothing is read of an answer to message {unknown}"))),
+        unknown => Err(Refusal(format!("responses to message {unknown} are not decoded"))),
     }
 }

@@ -1,42 +1,106 @@
-//! Interchangeable backends that replicate the state of a federated-learning job, so that it survives its
-//! aggregator.
+//! A replicated checkpoint store with leader election, for federated learning.
 //!
-//! ```text
-//!   workloads, harness            callers: use [`CheckpointStore`] and [`Guarantees`], never a backend's name
-//!   ------------------------------------------------------------------------------------------------
-//!   node       Node::start(NodeConfig): network, disk, admission and store of one node
-//!   admission  admit(): bootstraps a cluster once, and refills a lost store before its node votes
-//!   backend    the list of backends; open() -> Arc<dyn CheckpointStore>
-//!   raft       Raft on openraft             gossip     chitchat; bytes are pulled from any holder
-//!   backup     primary-backup               local      one aggregator, no replication
-//!   memory     in-process reference implementation
-//!   settings   what a backend says of itself, and what follows for a cluster
-//!   store      the contract: CheckpointStore, Receipt, Guarantees
-//!   checkpoint what is stored: Checkpoint, Digest, Epoch
-//!   suitability  ranks nodes as aggregators and holders
-//!   watchdog   reports a failed disk; makes an aggregator with an unresponsive disk step down
-//!   supervisor ends a node whose protocol task died
-//!   timers     timeouts that follow round trips and the progress of transfers
-//!   suspicion  how close a failure detector is to suspecting a node
-//!   transfer   moves blobs between nodes: push, pull and swarm
-//!   blobs      the content-addressed chunk store below all backends
-//!   storage    persistent tables of one node
-//!   work       time spent on hashing, encoding and decoding
-//!   lifeline   reports a crash of the aggregator at once (TCP)
-//!   recover    a new cluster from the storage of one node
-//!   ------------------------------------------------------------------------------------------------
-//!   transport  requests between nodes, bytes counted by class; quic (quinn) and channel (seeded, in-process)
+//! A federated-learning job has one *aggregator*, which combines the workers' results in each round. If it
+//! fails, the job's state is lost with it. This crate replicates that state across the nodes and elects a new
+//! aggregator, which resumes from the newest checkpoint. Checkpoints are opaque bytes, so the store works
+//! with any training framework.
+//!
+//! Several replication backends implement the same [`CheckpointStore`] trait. Start a node with
+//! [`Node::start`], and use the store in [`Node::store`].
+//!
+//! # Example
+//!
+//! Three Raft nodes run in one process, on a simulated network and in virtual time. A checkpoint survives the
+//! loss of the aggregator that wrote it.
+//!
+//! ```
+//! use std::collections::BTreeMap;
+//!
+//! use replication::node::{Network, Planes};
+//! use replication::transport::channel::{ChannelNetwork, LinkSpec};
+//! use replication::{
+//!     Checkpoint, CheckpointId, CheckpointStoreExt as _, Metadata, Node, NodeConfig, NodeId, Scheme,
+//!     Settings, StoreConfig,
+//! };
+//!
+//! #[tokio::main(flavor = "current_thread", start_paused = true)]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // Start three nodes. Each has one network for the application and one for the store.
+//!     let ids = [1, 2, 3].map(NodeId);
+//!     let [app_net, store_net] = [1, 2].map(|seed| ChannelNetwork::new(seed, LinkSpec::default(), ids));
+//!     let raft = StoreConfig::new(Settings::new(Scheme::Raft), ids);
+//!     let mut nodes = BTreeMap::new();
+//!     for id in ids {
+//!         let network = Network::Provided(Planes::new(app_net.join(id), store_net.join(id), None));
+//!         nodes.insert(id, Node::start(NodeConfig::new(raft.clone(), network)).await?);
+//!     }
+//!
+//!     // Wait for the election, then write a checkpoint on the aggregator.
+//!     let epoch = nodes[&NodeId(1)].store.await_aggregator().await?;
+//!     let aggregator = nodes.remove(&epoch.node).expect("the aggregator is a member");
+//!     let id = CheckpointId::of_round(1, epoch);
+//!     aggregator.store.put(Checkpoint::new(id, "model weights".into(), Metadata::new())).await?;
+//!
+//!     // Stop the aggregator. The other two nodes elect a successor.
+//!     aggregator.close().await;
+//!     let mut epochs = nodes.values().next().expect("two nodes remain").store.aggregator();
+//!     let next = epochs.wait_for(|now| *now > Some(epoch)).await?.expect("a later epoch");
+//!
+//!     // The successor reads the checkpoint, and can resume the job from it.
+//!     let latest = nodes[&next.node].store.latest().await?.expect("the write was acknowledged");
+//!     assert_eq!(latest.id(), id);
+//!     assert_eq!(latest.parameters(), "model weights");
+//!     Ok(())
+//! }
 //! ```
 //!
-//! This crate stores checkpoints and elects the aggregator. It knows no workload, no result file and no run.
+//! For a real cluster, use [`node::QuicNetwork`] as the network and set [`NodeConfig::disk`].
+//! `examples/three_nodes.rs` runs three processes over QUIC. (`start_paused` needs tokio's `test-util`
+//! feature, and is only for simulations.)
 //!
-//! # A store of one's own
+//! # Concepts
 //!
-//! `examples/three_nodes.rs`:
+//! - A [`Checkpoint`] is a file or folder with [`Metadata`]. Its bytes are identified and verified by
+//!   their [`Digest`].
+//! - A [`Slot`] is a sequence of checkpoints, such as the state of one job. The store retains the newest
+//!   few of each slot.
+//! - An [`Epoch`] is one aggregator's term. Every write carries its epoch, so the store can refuse the writes
+//!   of a replaced aggregator.
+//! - A write that returns a [`Receipt`] is *acknowledged*: it is as safe as the store's [`Guarantees`] say.
+//!   After an error, [`StoreError::outcome`] tells whether the write may still have taken effect.
 //!
-//! ```ignore
-#![doc = include_str!("../examples/three_nodes.rs")]
-//! ```
+//! # Backends
+//!
+//! Select a backend with [`Scheme`].
+//!
+//! | scheme | a write is acknowledged once it is | failover | module |
+//! |---|---|---|---|
+//! | [`Scheme::Raft`] | committed by a majority of all nodes | yes | [`raft`] |
+//! | [`Scheme::RaftSubset`] | committed by a majority of the most suitable nodes | yes | [`raft`] |
+//! | [`Scheme::Gossip`] | on a configured number of replicas | yes | [`gossip`] |
+//! | [`Scheme::Backup`] | on the aggregator and its backups | yes | [`backup`] |
+//! | [`Scheme::Ledger`] | committed by more than two thirds (Byzantine fault tolerant) | yes | [`ledger`] |
+//! | [`Scheme::Local`] | on the aggregator's disk | no | [`local`] |
+//! | [`Scheme::None`] | in the aggregator's memory | no | [`local`] |
+//!
+//! Backends differ in how they behave during a network partition. Check [`CheckpointStore::guarantees`]
+//! instead of relying on a backend's name. For unit tests, [`memory`] provides an in-process store.
+//!
+//! # Modules
+//!
+//! | topic | modules |
+//! |---|---|
+//! | starting and configuring a node | [`node`], [`backend`], [`settings`], [`config`] |
+//! | reading and writing | [`store`], [`checkpoint`], [`blobs`] (streaming), [`event`] |
+//! | failure detection | [`timers`], [`suspicion`], [`liveness`], [`supervisor`] |
+//! | lost disks and disaster recovery | [`admission`], [`recover`] |
+//! | network and disk | [`transport`], [`storage`] |
+//!
+//! # Feature flags
+//!
+//! - `conformance`: a test suite that checks any [`CheckpointStore`] against the contract. Requires
+//!   `--cfg tokio_unstable`.
+//! - `bench`, `fuzz`: expose internals to this project's benchmarks and fuzz targets.
 
 pub mod admission;
 mod archive;
@@ -53,11 +117,12 @@ pub mod config;
 pub mod conformance;
 #[cfg(all(feature = "conformance", not(tokio_unstable)))]
 compile_error!(
-    "the feature conformance repeats schedules by their seed, which takes RUSTFLAGS='--cfg tokio_unstable'; \
-     in .cargo/config.toml: [build] rustflags = [\"--cfg\", \"tokio_unstable\"]"
+    "the `conformance` feature needs tokio's seeded scheduler: set RUSTFLAGS='--cfg tokio_unstable', \
+     or add to .cargo/config.toml: [build] rustflags = [\"--cfg\", \"tokio_unstable\"]"
 );
 mod acknowledged;
 
+pub mod byzantine;
 pub mod error;
 pub mod event;
 mod forward;
@@ -65,8 +130,7 @@ mod forward;
 pub mod fuzz;
 pub mod gossip;
 pub mod ledger;
-pub mod lies;
-pub mod lifeline;
+pub mod liveness;
 pub mod local;
 mod members;
 pub mod memory;
@@ -93,10 +157,11 @@ pub use admission::{Bootstrap, admit};
 pub use backend::{BACKENDS, Scheme, Settings, StoreConfig, described, open};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
-    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, FileEntry, Held, MAX_CHECKPOINT_BYTES,
-    MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase, RETAIN_KEY, Record, Slot,
+    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, Epoch, FileEntry, HeldCheckpoint,
+    MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase, RETAIN_KEY, Record,
+    Slot,
 };
-pub use config::{Compression, ConfigError, Exchange, Payload, Site, Window};
+pub use config::{Compression, ConfigError, ElectionTimeout, Exchange, Payload, Site};
 pub use error::{Outcome, StoreError};
 pub use event::{AdmissionState, Observer, Silent, StoreEvent};
 pub use node::{Node, NodeConfig, NodeError};

@@ -1,17 +1,17 @@
-//! Membership of clusters without a log: configurations, and requests of nodes to join or leave a running
-//! cluster.
+//! Membership for backends without a log: configurations, and requests to join or leave a running cluster.
 //!
 //! ```text
-//!   Members    one configuration: its nodes, the epoch whose aggregator made or adopted it, a version
-//!   step       the next step of a request, given the configuration: pure
+//!   Members    one configuration: its nodes, its version, and the epoch that created or adopted it
+//!   step       computes the next step of a request from the configuration (pure)
 //!   join       asks the aggregator repeatedly until this node is a member
 //!   leave      transfers leadership if this node leads, and asks until it is no longer a member
 //! ```
 //!
-//! Configurations are ordered by epoch, then by version. The order is total: within an epoch only its
-//! aggregator makes configurations, which differ by one node each, and every new aggregator adopts the newest
-//! configuration it finds into its own epoch. The backends decide when one configuration may follow another
-//! (`gossip::membership`, `backup::membership`). This module knows neither quorums nor checkpoints.
+//! Configurations are ordered by epoch, then by version. The order is total: within an epoch only the
+//! aggregator creates configurations, each differing from the previous one by one node, and a new aggregator
+//! adopts the newest configuration that it finds into its own epoch. The backends decide when one
+//! configuration may follow another (`gossip::membership`, `backup::membership`); this module does not deal
+//! with quorums or checkpoints.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,10 +34,10 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one request, including the step that the aggregator takes for it.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The position of a configuration in the order of configurations.
+/// The sort key of a configuration: its epoch and version.
 pub(crate) type Place = (Epoch, u64);
 
-/// One configuration.
+/// A membership configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Members {
     epoch: Epoch,
@@ -46,11 +46,11 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    pub(crate) fn founding(nodes: BTreeSet<NodeId>) -> Self {
+    pub(crate) fn initial(nodes: BTreeSet<NodeId>) -> Self {
         Self { epoch: Epoch::default(), version: 1, nodes }
     }
 
-    /// The empty configuration of a node that knows none yet; older than any other.
+    /// Returns the empty configuration of a node that has not received one yet. It is older than any other.
     pub(crate) fn unknown() -> Self {
         Self::default()
     }
@@ -71,12 +71,14 @@ impl Members {
         self.nodes.len()
     }
 
-    /// The same nodes, adopted by the aggregator of `epoch`.
+    /// Returns a copy of this configuration with its epoch set to `epoch`. A new aggregator uses this to
+    /// adopt the configuration.
     pub(crate) fn renewed(&self, epoch: Epoch) -> Self {
         Self { epoch, ..self.clone() }
     }
 
-    /// The next configuration of the same epoch, with a version beyond `version`.
+    /// Returns a configuration of `nodes` in the same epoch. Its version is greater than both this
+    /// configuration's version and `version`.
     pub(crate) fn become_of(&self, nodes: BTreeSet<NodeId>, version: u64) -> Self {
         Self { epoch: self.epoch, version: self.version.max(version) + 1, nodes }
     }
@@ -86,9 +88,9 @@ impl Members {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     Join {
-        /// The failed node that it replaces.
+        /// The failed node that the sender replaces.
         replaces: Option<NodeId>,
-        /// The newest checkpoint of the job's state that it holds.
+        /// The newest checkpoint of the job's state that the sender holds.
         holds: Option<CheckpointId>,
     },
     Leave,
@@ -100,9 +102,9 @@ pub(crate) enum Answer {
     Done,
     /// The change is in progress: ask again.
     UnderWay,
-    /// The receiver is not the aggregator; the current epoch, if it knows one.
+    /// The receiver is not the aggregator. Contains the current epoch, if it is known.
     Elsewhere(Option<Epoch>),
-    /// Too few live members would be left to keep the guarantees. Nothing was done.
+    /// Too few live members would remain to keep the guarantees. Nothing was changed.
     TooFew {
         /// Live members that would be left.
         left: u32,
@@ -111,12 +113,12 @@ pub(crate) enum Answer {
     },
 }
 
-/// The next step of a request.
+/// What the aggregator does next for a request to join or leave.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Nothing: the configuration is as requested.
+    /// The configuration is already as requested.
     Done,
-    /// Wait: another condition has to be met first.
+    /// A precondition is not met yet.
     Wait,
     /// Change to this configuration, which differs by one node.
     Become(BTreeSet<NodeId>),
@@ -124,9 +126,9 @@ pub(crate) enum Step {
     TooFew { left: u32, needed: u32 },
 }
 
-/// The next step of the request of `from`. `living` are the live nodes, `caught_up` says whether `from` has
-/// the state that a member must have, and `needed` returns how many live members the guarantees need for a
-/// given number of members.
+/// Decides what the aggregator does next for the request of node `from` to join or leave. `living` is the set
+/// of live nodes. `caught_up` is whether `from` already has the state that a member must have. `needed` maps
+/// a cluster size to the number of live members that the backend's guarantees require.
 pub(crate) fn step(
     members: &Members,
     (from, request): (NodeId, Request),
@@ -152,7 +154,8 @@ pub(crate) fn step(
             let gone = replaces.filter(|gone| *gone != from && members.contains(*gone));
             match gone {
                 Some(gone) if living.contains(&gone) => Step::Wait,
-                // The failed node is removed first, so that no guarantee counts on more nodes than exist.
+                // Remove the failed node before adding its replacement, so that quorum sizes are not computed
+                // from a cluster that includes both.
                 Some(gone) => match without(gone) {
                     Step::TooFew { .. } if !inside => with_it(),
                     Step::TooFew { .. } => Step::Wait,
@@ -165,7 +168,7 @@ pub(crate) fn step(
     }
 }
 
-/// Sends the request to the aggregator, as far as this node or a connected peer knows it.
+/// Sends the request to the aggregator. Asks connected peers in turn, and follows their redirects.
 async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, request: Request) -> Answer {
     let connected = transport.connected().borrow().clone();
     let mut next: Vec<NodeId> = connected.iter().rev().copied().collect();
@@ -185,13 +188,14 @@ async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, request: Requ
         match answer {
             Ok(Answer::Elsewhere(aggregator)) => next.extend(aggregator.map(|epoch| epoch.node)),
             Ok(answer) => return answer,
-            Err(reason) => tracing::debug!(%peer, reason, "asked the next about membership"),
+            Err(reason) => tracing::debug!(%peer, reason, "membership request failed; trying the next peer"),
         }
     }
     Answer::Elsewhere(None)
 }
 
-/// Sends a request whenever `wanted` returns one, until the store closes.
+/// Polls `wanted` at intervals of `pause`, and sends each join request that it returns to the aggregator.
+/// Runs until the store closes.
 pub(crate) async fn join(
     transport: &dyn Transport,
     aggregator: watch::Receiver<Option<Epoch>>,
@@ -246,8 +250,8 @@ mod tests {
         nodes.map(NodeId).into()
     }
 
-    fn members<const N: usize>(founders: [u64; N]) -> Members {
-        Members::founding(nodes(founders))
+    fn members<const N: usize>(initial_members: [u64; N]) -> Members {
+        Members::initial(nodes(initial_members))
     }
 
     fn become_of<const N: usize>(nodes: [u64; N]) -> Step {

@@ -1,7 +1,7 @@
-//! The reference implementation: an in-process cluster of stores that share one memory.
+//! The reference implementation: an in-process cluster of stores that share their state in memory.
 //!
-//! It keeps the whole contract without replication. Whatever the conformance suite checks on it, it checks on
-//! every backend.
+//! It implements the whole contract without replication, and passes the same conformance suite as the
+//! backends.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 
@@ -24,12 +24,13 @@ struct Shared {
     aggregator: watch::Sender<Option<Epoch>>,
 }
 
-/// A cluster whose nodes share one memory. The lowest live node is the aggregator.
+/// An in-process cluster whose nodes share their state. The live node with the lowest id becomes the
+/// aggregator.
 #[derive(Debug, Clone)]
 pub struct MemoryCluster(Arc<Mutex<Shared>>);
 
 impl MemoryCluster {
-    /// A cluster of `nodes`, all alive.
+    /// Creates a cluster of `nodes`, all alive.
     #[must_use]
     pub fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
         let alive: BTreeSet<NodeId> = nodes.into_iter().collect();
@@ -43,11 +44,13 @@ impl MemoryCluster {
         Self(Arc::new(Mutex::new(shared)))
     }
 
+    /// Returns the store of `node`.
     #[must_use]
     pub fn store(&self, node: NodeId) -> Arc<MemoryStore> {
         Arc::new(MemoryStore { node, cluster: self.clone(), blobs: self.shared().blobs.clone() })
     }
 
+    /// Crashes `node`. If it was the aggregator, the live node with the lowest id starts the next epoch.
     pub fn crash(&self, node: NodeId) {
         let mut shared = self.shared();
         shared.alive.remove(&node);
@@ -91,7 +94,7 @@ impl Shared {
             id,
             digest,
             guarantee: Guarantee::LocalMemory,
-            holders: self.alive.iter().copied().collect(),
+            replicas: self.alive.iter().copied().collect(),
         })
     }
 
@@ -150,8 +153,12 @@ impl CheckpointStore for MemoryStore {
         self.cluster.shared().acknowledged.records().cloned().collect()
     }
 
-    fn held(&self) -> Option<Held> {
-        self.live().ok()?.acknowledged.latest().map(|record| Held { id: record.id, digest: record.digest })
+    fn held(&self) -> Option<HeldCheckpoint> {
+        self.live()
+            .ok()?
+            .acknowledged
+            .latest()
+            .map(|record| HeldCheckpoint { id: record.id, digest: record.digest })
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {

@@ -1,8 +1,9 @@
-//! Disaster recovery: a new cluster from one node's storage, after too many nodes were lost for good.
+//! Disaster recovery: builds a new cluster from the storage of one surviving node, after too many nodes were
+//! lost permanently.
 //!
-//! Every node of the new cluster starts with the same state, so none of them can lead without it. Checkpoints
-//! that were acknowledged without the survivor are lost. This module cannot detect that, so the caller has to
-//! accept it; nor does it look at other nodes.
+//! Every node of the new cluster starts with a copy of the survivor's state, so any leader that they elect
+//! has that state. Checkpoints that were acknowledged without reaching the survivor are lost. This module
+//! does not contact other nodes and cannot detect such a loss, so the caller must accept the risk.
 
 use std::collections::BTreeMap;
 
@@ -11,33 +12,34 @@ use bytes::Bytes;
 use crate::admission;
 use crate::archive::{CHECKPOINTS, NODE_STATE, Row, copy_blobs};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{CheckpointId, Digest, Held, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, Digest, HeldCheckpoint, NodeId, Record, Slot};
 use crate::members;
 use crate::raft;
 use crate::storage::{Batch, Storage, StorageError};
 
-/// The state of a cluster in one node's storage.
+/// The state of a cluster as found in the storage of one surviving node.
 #[derive(Debug, Clone)]
 pub enum Survivor {
-    /// Of a Raft group: its log up to some entry.
+    /// The state of a Raft group: a prefix of its log.
     Raft(raft::Survivor),
-    /// Of a backend without a log: the checkpoints that the node held.
-    Holder(Holder),
+    /// The state of a backend without a log: the checkpoints that the node held.
+    Replica(Replica),
 }
 
-/// The storage of a node under a backend without a log (gossip, primary-backup, no replication).
+/// The recovered state of a node whose backend has no log (gossip, primary-backup, no replication).
 #[derive(Debug, Clone)]
-pub struct Holder {
+pub struct Replica {
     /// Checkpoints whose bytes are available, by slot, oldest first.
     rows: Vec<Row>,
     bytes: BTreeMap<Digest, PinnedBlob>,
     lacking: Vec<CheckpointId>,
-    /// Promises and the last epoch, copied unchanged, so that new epochs are later on every node.
+    /// The election state of the survivor: the epochs that it promised to support, and the last epoch. It is
+    /// copied unchanged to the new nodes, so that their epochs continue to increase.
     node_state: Vec<(Bytes, Bytes)>,
 }
 
 impl Survivor {
-    /// Reads `storage` without writing to it; `None` if it never belonged to a cluster.
+    /// Reads `storage` without modifying it. Returns `None` if it never belonged to a cluster.
     ///
     /// # Errors
     /// [`StorageError`]: the content is invalid.
@@ -46,77 +48,78 @@ impl Survivor {
         if let Some(survivor) = raft::Survivor::read(storage, &blobs).await? {
             return Ok(Some(Self::Raft(survivor)));
         }
-        Ok(Holder::read(storage, &blobs)?.map(Self::Holder))
+        Ok(Replica::read(storage, &blobs)?.map(Self::Replica))
     }
 
-    /// Turns the Raft store of `node` into that of a new cluster with no other member, in place. Nodes of the old cluster that
-    /// reach it later are fenced. Returns false, with nothing changed, if `storage` holds no Raft log.
+    /// Converts the Raft store of `node`, in place, into a new single-node cluster. Nodes of the old cluster
+    /// that contact it later are fenced. Returns false and changes nothing if `storage` holds no Raft log.
     ///
     /// # Errors
     /// [`StorageError`]: the content is invalid, or cannot be written.
     pub async fn continue_alone(storage: &Storage, node: NodeId) -> Result<bool, StorageError> {
         let blobs = Blobs::open(storage.clone())?;
         let Some(survivor) = raft::Survivor::read(storage, &blobs).await? else { return Ok(false) };
-        // Otherwise they would be collected when the survivor's pins are dropped.
+        // Keeps the blobs from being garbage-collected when the survivor's pins are dropped.
         survivor.records().for_each(|record| blobs.refer(record.id, record.digest));
         storage.write(admission::next_generation(storage, survivor.alone(storage, node)?)?);
         storage.flush().await.map(|()| true)
     }
 
-    /// Compares survivors of a cluster: the one with the greater position has seen more. It is the term and
-    /// index of the last log entry, or the epoch counter and round of the newest checkpoint.
+    /// Returns a key for comparing survivors of one cluster; the greater one is more up to date. The key is
+    /// the term and index of the last log entry, or the epoch counter and round of the newest checkpoint.
     #[must_use]
     pub fn position(&self) -> (u64, u64) {
         match self {
             Self::Raft(survivor) => survivor.position(),
-            Self::Holder(_) => {
+            Self::Replica(_) => {
                 let states = self.records().into_iter().filter(|record| record.id.slot.is_state());
                 states.map(|record| (record.id.epoch.counter, record.id.round)).max().unwrap_or_default()
             }
         }
     }
 
-    /// The checkpoints whose bytes are available, by slot, oldest first.
+    /// Returns the checkpoints whose bytes are available, grouped by slot, oldest first.
     #[must_use]
     pub fn records(&self) -> Vec<&Record> {
         match self {
             Self::Raft(survivor) => survivor.records().collect(),
-            Self::Holder(holder) => holder.rows.iter().flat_map(|(_, records)| records).collect(),
+            Self::Replica(replica) => replica.rows.iter().flat_map(|(_, records)| records).collect(),
         }
     }
 
-    /// The newest checkpoint of the job's state whose bytes are available.
+    /// Returns the newest checkpoint of [`Slot::Global`] whose bytes are available.
     #[must_use]
-    pub fn newest(&self) -> Option<Held> {
+    pub fn newest(&self) -> Option<HeldCheckpoint> {
         self.newest_of(Slot::Global)
     }
 
-    /// The newest checkpoint of `slot` whose bytes are available.
+    /// Returns the newest checkpoint of `slot` whose bytes are available.
     #[must_use]
-    pub fn newest_of(&self, slot: Slot) -> Option<Held> {
+    pub fn newest_of(&self, slot: Slot) -> Option<HeldCheckpoint> {
         match self {
             Self::Raft(survivor) => survivor.newest_of(slot),
-            Self::Holder(holder) => {
-                let (_, records) = holder.rows.iter().find(|(of, _)| *of == slot)?;
-                records.back().map(|record| Held { id: record.id, digest: record.digest })
+            Self::Replica(replica) => {
+                let (_, records) = replica.rows.iter().find(|(of, _)| *of == slot)?;
+                records.back().map(|record| HeldCheckpoint { id: record.id, digest: record.digest })
             }
         }
     }
 
+    /// Returns the blob with this digest, if the survivor has it.
     #[must_use]
     pub fn bytes(&self, digest: Digest) -> Option<&PinnedBlob> {
         match self {
             Self::Raft(survivor) => survivor.bytes(digest),
-            Self::Holder(holder) => holder.bytes.get(&digest),
+            Self::Replica(replica) => replica.bytes.get(&digest),
         }
     }
 
-    /// Known checkpoints whose bytes are missing. The new cluster starts without them.
+    /// Returns the known checkpoints whose bytes are missing. The new cluster starts without them.
     #[must_use]
     pub fn lacking(&self) -> &[CheckpointId] {
         match self {
             Self::Raft(survivor) => survivor.lacking(),
-            Self::Holder(holder) => &holder.lacking,
+            Self::Replica(replica) => &replica.lacking,
         }
     }
 
@@ -127,12 +130,12 @@ impl Survivor {
     pub async fn seed(&self, storage: &Storage, node: NodeId) -> Result<(), StorageError> {
         match self {
             Self::Raft(survivor) => survivor.seed(storage, node).await,
-            Self::Holder(holder) => holder.seed(storage).await,
+            Self::Replica(replica) => replica.seed(storage).await,
         }
     }
 }
 
-impl Holder {
+impl Replica {
     fn read(storage: &Storage, blobs: &Blobs) -> Result<Option<Self>, StorageError> {
         let mut bytes = BTreeMap::new();
         let node_state = storage.load(NODE_STATE)?;
@@ -153,7 +156,7 @@ impl Holder {
 
     async fn seed(&self, storage: &Storage) -> Result<(), StorageError> {
         if !storage.load(CHECKPOINTS)?.is_empty() || !storage.load(NODE_STATE)?.is_empty() {
-            return Err(storage.damaged("it should be empty, and holds a node's state".into()));
+            return Err(storage.damaged("it should be empty, but holds a node's state".into()));
         }
         copy_blobs(self.bytes.values(), storage).await?;
         let mut batch = Batch::default();

@@ -1,9 +1,9 @@
-//! How a backend rebuilds a lost store from the stores of its peers, the *donors*. Pure;
-//! [`admission`](crate::admission) does the IO.
+//! How a backend rebuilds a lost store from the stores of its peers, the *donors*. This module is pure;
+//! [`admission`](crate::admission) does the I/O.
 //!
-//! The lost store may have been part of any quorum. If the donors intersect every quorum, together they know
-//! every vote and every write that it helped to decide. This is the recovery protocol of Viewstamped
-//! Replication (Liskov and Cowling 2012, section 4.3).
+//! The lost store may have been part of any quorum. If the donors intersect every quorum, then together they
+//! know every vote and every write in which the lost store took part. This is the recovery protocol of
+//! Viewstamped Replication (Liskov and Cowling 2012, section 4.3).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,14 +23,14 @@ use crate::wire;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Donor {
     pub(crate) tables: Tables,
-    /// The epoch in which the node leads, if it does.
+    /// The donor's epoch, if it is the leader.
     pub(crate) leads: Option<Epoch>,
 }
 
 pub(crate) type Donors = BTreeMap<NodeId, Donor>;
 
 impl Donor {
-    /// The rows of `table`, ordered by key.
+    /// Returns the rows of `table`, ordered by key.
     pub(crate) fn rows(&self, table: &str) -> impl DoubleEndedIterator<Item = (&Bytes, &Bytes)> {
         self.tables.get(table).into_iter().flatten()
     }
@@ -44,7 +44,7 @@ impl Donor {
         value.map(|value| wire::decode(value)).transpose()
     }
 
-    /// The checkpoints in a table that has a list of them for each slot.
+    /// Returns the checkpoints in `table`, which must have one list of records per slot.
     pub(crate) fn records(&self, table: &str) -> Result<Vec<Record>, Refusal> {
         let slots = self.rows(table).map(|(_, records)| wire::decode::<Vec<Record>>(records));
         Ok(slots.collect::<Result<Vec<_>, _>>()?.concat())
@@ -88,7 +88,8 @@ impl Seed {
         }
     }
 
-    /// Adds the newest configuration of a backend without a log, and returns its nodes.
+    /// Copies the donors' newest membership configuration into the rebuilt store, and returns its nodes.
+    /// Returns `initial` if no donor has a configuration. Used by backends without a log.
     pub(crate) fn keep_members(
         &mut self,
         donors: &Donors,
@@ -101,12 +102,12 @@ impl Seed {
     }
 }
 
-/// The values that the donors have under `key` in [`NODE_STATE`].
+/// Returns the donors' values for `key` in [`NODE_STATE`].
 pub(crate) fn node_states<T: DeserializeOwned>(donors: &Donors, key: &str) -> Result<Vec<T>, Refusal> {
     donors.values().filter_map(|donor| donor.get(NODE_STATE, key).transpose()).collect()
 }
 
-/// The checkpoints that any donor has in `table`, oldest first.
+/// Returns the union of the donors' checkpoints in `table`, oldest first.
 pub(crate) fn all_records(donors: &Donors, table: &str) -> Result<Vec<Record>, Refusal> {
     let mut all = BTreeMap::new();
     for donor in donors.values() {
@@ -115,30 +116,33 @@ pub(crate) fn all_records(donors: &Donors, table: &str) -> Result<Vec<Record>, R
     Ok(all.into_values().collect())
 }
 
-/// Whether every set of `quorum` nodes of `members` includes a donor.
+/// Returns whether every set of `quorum` nodes of `members` includes a donor.
 pub(crate) fn intersects_quorums(donors: &Donors, members: &BTreeSet<NodeId>, quorum: usize) -> bool {
     members.iter().filter(|node| !donors.contains_key(node)).count() < quorum
 }
 
-/// Whether a donor leads in an epoch whose counter is at least `epoch_counter`.
+/// Returns whether a donor is the leader of an epoch whose counter is at least `epoch_counter`.
 pub(crate) fn includes_leader(donors: &Donors, epoch_counter: u64) -> bool {
     donors.values().filter_map(|donor| donor.leads).any(|epoch| epoch.counter >= epoch_counter)
 }
 
-/// Implemented by the configuration of every backend that has replicas.
+/// The backend-specific part of a refill. Implemented by the configuration of every backend that has
+/// replicas.
 pub(crate) trait Refill: Send + Sync {
-    /// The name of the protocol. Only stores of the same protocol refill each other.
+    /// Returns the name of the protocol. Only stores of the same protocol refill each other.
     fn protocol(&self) -> &'static str;
 
-    /// All tables of the backend, except that of checkpoint bytes.
+    /// Returns the names of the backend's tables, excluding the one with checkpoint bytes.
     fn tables(&self) -> &'static [&'static str];
 
-    /// How many nodes may lie. What peers report counts only if more than this many agree.
+    /// Returns how many Byzantine nodes are tolerated. A report is trusted only if more peers than this agree
+    /// on it.
     fn byzantine_nodes(&self) -> usize {
         0
     }
 
-    /// Builds the store of node `local`. The bytes of `lacking` are not available from any donor.
+    /// Computes the content of the rebuilt store of node `local` from the stores of `donors`. `lacking` lists
+    /// the digests of checkpoints whose bytes no donor can provide.
     ///
     /// # Errors
     /// A donor's rows are malformed.

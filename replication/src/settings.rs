@@ -1,8 +1,8 @@
-//! What a user decides about a store, and what follows from it for a whole cluster: when it cannot go on, and which nodes have
-//! to hold a checkpoint. Pure.
+//! Store settings, and the cluster-wide rules that follow from them: how many nodes must be alive, and which
+//! nodes must hold a checkpoint. This module does no I/O.
 //!
-//! Each backend describes itself in its own folder: its name, its options and their defaults ([`Description`]), and its rules
-//! ([`Rules`]). Callers ask; they never match on a backend.
+//! Each backend defines its name, options and defaults ([`Description`]) and its [`Rules`] in its own folder.
+//! Callers query these instead of matching on the backend.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,83 +10,108 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::NodeId;
-use crate::config::{Compression, Exchange, Payload, Window};
+use crate::config::{Compression, ElectionTimeout, Exchange, Payload};
 
-/// How long a `put` may make no progress before its outcome counts as unknown, in milliseconds.
+/// Default time for which a `put` may make no progress before it fails with an unknown outcome, in
+/// milliseconds.
 pub const PUT_TIMEOUT_MS: u64 = 10_000;
 pub(crate) const NS_PER_MS: u64 = 1_000_000;
 
-/// What a backend is, whatever its settings.
+/// The static properties of a backend: its name, options, defaults and capabilities.
+///
+/// See [`BACKENDS`](crate::BACKENDS) for the list, and [`Rules`] for properties that depend on the settings.
 #[derive(Debug)]
 pub struct Description {
-    /// Its name, on command lines and in results.
+    /// The name used on command lines and in results.
     pub name: &'static str,
-    /// What it does, in a sentence.
+    /// A short summary for help texts.
     pub about: &'static str,
-    /// The options that only it has.
+    /// The backend-specific options.
     pub options: &'static [Setting],
-    /// How small values travel, unless asked for otherwise. Checkpoints go by digest.
+    /// The default payload mode for small values. Checkpoints default to [`Payload::Digest`].
     pub payload: Payload,
-    /// Interval of signs of life, unless asked for otherwise.
+    /// The default heartbeat interval, in nanoseconds.
     pub heartbeat_ns: u64,
-    /// Memory of a node without checkpoints and peers, as measured on x86-64.
-    pub idle_memory_bytes: u64,
-    /// Round trips until a checkpoint is acknowledged, beside the time that its bytes need. Measured with
-    /// `harness experiment run network`.
-    pub put_round_trips: f64,
-    /// Whether another node takes over when the aggregator is gone.
+    /// Whether a new aggregator is elected when the current one fails.
     pub elects: bool,
-    pub medium: Medium,
-    /// Whether all nodes agree on one log: reads can be linearizable, and a node can lack its end.
+    /// Where the backend can keep its state.
+    pub medium: StorageMedium,
+    /// Whether all nodes agree on one log. If so, reads can be linearizable, and a node's log can lag behind.
     pub has_log: bool,
-    /// Whether it chooses nodes by what they have to offer.
+    /// Whether the backend selects nodes by their [resources](crate::suitability::Resources).
     pub ranks_nodes: bool,
-    /// Whether it replaces voters that are away.
+    /// Whether the backend automatically replaces unreachable voters.
     pub replaces_voters: bool,
-    /// Whether it implements [`CheckpointStore::remove`](crate::CheckpointStore::remove), and a store may be opened again with
-    /// other nodes.
+    /// Whether the backend implements [`CheckpointStore::remove`](crate::CheckpointStore::remove), and a
+    /// store can be reopened with a different set of nodes.
     pub removes_members: bool,
-    /// Whether it stores signatures, so that the nodes' signing keys can never change.
+    /// Whether the backend stores signatures, in which case the nodes' signing keys must never change.
     pub stores_signatures: bool,
 }
 
 /// Where a backend keeps its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Medium {
+pub enum StorageMedium {
     /// In memory only.
     Memory,
-    /// On disk only: it is nothing without.
+    /// On disk only; the backend requires storage.
     Disk,
-    /// Wherever it is told to.
+    /// In memory or on disk, as configured.
     Either,
 }
 
-/// An option that only some backends have.
+/// The former and the current name of each renamed option. Former names are still accepted on command lines
+/// and in experiment files, cluster files and results.
+pub const RENAMED_OPTIONS: [(&str, &str); 4] = [
+    ("window", "election-timeout"),
+    ("adaptive-window", "adaptive-timeout"),
+    ("holders", "replicas"),
+    ("phi", "suspicion"),
+];
+
+/// Returns the current name of `option`, which may be a [former name](RENAMED_OPTIONS).
+#[must_use]
+pub fn current_name(option: &str) -> &str {
+    RENAMED_OPTIONS.iter().find(|(former, _)| *former == option).map_or(option, |(_, current)| current)
+}
+
+/// Translates a former value of a [`Kind::Word`] option to its current name. The only renamed value is the
+/// failure detector `phi`, now `swim`.
+#[must_use]
+pub fn current_word(word: &str) -> &str {
+    if word == "phi" { "swim" } else { word }
+}
+
+/// The definition of a backend-specific command-line option.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
-    /// Its long name.
+    /// The long name, without the leading dashes.
     pub name: &'static str,
-    /// What its value stands for.
+    /// The placeholder for the value in help texts, for example `DURATION`.
     pub value: &'static str,
+    /// The help text, including the default.
     pub about: &'static str,
+    /// The type of the value.
     pub kind: Kind,
-    /// Why another backend has no use for it.
+    /// Why the option does not apply to other backends. Shown when it is used with one of them.
     pub elsewhere: &'static str,
 }
 
-/// The kind of a setting's value. Every value is a whole number.
+/// How the value of a [`Setting`] is parsed and displayed. Every value is stored as a `u64`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A whole number.
+    /// A non-negative integer.
     Count,
-    /// A duration in nanoseconds; a bare number means seconds.
+    /// A duration, stored in nanoseconds. A number without a unit is parsed as seconds.
     Duration,
+    /// A decimal number, stored in thousandths.
     Thousandths,
-    /// One of these words, by its place.
+    /// One of these words, stored as its index.
     Word(&'static [&'static str]),
 }
 
 impl Kind {
+    /// Formats a stored value as it would be written on the command line.
     #[must_use]
     pub fn show(self, value: u64) -> String {
         match self {
@@ -98,129 +123,158 @@ impl Kind {
     }
 }
 
-/// Options of a backend that were given, by name.
+/// The backend-specific options that the user specified, by name. Values are encoded according to their
+/// [`Kind`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Given(pub BTreeMap<&'static str, u64>);
+pub struct GivenOptions(pub BTreeMap<&'static str, u64>);
 
-impl Given {
-    /// The value of `name` as a number of things, or the `default`, of which there are at most `most`.
+impl GivenOptions {
+    /// Returns the value of option `name`. If it was not specified, returns `default`, capped at `most`.
     pub(crate) fn count(&self, name: &str, default: u64, most: u64) -> u32 {
         u32::try_from(self.0.get(name).copied().unwrap_or(default.min(most))).unwrap_or(u32::MAX)
     }
 }
 
-/// What defaults follow from.
+/// Properties of the cluster and its network from which default settings are derived.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Conditions {
+    /// Number of nodes in the cluster.
     pub nodes: u64,
-    /// How many nodes the store should survive the loss of, at once.
+    /// Number of simultaneous node failures that the store should survive.
     pub losses: u64,
-    /// How long a node waits for an answer when links are busy; 0 if nothing is known of them.
+    /// Expected response time on busy links, in nanoseconds, or 0 if it is unknown.
     pub answer_ns: u64,
 }
 
-/// What a user decides about every backend.
+/// The settings that all backends share: timers, and how checkpoint bytes are transferred.
+///
+/// [`Shared::of`] computes the defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shared {
+    /// Whether checkpoint bytes are replicated in the log or separately.
     pub payload: Payload,
-    /// How bytes reach several nodes, where they do not travel in the log.
+    /// How bytes that are not part of the log are distributed to several nodes.
     #[serde(default)]
     pub exchange: Exchange,
-    /// Whether large checkpoints travel as compressed deltas.
+    /// When large checkpoints are sent as compressed deltas.
     #[serde(default)]
     pub compression: Compression,
-    /// Earliest suspicion after the last contact with the aggregator, as asked for.
-    pub window_lo_ns: u64,
-    /// Latest suspicion after the last contact, as asked for.
-    pub window_hi_ns: u64,
-    /// Interval of signs of life: the aggregator's heartbeats; with gossip, every node's gossip.
+    /// Configured lower bound of the election timeout, in nanoseconds. For the effective value, see
+    /// [`Rules::detection_ns`].
+    #[serde(alias = "window_lo_ns")]
+    pub election_timeout_lo_ns: u64,
+    /// Configured upper bound of the election timeout, in nanoseconds.
+    #[serde(alias = "window_hi_ns")]
+    pub election_timeout_hi_ns: u64,
+    /// Interval between the aggregator's heartbeats, or between each node's gossip rounds, in nanoseconds.
     pub heartbeat_ns: u64,
-    /// Whether the end of a lifeline to the aggregator tells that it crashed, before the window is over.
+    /// Whether nodes keep a [liveness connection](crate::liveness) to the aggregator, to detect a crash
+    /// before the election timeout expires.
     #[serde(default)]
     pub fast_failover: bool,
-    /// Whether the window grows with measured round trips; see [`Site::adaptive`](crate::Site::adaptive).
+    /// Whether the election timeout grows with measured round trips; see
+    /// [`Site::adaptive`](crate::Site::adaptive).
     #[serde(default)]
     pub adaptive: bool,
 }
 
-/// Nodes up to which the timers of [`Shared::of`] are the same.
+/// Cluster size above which [`Shared::of`] scales up the timers.
 const USUAL_NODES: u64 = 100;
 
 impl Shared {
-    /// Those of a backend, unless asked for otherwise.
+    /// Returns the default settings of `backend` under `conditions`. On fast links, the election timeout is
+    /// 1-2 s.
     ///
-    /// What a node sends to show that it lives grows with the number of nodes. Above a hundred all timers grow with the square root
-    /// of that number, so that neither the bytes nor the time without an aggregator takes all of the growth.
+    /// Heartbeat traffic grows with the number of nodes. Above 100 nodes, all timers therefore grow with the
+    /// square root of the cluster size, which splits the cost between traffic and failover time.
     ///
-    /// On slow links a heartbeat interval is one and a half times an answer, and the window begins after
-    /// five of these.
+    /// On slow links, the heartbeat interval is 1.5 times the expected response time, and the election
+    /// timeout is at least five such intervals.
     #[must_use]
     pub fn of(backend: &Description, conditions: &Conditions) -> Self {
         let stretch = (conditions.nodes.max(USUAL_NODES) as f64 / USUAL_NODES as f64).sqrt();
         let stretched = |usual_ms: u64| (usual_ms as f64 * stretch).round() as u64 * NS_PER_MS;
         let answered_ns = (conditions.answer_ns / NS_PER_MS * 3 / 2) * NS_PER_MS;
-        let window_lo_ns = stretched(1000).max(5 * answered_ns);
+        let election_timeout_lo_ns = stretched(1000).max(5 * answered_ns);
         Self {
             payload: backend.payload,
             exchange: Exchange::default(),
             compression: Compression::default(),
-            window_lo_ns,
-            window_hi_ns: 2 * window_lo_ns,
+            election_timeout_lo_ns,
+            election_timeout_hi_ns: 2 * election_timeout_lo_ns,
             heartbeat_ns: stretched(backend.heartbeat_ns / NS_PER_MS).max(answered_ns),
             fast_failover: false,
             adaptive: true,
         }
     }
 
-    /// Checks that the window and the heartbeat fit each other.
-    pub(crate) fn check_timers(&self, rules: &dyn Rules) -> Result<(), Refusal> {
-        let Self { window_lo_ns: low, window_hi_ns: high, heartbeat_ns: heartbeat, .. } = *self;
-        let window = format!("{}-{}", exact_ms(low), exact_ms(high));
+    /// Checks that the election timeout and the heartbeat interval are compatible.
+    pub(crate) fn check_timers(&self, rules: &dyn Rules) -> Result<(), InvalidSetting> {
+        let Self {
+            election_timeout_lo_ns: low, election_timeout_hi_ns: high, heartbeat_ns: heartbeat, ..
+        } = *self;
+        let election_timeout = format!("{}-{}", exact_ms(low), exact_ms(high));
         if low == 0 || low >= high {
             let wrong = "the low end must be greater than 0 and below the high end";
-            return Err(Refusal::new("window", window, wrong, "use for example 1000-2000ms"));
+            return Err(InvalidSetting::new(
+                "election-timeout",
+                election_timeout,
+                wrong,
+                "use for example 1000-2000ms",
+            ));
         }
         if heartbeat < NS_PER_MS {
-            return Err(Refusal::new("heartbeat", exact_ms(heartbeat), "below 1ms", "use for example 100ms"));
+            return Err(InvalidSetting::new(
+                "heartbeat",
+                exact_ms(heartbeat),
+                "below 1ms",
+                "use for example 100ms",
+            ));
         }
-        // A backend that suspects after a number of heartbeats checks that number itself.
-        if rules.suspects_within_window() && heartbeat >= low / 2 {
+        // A backend that suspects a node after a number of missed heartbeats validates that number itself.
+        if rules.uses_election_timeout() && heartbeat >= low / 2 {
             let wrong = format!(
-                "not below half of the low end of --window {window}: one late heartbeat would start an election"
+                "not below half of the low end of --election-timeout {election_timeout}: one late heartbeat would start an election"
             );
-            let remedy = format!("use less than {} or a later --window", exact_ms(low / 2));
-            return Err(Refusal::new("heartbeat", exact_ms(heartbeat), wrong, remedy));
+            let remedy = format!("use less than {} or a longer --election-timeout", exact_ms(low / 2));
+            return Err(InvalidSetting::new("heartbeat", exact_ms(heartbeat), wrong, remedy));
         }
         Ok(())
     }
 
-    pub(crate) fn window(&self) -> Window {
-        Window { from_ms: self.window_lo_ns / NS_PER_MS, to_ms: self.window_hi_ns / NS_PER_MS }
+    pub(crate) fn election_timeout(&self) -> ElectionTimeout {
+        ElectionTimeout {
+            from_ms: self.election_timeout_lo_ns / NS_PER_MS,
+            to_ms: self.election_timeout_hi_ns / NS_PER_MS,
+        }
     }
 
     pub(crate) fn heartbeat_ms(&self) -> u64 {
         self.heartbeat_ns / NS_PER_MS
     }
 
-    /// The election timeout and the heartbeat, in words.
+    /// Formats the election timeout and the heartbeat interval for display.
     pub(crate) fn timers(&self) -> String {
-        let (low, high) = (exact_ms(self.window_lo_ns), exact_ms(self.window_hi_ns));
-        format!("election window {low}-{high}, heartbeat {}", exact_ms(self.heartbeat_ns))
+        let (low, high) = (exact_ms(self.election_timeout_lo_ns), exact_ms(self.election_timeout_hi_ns));
+        format!("election timeout {low}-{high}, heartbeat {}", exact_ms(self.heartbeat_ns))
     }
 }
 
-/// A setting that cannot be.
+/// An invalid setting. Displayed as `--option value: problem; remedy`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("--{option} {value}: {wrong}; {remedy}")]
-pub struct Refusal {
-    /// The option's long name.
+pub struct InvalidSetting {
+    /// The option's long name, without the leading dashes.
     pub option: &'static str,
+    /// The rejected value.
     pub value: String,
+    /// Why the value is invalid.
     pub wrong: String,
+    /// How to fix it.
     pub remedy: String,
 }
 
-impl Refusal {
+impl InvalidSetting {
     pub(crate) fn new(
         option: &'static str,
         value: impl ToString,
@@ -230,7 +284,7 @@ impl Refusal {
         Self { option, value: value.to_string(), wrong: wrong.to_string(), remedy: remedy.to_string() }
     }
 
-    /// Checks that a number of nodes is possible: from 1 to `most`. `none` says what 0 would mean.
+    /// Checks that `count` is between 1 and `most`. `none` is the error text for a count of 0.
     pub(crate) fn unless_possible(
         option: &'static str,
         count: u32,
@@ -244,161 +298,148 @@ impl Refusal {
         Err(Self::new(option, count, wrong, format_args!("use 1 to {most}")))
     }
 
-    /// Checks that the bytes of checkpoints travel by their digest. `why` says why the backend wants that.
+    /// Checks that `payload` is [`Payload::Digest`]. `why` explains why the backend requires that.
     pub(crate) fn unless_by_digest(payload: Payload, backend: &Description, why: &str) -> Result<(), Self> {
         if payload == Payload::Digest {
             return Ok(());
         }
         let wrong = format!("{} does not carry checkpoints in its own messages: {why}", backend.name);
-        Err(Self::new("payload", payload, wrong, "use --payload digest, where bytes go by digest"))
+        Err(Self::new("payload", payload, wrong, "use --payload digest"))
     }
 }
 
-/// What a store sends while nothing fails, in messages of the whole cluster. Requests and responses each count.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Messages {
-    /// A second, while nothing is written.
-    pub idle_per_s: f64,
-    /// Mean bytes of these.
-    pub idle_bytes: f64,
-    /// Pairs of nodes that these keep in touch. The others exchange pings.
-    pub idle_pairs: f64,
-    /// For each checkpoint, whose bytes come with what the workers are sent anyway.
-    pub per_checkpoint: f64,
-    /// Mean bytes of these.
-    pub checkpoint_bytes: f64,
-}
-
-impl Messages {
-    /// Of an aggregator that sends heartbeats to `followers`, with messages of so many bytes.
-    pub(crate) fn of_heartbeats(shared: &Shared, followers: f64, bytes: f64) -> Self {
-        let idle_per_s = 2.0 * followers * 1e9 / shared.heartbeat_ns as f64;
-        Self { idle_per_s, idle_bytes: bytes, idle_pairs: followers, ..Self::default() }
-    }
-}
-
-/// Median time from an aggregator's death until the first of `nodes` suspects it, if each draws a moment of the window and the last
-/// heartbeat was sent half an interval before.
-pub(crate) fn first_suspicion_ns(shared: &Shared, nodes: f64) -> u64 {
-    let (low, high) = (shared.window_lo_ns as f64, shared.window_hi_ns as f64);
-    let median_of_first = 1.0 - 0.5_f64.powf(1.0 / nodes);
-    (low + (high - low) * median_of_first - shared.heartbeat_ns as f64 / 2.0).max(0.0) as u64
-}
-
+/// The properties of a backend that depend on its settings: validation, quorums, failure detection and
+/// traffic estimates.
+///
+/// Obtain them with [`Settings::rules`](crate::Settings::rules).
 pub trait Rules: fmt::Debug {
+    /// Returns the effective values of the backend-specific options, encoded according to their [`Kind`].
     fn options(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 
-    /// Checks the settings for a cluster of so many nodes.
+    /// Validates the settings for a cluster of the given size.
     ///
     /// # Errors
-    /// The first that cannot be.
-    fn check(&self, _shared: &Shared, _nodes: u64) -> Result<(), Refusal> {
+    /// Returns the first invalid setting.
+    fn check(&self, _shared: &Shared, _nodes: u64) -> Result<(), InvalidSetting> {
         Ok(())
     }
 
-    /// Earliest and latest suspicion after the last contact with the aggregator, as it is really set; 0 where nobody takes over.
+    /// Returns the effective shortest and longest time from the last contact with the aggregator until it is
+    /// suspected, in nanoseconds. Both are 0 for backends without failover.
     fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
-        (shared.window_lo_ns, shared.window_hi_ns)
+        (shared.election_timeout_lo_ns, shared.election_timeout_hi_ns)
     }
 
-    /// Whether a node is suspected at a moment of the detection window, rather than after a number of heartbeats.
-    fn suspects_within_window(&self) -> bool {
+    /// Returns whether failures are detected by the election timeout, rather than by a number of missed
+    /// heartbeats.
+    fn uses_election_timeout(&self) -> bool {
         true
     }
 
-    /// The settings that are in force, in words.
+    /// Formats the effective settings for display.
     fn describe(&self, shared: &Shared) -> String;
 
-    /// Whom it needs alive to acknowledge anything.
+    /// Returns the nodes that must be alive for a write to be acknowledged.
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a>;
 
-    /// Which living nodes hold a checkpoint that was acknowledged.
-    fn holders(&self, membership: &Membership) -> Holders;
+    /// Returns the live nodes that are expected to hold an acknowledged checkpoint.
+    fn replicas(&self, membership: &Membership) -> Replicas;
 
-    /// Those of `members` that vote, as long as nobody was replaced.
+    /// Returns the `members` that vote, assuming that no voter has been replaced.
     fn electorate<'a>(&self, members: &'a [NodeId]) -> &'a [NodeId] {
         members
     }
 
-    /// Whether every node stores checkpoints.
+    /// Returns whether every node stores checkpoints.
     fn stores_everywhere(&self) -> bool {
         false
     }
 
-    /// Fewest nodes that a cluster may shrink to from `founders`: those that a promise takes.
-    fn least_members(&self, _founders: u64) -> u64 {
+    /// Returns the smallest size to which a cluster with the given number of initial members can shrink and
+    /// still keep its guarantees.
+    fn least_members(&self, _initial_members: u64) -> u64 {
         1
     }
 
-    /// What it sends in a cluster of so many nodes while nothing fails.
-    fn messages(&self, _shared: &Shared, _nodes: u64) -> Messages {
-        Messages::default()
+    /// Returns whether acknowledged checkpoints survive every network partition of a cluster of `nodes` nodes.
+    fn is_partition_safe(&self, _nodes: u64) -> bool {
+        true
     }
 
-    /// Median time from the aggregator's death until another node leads, if messages take no time; none if nobody takes over.
-    fn succession_ns(&self, _shared: &Shared, _nodes: u64) -> Option<u64> {
-        None
+    /// Returns whether the backend still has to replace a dead node before it regains its full fault
+    /// tolerance.
+    fn is_repairing(&self, _membership: &Membership) -> bool {
+        false
     }
 
-    /// How many nodes may be lost at once, so that the others go on with all that was acknowledged.
+    /// Returns how many nodes can fail at once while the rest continue without losing acknowledged
+    /// checkpoints.
     fn tolerated_losses(&self, nodes: u64) -> u64 {
         let members: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-        let membership =
-            Membership { alive: members.clone(), members, voters: Vec::new(), founders: nodes as usize };
+        let membership = Membership {
+            alive: members.clone(),
+            members,
+            voters: Vec::new(),
+            initial_members: nodes as usize,
+        };
         let Quorum { of, needed, .. } = self.quorum(&membership);
         (self.electorate(of).len().saturating_sub(needed)) as u64
     }
 
-    /// What is allowed but unwise, a line each.
+    /// Returns one line for each setting that is valid but not advisable.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }
 }
 
-/// Who there is, as far as somebody outside of the cluster was told; each in ascending order.
+/// A cluster's membership as seen by an outside observer, such as the controller. Each list is in ascending
+/// order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Membership {
     /// Nodes that belong to the cluster, dead ones included.
     pub members: Vec<NodeId>,
-    /// Nodes that are not gone for good.
+    /// Nodes that have not failed permanently.
     pub alive: Vec<NodeId>,
-    /// Who votes, as was told last; none: nobody told yet.
+    /// The voters that were last reported. Empty until the first report.
     pub voters: Vec<NodeId>,
-    /// How many nodes the cluster began with.
-    pub founders: usize,
+    /// Number of initial members.
+    pub initial_members: usize,
 }
 
 impl Membership {
-    fn lives(&self, node: NodeId) -> bool {
+    pub(crate) fn lives(&self, node: NodeId) -> bool {
         self.alive.binary_search(&node).is_ok()
     }
 
-    /// The lowest member, alone.
+    /// Returns a slice with only the member that has the lowest id.
     pub(crate) fn lowest(&self) -> &[NodeId] {
         self.members.get(..1).unwrap_or_default()
     }
 
-    /// Those of `nodes` that are alive.
-    pub(crate) fn living(&self, nodes: &[NodeId]) -> Holders {
-        Holders::Nodes(nodes.iter().copied().filter(|node| self.lives(*node)).collect())
+    /// Returns the live subset of `nodes`.
+    pub(crate) fn living(&self, nodes: &[NodeId]) -> Replicas {
+        Replicas::Nodes(nodes.iter().copied().filter(|node| self.lives(*node)).collect())
     }
 }
 
-/// Who has to be alive for a write to be acknowledged.
+/// The condition for acknowledging a write: at least `needed` of the nodes in `of` are alive.
 #[derive(Debug, Clone, Copy)]
 pub struct Quorum<'a> {
-    /// Those among whom it is counted.
+    /// The nodes that count towards the quorum.
     pub of: &'a [NodeId],
-    /// What they are: nodes or voters.
+    /// The word for these nodes in messages: "nodes" or "voters".
     pub what: &'static str,
+    /// How many of them must be alive.
     pub needed: usize,
-    pub why: Why,
+    /// The rule that determines `needed`.
+    pub why: QuorumRule,
 }
 
 impl Quorum<'_> {
-    /// Whether too few of them are alive.
+    /// Returns `None` if enough of the quorum's nodes are alive. Otherwise returns how many are alive and how
+    /// many are needed.
     pub(crate) fn shortfall(self, membership: &Membership) -> Option<Shortfall> {
         let Self { of, what, needed, why } = self;
         let alive = of.iter().filter(|node| membership.lives(**node)).count();
@@ -406,37 +447,42 @@ impl Quorum<'_> {
     }
 }
 
-/// Which living nodes hold an acknowledged checkpoint.
+/// The live nodes that are expected to hold a replica of an acknowledged checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Holders {
+pub enum Replicas {
     /// These nodes, in ascending order.
     Nodes(Vec<NodeId>),
-    /// Any so many.
+    /// Any set of this many live nodes.
     AnyOf(usize),
 }
 
-/// Too few nodes are alive to go on.
+/// Describes a cluster in which too few nodes are alive to make progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shortfall {
+    /// Number of live nodes among the nodes that count towards the quorum.
     pub alive: usize,
-    /// How many there were.
+    /// Total number of nodes that count towards the quorum, alive or not.
     pub of: usize,
-    /// What they are: nodes, voters or workers.
+    /// The word for these nodes in messages: "nodes", "voters" or "workers".
     pub what: &'static str,
+    /// How many must be alive.
     pub needed: usize,
-    pub why: Why,
+    /// The rule that determines `needed`.
+    pub why: QuorumRule,
 }
 
-/// Why so many nodes have to live.
+/// The rule that determines how many nodes must be alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Why {
-    /// Nobody takes over from the aggregator.
+pub enum QuorumRule {
+    /// The aggregator must be alive, because there is no failover.
     Aggregator,
+    /// A write needs a majority.
     Majority,
+    /// Byzantine agreement needs more than two thirds of the nodes.
     TwoThirds,
-    /// Each checkpoint has so many holders.
-    Holders,
-    /// A round takes so many workers.
+    /// Each checkpoint needs a fixed number of replicas.
+    Replicas,
+    /// Each round needs a minimum number of workers.
     Workers,
 }
 
@@ -444,18 +490,18 @@ impl fmt::Display for Shortfall {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { alive, of, what, needed, why } = self;
         match why {
-            Why::Aggregator => f.write_str("the aggregator is gone, and nobody takes over"),
-            Why::Majority => {
+            QuorumRule::Aggregator => f.write_str("the aggregator is down, and this backend has no failover"),
+            QuorumRule::Majority => {
                 write!(f, "no majority is left: {alive} of {of} {what} alive, {needed} needed")
             }
-            Why::TwoThirds => {
+            QuorumRule::TwoThirds => {
                 write!(f, "fewer than two thirds are left: {alive} of {of} {what} alive, {needed} needed")
             }
-            Why::Holders => write!(
+            QuorumRule::Replicas => write!(
                 f,
                 "too few {what} are left to hold a checkpoint: {alive} of {of} {what} alive, {needed} needed"
             ),
-            Why::Workers => write!(
+            QuorumRule::Workers => write!(
                 f,
                 "too few {what} are left to train a round: {alive} of {of} {what} alive, {needed} needed \
                  (--min-fit-clients)"
@@ -464,12 +510,13 @@ impl fmt::Display for Shortfall {
     }
 }
 
+/// Returns the size of the smallest majority of `count` nodes.
 #[must_use]
 pub fn majority_of(count: usize) -> usize {
     count / 2 + 1
 }
 
-/// Milliseconds with as many digits as they need: `100ms`, `1.5ms`.
+/// Formats `ns` as milliseconds without rounding: `100ms`, `1.5ms`.
 #[must_use]
 pub fn exact_ms(ns: u64) -> String {
     if ns.is_multiple_of(NS_PER_MS) {

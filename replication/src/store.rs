@@ -1,6 +1,6 @@
-//! The contract that every backend keeps: [`CheckpointStore`], and what callers may rely on.
+//! The [`CheckpointStore`] trait that every backend implements, and the guarantees that callers can rely on.
 //!
-//! This module does not know how checkpoints are replicated, what the parameters mean, or what a round does.
+//! The contract is independent of how checkpoints are replicated and of what their bytes mean.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use tokio::sync::watch;
 use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{
-    Blob, Checkpoint, CheckpointId, Digest, Epoch, Held, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES,
+    Blob, Checkpoint, CheckpointId, Digest, Epoch, HeldCheckpoint, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES,
     MAX_PARAMETER_BYTES, NodeId, Record, Slot,
 };
 use crate::error::StoreError;
 use crate::suspicion::Suspicion;
 
 impl Record {
-    /// Checks the limits that every store shares, and `limit` on the size in bytes.
+    /// Checks that the checkpoint is at most `limit` bytes long, and its metadata at most
+    /// `MAX_METADATA_BYTES`.
     pub(crate) fn within(&self, limit: u64) -> Result<(), StoreError> {
         let metadata: usize = self.metadata.iter().map(|(key, value)| key.len() + value.len()).sum();
         for (bytes, limit) in [(self.bytes, limit), (metadata as u64, MAX_METADATA_BYTES)] {
@@ -33,7 +34,7 @@ impl Record {
 }
 
 impl Checkpoint<PinnedBlob> {
-    /// Checks the limits that every store shares.
+    /// Checks the size of the checkpoint and of its metadata against the limits that apply to every backend.
     pub(crate) fn within_limits(&self) -> Result<(), StoreError> {
         self.record().within(MAX_CHECKPOINT_BYTES)
     }
@@ -43,20 +44,21 @@ impl Checkpoint<PinnedBlob> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Confirmation {
-    /// It asks a majority (Raft's read index).
+    /// Contact a majority (Raft's read index).
     Index,
-    /// A majority answered within the lease (Raft's leader lease). Requires clocks that run at the same rate.
+    /// Rely on a recent response from a majority (Raft's leader lease). Requires clocks that run at the same
+    /// rate.
     Lease,
 }
 
-/// Who sends the bytes of a checkpoint to its holders.
+/// Who sends the bytes of a checkpoint to its replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
     /// The store sends them.
     Store,
-    /// The caller sends them to the other nodes itself, which pass them to their stores with
-    /// [`CheckpointStore::provide`]. The store sends them only where they do not arrive in time. A store that
-    /// replicates bytes inline ignores this.
+    /// The application sends the bytes to the other nodes itself, and each of these nodes passes them to its
+    /// own store with [`CheckpointStore::provide`]. The store sends the bytes only to nodes that do not
+    /// receive them in time. A store that puts the bytes into its log entries ignores this choice.
     Caller,
 }
 
@@ -64,32 +66,35 @@ pub enum Carrier {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Guarantee {
+    /// In the aggregator's memory only.
     LocalMemory,
     /// On this node's disk, flushed.
     LocalDisk,
     /// On a majority of `of` nodes.
-    Majority {
-        of: u32,
-    },
-    /// On `holders` nodes, without consensus.
-    Holders {
-        holders: u32,
+    Majority { of: u32 },
+    /// On `replicas` nodes, without consensus.
+    #[serde(rename = "holders")]
+    Replicas {
+        #[serde(rename = "holders")]
+        replicas: u32,
     },
 }
 
-/// The answer to a successful [`put`](CheckpointStore::put).
+/// The acknowledgement returned by a successful [`put`](CheckpointStore::put).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
+    /// The acknowledged checkpoint.
     pub id: CheckpointId,
-    /// Digest of its parameters.
+    /// Digest of the checkpoint's bytes.
     pub digest: Digest,
-    /// What was true when `put` returned.
+    /// Where the checkpoint was stored when `put` returned.
     pub guarantee: Guarantee,
     /// Nodes known to hold the bytes when `put` returned, in ascending order. There may be more.
-    pub holders: Vec<NodeId>,
+    #[serde(rename = "holders")]
+    pub replicas: Vec<NodeId>,
 }
 
-/// What a store guarantees. Callers decide by these values, never by the name of the backend.
+/// The guarantees of a store. Callers should branch on these values, never on the name of the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guarantees {
     /// The weakest guarantee that a receipt may carry.
@@ -111,64 +116,67 @@ pub struct Guarantees {
     pub in_order: bool,
 }
 
-/// Stores checkpoints and elects the aggregator.
+/// A node's handle to the replicated store, which stores checkpoints and elects the aggregator.
 ///
 /// # Contract
 /// - **Fencing.** Every checkpoint carries the epoch in which it was taken. After a change of aggregator, the
 ///   store refuses writes of the old epoch.
-/// - **Order.** Within a slot, acknowledged `(round, phase)` pairs only grow. In slots other than
-///   [a job's state](Slot::is_state) a later epoch may write the newest pair again, because it repeats an unfinished phase.
-///   In every slot it may do so with the same digest, to get a receipt for a checkpoint that it inherited.
-///   Writes are idempotent: repeating an acknowledged one (same id, same digest) succeeds and changes
-///   nothing, so a write whose outcome is unknown can be repeated within its epoch.
+/// - **Order.** Within a slot, acknowledged `(round, phase)` pairs only increase, with two exceptions. In
+///   slots other than [a job's state](Slot::is_state), a later epoch may rewrite the newest pair, to repeat
+///   an unfinished phase. In any slot, a later epoch may rewrite it with the same digest, to get a receipt
+///   for a checkpoint that it inherited.
+/// - **Idempotence.** Repeating an acknowledged write (same id, same digest) succeeds and changes nothing, so
+///   a write whose outcome is unknown can be retried within its epoch.
 /// - **Monotonic reads.** On one node, `newest` never returns an older checkpoint of a slot than it returned
 ///   before.
-/// - **Integrity.** A store returns bytes only after they matched their BLAKE3 digest on this node.
-/// - **Atomicity.** A checkpoint, be it a file or a folder, is visible completely or not at all.
+/// - **Integrity.** A store returns bytes only after verifying their BLAKE3 digest on this node.
+/// - **Atomicity.** A checkpoint, whether a file or a folder, is visible completely or not at all.
 /// - **Cancellation.** Dropping the future of a `put` leaves its outcome unknown.
 ///
-/// # Two ways to the bytes
-/// [`put`](Self::put), [`newest`](Self::newest) and [`get`](Self::get) take and return one buffer in memory. For a
-/// checkpoint of any size, stream it into [`blobs`](Self::blobs) and [`commit`](Self::commit) it, and
-/// [`open`](Self::open) it to stream it out.
+/// # Buffered and streaming access
+/// [`put`](Self::put), [`newest`](Self::newest) and [`get`](Self::get) take and return a single buffer in
+/// memory. To write a larger checkpoint, stream it into [`blobs`](Self::blobs) and then
+/// [`commit`](Self::commit) it. To read one as a stream, use [`open`](Self::open).
 #[async_trait]
 pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
-    /// This node's chunk store.
+    /// Returns this node's chunk store.
     fn blobs(&self) -> &Blobs;
 
-    /// Writes `checkpoint`, whose blob must be from this store's [`blobs`](Self::blobs). Returns once the guarantee of
-    /// [`guarantees`](Self::guarantees) holds. `carrier` says who sends the bytes to their holders.
+    /// Writes `checkpoint`, whose blob must come from this store's [`blobs`](Self::blobs). Returns once it is
+    /// stored as [`guarantees`](Self::guarantees) promises. `carrier` selects who sends the bytes to the
+    /// replicas.
     ///
     /// # Errors
-    /// [`StoreError::outcome`] says whether the write may have happened.
+    /// Use [`StoreError::outcome`] to find out whether the write may have taken effect.
     async fn commit(
         &self,
         checkpoint: Checkpoint<PinnedBlob>,
         carrier: Carrier,
     ) -> Result<Receipt, StoreError>;
 
-    /// Finds an acknowledged checkpoint and pins its bytes, after it has fetched the chunks that this node lacks. Returns
+    /// Finds an acknowledged checkpoint, fetches the chunks that this node lacks, and pins its bytes. Returns
     /// `None` if this node does not know such a checkpoint or has discarded it.
     ///
-    /// On the current aggregator, [`Query::Newest`] includes every checkpoint that was acknowledged in earlier epochs.
+    /// On the current aggregator, [`Query::Newest`] includes every checkpoint that was acknowledged in
+    /// earlier epochs.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if no reachable node serves the bytes.
     async fn open(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError>;
 
-    /// The retained checkpoints that this node knows without asking, by slot, oldest first.
+    /// Returns the retained checkpoints that this node knows locally, grouped by slot, oldest first.
     fn known(&self) -> Vec<Record>;
 
-    /// All retained checkpoints, by slot, oldest first. No bytes are fetched. As with [`open`](Self::open), only the
-    /// aggregator's answer is certain to be current.
+    /// Lists all retained checkpoints, grouped by slot, oldest first, without fetching their bytes. As with
+    /// [`open`](Self::open), only the aggregator's result is guaranteed to be current.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] if this node has to ask another one, and that does not answer.
+    /// [`StoreError::Unavailable`] if this node has to ask another node, and that node does not respond.
     async fn list(&self) -> Result<Vec<Record>, StoreError> {
         Ok(self.known())
     }
 
-    /// The retained checkpoints of `slot`, newest first.
+    /// Lists the retained checkpoints of `slot`, newest first.
     ///
     /// # Errors
     /// As [`list`](Self::list).
@@ -176,7 +184,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         Ok(self.list().await?.into_iter().rev().filter(|record| record.id.slot == slot).collect())
     }
 
-    /// Like [`commit`](Self::commit), for a checkpoint in memory of at most [`MAX_PARAMETER_BYTES`].
+    /// Writes an in-memory checkpoint of at most [`MAX_PARAMETER_BYTES`]. Otherwise like
+    /// [`commit`](Self::commit).
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -187,7 +196,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         self.commit(Checkpoint::of_record(record, blob), carrier).await
     }
 
-    /// Writes `checkpoint`, whose bytes the store sends.
+    /// Writes an in-memory checkpoint of at most [`MAX_PARAMETER_BYTES`], and returns once it is
+    /// acknowledged. The store sends the bytes to the replicas.
     ///
     /// # Errors
     /// As [`put_carried`](Self::put_carried).
@@ -195,15 +205,15 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         self.put_carried(checkpoint, Carrier::Store).await
     }
 
-    /// Passes bytes to the store that this node received by other means, so that they need not be sent again
-    /// for a write in progress. A store that cannot use them ignores them.
+    /// Gives the store a blob that this node received by other means, so that a write in progress need not
+    /// transfer it again. A store that cannot use the blob ignores it.
     fn provide(&self, blob: Blob) {
         if self.guarantees().takes_provided {
             self.blobs().provide(blob);
         }
     }
 
-    /// Like [`open`](Self::open), and reads the bytes into memory.
+    /// Finds a checkpoint as [`open`](Self::open) does, and reads its bytes into memory.
     ///
     /// # Errors
     /// As [`open`](Self::open); [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`].
@@ -214,7 +224,7 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         }
     }
 
-    /// The newest acknowledged checkpoint of `slot` that this node knows.
+    /// Reads the newest acknowledged checkpoint of `slot` that this node knows.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -222,7 +232,7 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         self.load(Query::Newest(slot)).await
     }
 
-    /// The newest acknowledged checkpoint of [`Slot::Global`], from which the job continues.
+    /// Reads the newest acknowledged checkpoint of [`Slot::Global`], from which the job resumes.
     ///
     /// # Errors
     /// As [`newest`](Self::newest).
@@ -230,7 +240,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         self.newest(Slot::Global).await
     }
 
-    /// An acknowledged checkpoint by id; `None` if this node does not know it or has discarded it.
+    /// Reads an acknowledged checkpoint by id. Returns `None` if this node does not know it or has discarded
+    /// it.
     ///
     /// # Errors
     /// As [`load`](Self::load).
@@ -238,42 +249,43 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         self.load(Query::Named(id)).await
     }
 
-    /// The newest acknowledged checkpoint of [`Slot::Global`] whose bytes are on this node. It is read
-    /// locally, so it is available without a majority.
-    fn held(&self) -> Option<Held>;
+    /// Returns the newest acknowledged checkpoint of [`Slot::Global`] whose bytes are on this node. This is a
+    /// local lookup, so it works without a majority.
+    fn held(&self) -> Option<HeldCheckpoint>;
 
-    /// The current epoch, as far as this node knows.
+    /// Subscribes to the current epoch as this node sees it. The value is `None` while no aggregator is
+    /// known.
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>>;
 
-    /// Nodes to which this one could transfer leadership, in ascending order.
+    /// Returns the nodes to which this node could transfer leadership, in ascending order.
     fn candidates(&self) -> Vec<NodeId>;
 
-    /// Whether the bytes of `digest` are on this node, acknowledged or not.
+    /// Returns whether the bytes of `digest` are on this node, acknowledged or not.
     fn holds(&self, digest: Digest) -> bool {
         self.blobs().holds(digest)
     }
 
-    /// A counter that changes while checkpoint bytes are being transferred. Callers use it to tell a slow
-    /// operation from a stuck one.
+    /// Returns a counter that changes while checkpoint bytes are being transferred. Callers use it to
+    /// distinguish a slow operation from a stuck one.
     fn progress(&self) -> u64 {
         0
     }
 
-    /// The nodes that get the bytes of a checkpoint which this one writes.
+    /// Returns the nodes that receive the bytes of checkpoints written by this node.
     fn receivers(&self) -> Vec<NodeId> {
         self.candidates()
     }
 
-    /// The suspicion level of every node that this one monitors, in ascending order. Depending on the backend
-    /// these are all other nodes, or only the aggregator. Meant for dashboards and alerts; no decision
-    /// depends on it.
+    /// Returns, for every node that this node monitors, how close the failure detector is to suspecting it,
+    /// ordered by node id. Depending on the backend, a node monitors all other nodes or only the aggregator.
+    /// The values are meant for dashboards and alerts; the protocols do not use them.
     fn suspicions(&self) -> Vec<Suspicion> {
         Vec::new()
     }
 
-    /// Verifies that this node still leads in `epoch`. If the store is [`linear`](Guarantees::linear) and
-    /// elects by majority, nothing of a later epoch was acknowledged before the call. Otherwise the answer is
-    /// only what this node knows.
+    /// Verifies that this node is still the aggregator of `epoch`. If the store is
+    /// [`linear`](Guarantees::linear) and elects by majority, success means that no write of a later epoch
+    /// was acknowledged before the call. Otherwise the result reflects only this node's local view.
     ///
     /// # Errors
     /// [`StoreError::NotAggregator`] if another epoch is current; [`StoreError::Unavailable`] if this cannot
@@ -283,24 +295,27 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         if current == Some(epoch) { Ok(()) } else { Err(StoreError::NotAggregator { current }) }
     }
 
-    /// Transfers leadership to `to`, or to a suitable node. Returns the new epoch once it is current.
+    /// Transfers leadership to `to`, or to a suitable node if that is `None`. Returns the new epoch once it
+    /// is current.
     ///
     /// # Errors
-    /// [`StoreError::NotAggregator`] if this node does not lead; [`StoreError::Unavailable`] if no node took
-    /// over.
+    /// [`StoreError::NotAggregator`] if this node is not the aggregator; [`StoreError::Unavailable`] if no
+    /// other node became the aggregator.
     async fn step_down(&self, to: Option<NodeId>) -> Result<Epoch, StoreError>;
 
-    /// Leaves the cluster: transfers leadership if this node leads, and has itself removed from the members.
-    /// Returns once the change is committed; the store may be closed afterwards.
+    /// Removes this node from the cluster, after transferring leadership if it is the aggregator. Returns
+    /// once the change is committed; the store can then be closed.
     ///
     /// # Errors
-    /// [`StoreError::TooFewWouldBeLeft`], at once, if the remaining live members could not keep the
+    /// [`StoreError::TooFewWouldBeLeft`], immediately, if the remaining live members could not keep the
     /// guarantees; [`StoreError::Unavailable`] if there is no successor or no majority;
-    /// [`StoreError::FixedMembers`] if the backend does not support changes of membership.
+    /// [`StoreError::FixedMembers`] if the backend does not support membership changes.
     async fn leave(&self) -> Result<(), StoreError>;
 
-    /// On the aggregator: removes a member, whether it is alive or not. Returns once the change is committed, or at once if
-    /// `node` is not a member. Asked to remove itself, the aggregator transfers leadership: repeat the call on its successor.
+    /// Removes a member, alive or not. Must be called on the aggregator. Returns once the change is
+    /// committed, or immediately if `node` is not a member.
+    ///
+    /// If `node` is the aggregator itself, it only transfers leadership; repeat the call on its successor.
     /// See [`Description::removes_members`](crate::settings::Description::removes_members).
     ///
     /// # Errors
@@ -309,15 +324,20 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         Err(StoreError::FixedMembers)
     }
 
+    /// Returns the guarantees of this store.
     fn guarantees(&self) -> Guarantees;
 
     /// Stops the store's tasks. Nothing is acknowledged afterwards. Idempotent.
     async fn close(&self);
 }
 
+/// Convenience methods that are implemented for every [`CheckpointStore`].
 #[async_trait]
 pub trait CheckpointStoreExt: CheckpointStore {
-    /// Waits until there is an aggregator; returns its epoch.
+    /// Waits until this node knows an aggregator, and returns its epoch.
+    ///
+    /// # Errors
+    /// [`StoreError::Closed`] if the store closes first.
     async fn await_aggregator(&self) -> Result<Epoch, StoreError> {
         let mut aggregator = self.aggregator();
         let epoch = aggregator.wait_for(Option::is_some).await;

@@ -1,31 +1,33 @@
-//! The suitability of a node as aggregator and holder of checkpoints: a pure function of its resources.
+//! Scores how suitable a node is as aggregator or replica, as a pure function of its resources.
 //!
 //! ```text
 //!   score = 300 s(cpu / 1000) + 200 s(memory / 1 GiB) + 300 s(bandwidth / 100 Mbit/s) + 200 on mains power
 //!   s(x)  = x / (1 + x)
 //! ```
 //!
-//! `s` is 1/2 at the reference (about a Raspberry Pi 3 in each respect) and saturates, so a single strength
-//! cannot compensate for weaknesses elsewhere. The score depends only on the report of the node itself, so
-//! all nodes that have the reports compute the same ranking. Equal scores are ordered by node id, the lower
-//! first.
+//! `s` is 1/2 for the reference machine (roughly a Raspberry Pi 3) and saturates, so one strong resource
+//! cannot compensate for weak ones. A score depends only on the node's own report, so all nodes with the same
+//! reports compute the same ranking. Ties go to the lower node id.
 
 use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::NodeId;
 
+/// The hardware resources that a node reports, from which its suitability is computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     /// Processing speed of all cores together, in MB of BLAKE3 hashed per second.
     pub cpu_mb_per_s: u64,
+    /// Main memory, in bytes.
     pub memory_bytes: u64,
+    /// Network bandwidth, in bits per second.
     pub bandwidth_bits_per_s: u64,
-    /// Whether it is on mains power, not on a battery.
+    /// Whether the node runs on mains power rather than a battery.
     pub mains_power: bool,
 }
 
 impl Default for Resources {
-    /// The reference in every respect, on mains power.
+    /// Returns the resources of the reference machine, on mains power.
     fn default() -> Self {
         Self {
             cpu_mb_per_s: REFERENCE_CPU_MB_PER_S,
@@ -41,7 +43,7 @@ const REFERENCE_MEMORY_BYTES: u64 = 1 << 30;
 const REFERENCE_BANDWIDTH_BITS_PER_S: u64 = 100_000_000;
 
 impl Resources {
-    /// The score, from 0 to 1000.
+    /// Returns the suitability score, from 0 to 1000.
     #[must_use]
     pub fn score(&self) -> u32 {
         let share = |weight: u128, value: u64, reference: u64| {

@@ -1,8 +1,8 @@
-//! Turns the death of a task that a store depends on into the failure of its node.
+//! Fails the whole node when a task that its store depends on dies.
 //!
-//! A store without one of its protocol tasks may still send heartbeats, so its peers would never replace it.
-//! When a [`Supervisor`] reports a failure, [`open`](crate::open) closes the store, and the owner of the node
-//! should exit.
+//! A store that has lost a protocol task may still send heartbeats, so its peers would never replace it. When
+//! a [`Supervisor`] reports a failure, [`open`](crate::open) closes the store, and the application should
+//! exit.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
@@ -24,12 +24,12 @@ thread_local! {
 pub struct Supervisor(watch::Sender<Option<String>>);
 
 impl Supervisor {
-    /// The supervisor of the calling task, if it has one.
+    /// Returns the supervisor of the calling task, if it has one.
     pub(crate) fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 
-    /// Records a failure. Later ones are ignored: they are usually its consequences.
+    /// Records a failure. Later failures are ignored, because they usually result from the first.
     pub(crate) fn fail(&self, reason: &str) {
         self.0.send_if_modified(|failure| {
             let first = failure.is_none();
@@ -44,7 +44,7 @@ impl Supervisor {
         async move { failure.wait_for(Option::is_some).await.ok()?.clone() }
     }
 
-    /// Runs `task`, a part of `library`. A panic is recorded as a failure and then continues to unwind.
+    /// Runs `task` and records a panic as a failure of `library`. The panic then continues to unwind.
     pub async fn supervise<T>(self, library: &'static str, task: impl Future<Output = T>) -> T {
         let outcome = CURRENT.scope(self.clone(), AssertUnwindSafe(task).catch_unwind()).await;
         outcome.unwrap_or_else(|payload| {

@@ -1,10 +1,9 @@
 //! The suspicion level of a failure detector, for monitoring and alerts.
 //!
 //! All detectors share one scale: the time since the last heartbeat divided by the timeout after which the
-//! detector suspects the node. A node is suspected at 1 and above. Phi (Hayashibara and others, 2004) is this
-//! value times phi's threshold.
+//! detector suspects the node. A node is suspected at 1 and above.
 //!
-//! No decision depends on it.
+//! The protocols do not use this value.
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ pub struct Suspicion {
 }
 
 impl Suspicion {
-    /// The level of `node` after `silence`, if `timeout` leads to a suspicion.
+    /// Computes the level of `node` after `silence` without a heartbeat, for a detector with this `timeout`.
     #[must_use]
     pub fn of(node: NodeId, silence: Duration, timeout: Duration) -> Self {
         // Avoids a division by zero.
@@ -27,8 +26,8 @@ impl Suspicion {
         Self { node, level }
     }
 
-    /// Raises the level to at least 1: the node is suspected for another reason, for example because its
-    /// lifeline ended.
+    /// Raises the level to at least 1, for a node that is suspected for another reason, such as a closed
+    /// liveness connection.
     #[must_use]
     pub fn suspected(self) -> Self {
         Self { level: self.level.max(1.0), ..self }

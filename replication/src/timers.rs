@@ -1,8 +1,8 @@
-//! Timeouts that follow the network: replies get a few measured round trips, and a transfer times out only
-//! when it makes no progress.
+//! Timeouts that adapt to the network. A reply may take several measured round trips, and a transfer times
+//! out only when it makes no progress.
 //!
 //! Progress is observed per connection, not per message. A transfer that is queued behind another one
-//! therefore keeps waiting, which is intended: sending it again would not make it faster.
+//! therefore keeps waiting. This is intended: resending it would not make it faster.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +19,7 @@ const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
 /// How often progress is sampled within a timeout.
 const SAMPLES_PER_TIMEOUT: u32 = 8;
 
-/// How long measured round trips are reused. Collecting them visits every connection.
+/// How long measured round trips are cached. Collecting them visits every connection.
 const ROUND_TRIPS_MAX_AGE: Duration = Duration::from_millis(100);
 
 /// A reply did not arrive in time, or a transfer made no progress.
@@ -47,7 +47,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Timeouts for requests over `transport`.
+    /// Creates the timeouts for requests over `transport`.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>) -> Self {
         Self::of_store(transport, None, true)
@@ -61,7 +61,8 @@ impl Timers {
         Self { transport, carrier, adaptive, round_trips: Arc::default(), remote_progress: Arc::default() }
     }
 
-    /// The time for a few round trips to the peer that `choose` picks from all, which are sorted by round trip.
+    /// Returns a timeout of [`ROUND_TRIPS_PER_TIMEOUT`] round trips. `choose` picks the round-trip time from
+    /// those of all connected peers, which it receives shortest first.
     fn allowance(&self, choose: impl FnOnce(&[(NodeId, Duration)]) -> Option<Duration>) -> Duration {
         let mut known = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
         if known.sorted.is_empty() || known.measured_at.is_none_or(|at| at.elapsed() >= ROUND_TRIPS_MAX_AGE) {
@@ -71,10 +72,17 @@ impl Timers {
         choose(&known.sorted).unwrap_or_default() * ROUND_TRIPS_PER_TIMEOUT
     }
 
-    /// The factor, at least 1, by which to lengthen an election timeout that starts at `configured`.
+    /// Returns the round-trip time to `peer`, or zero if it is not connected.
+    pub(crate) fn round_trip(&self, peer: NodeId) -> Duration {
+        let of_peer = |sorted: &[(NodeId, Duration)]| Some(sorted.iter().find(|(node, _)| *node == peer)?.1);
+        self.allowance(of_peer) / ROUND_TRIPS_PER_TIMEOUT
+    }
+
+    /// Returns the factor (at least 1) by which to scale an election timeout whose lower bound is
+    /// `configured`.
     ///
-    /// It follows the round trips to `leader` and to the nearest two thirds of the peers, so that one distant
-    /// follower does not delay every failover.
+    /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
+    /// distant follower does not delay every failover.
     pub(crate) fn election_scale(&self, configured: Duration, leader: Option<NodeId>) -> f64 {
         if !self.adaptive {
             return 1.0;
@@ -87,7 +95,8 @@ impl Timers {
         needed.div_duration_f64(configured).max(1.0)
     }
 
-    /// `least`, or five round trips to the most distant peer if that is longer.
+    /// Returns the timeout for a reply: `least`, or five round trips to the most distant peer if that is
+    /// longer.
     #[must_use]
     pub fn reply_timeout(&self, least: Duration) -> Duration {
         least.max(self.allowance(|sorted| sorted.last().map(|(_, time)| *time)))
@@ -112,7 +121,7 @@ impl Timers {
         }
     }
 
-    /// A counter that changes while bulk data moves to or from `peer`, or any peer if that is `None`.
+    /// Returns a counter that changes while bulk data moves to or from `peer`, or any peer if that is `None`.
     #[must_use]
     pub fn progress(&self, peer: Option<NodeId>) -> u64 {
         let carried = self.carrier.as_ref().map_or(0, |carrier| carrier.progress(peer));
@@ -120,16 +129,17 @@ impl Timers {
         self.transport.progress(peer) + carried + remote
     }
 
-    /// Records that bytes which this node waits for have moved between two other nodes.
+    /// Records progress in a transfer between two other nodes that this node is waiting for.
     pub(crate) fn record_remote_progress(&self) {
         self.remote_progress.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns once there was no [progress](Self::progress) for [`reply_timeout(idle)`](Self::reply_timeout).
+    /// Waits until there has been no [progress](Self::progress) for
+    /// [`reply_timeout(idle)`](Self::reply_timeout).
     pub async fn stalled(&self, peer: Option<NodeId>, idle: Duration) {
         let step = (idle / SAMPLES_PER_TIMEOUT).max(Duration::from_millis(1));
         let mut moved_at = Instant::now();
-        // Most transfers end before the first sample, and so never pay for one.
+        // Sleep first: most transfers finish before the first sample, and so avoid its cost.
         sleep(step).await;
         let mut seen = self.progress(peer);
         while moved_at.elapsed() < idle || moved_at.elapsed() < self.reply_timeout(idle) {

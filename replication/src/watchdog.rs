@@ -1,8 +1,9 @@
-//! Reports a failed disk, and makes an aggregator whose disk does not respond step down: the process is
-//! alive, so no failure detector suspects it, but it cannot acknowledge anything.
+//! Reports disk failures, and makes an aggregator with an unresponsive disk step down. Such a process is
+//! alive, so no failure detector suspects it, but it cannot acknowledge any write.
 //!
-//! With a full disk a node stays aggregator: it still serves reads, and small writes often fit. [`Watchdog`]
-//! decides, with the time passed in; [`run`] polls the disk and acts, for every backend.
+//! An aggregator with a full disk does not step down: it still serves reads, and small writes often fit.
+//! [`Watchdog`] holds the pure decision logic; [`run`] polls the disk and acts on it. Both apply to every
+//! backend.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::store::CheckpointStore;
 /// How often the disk is checked within its timeout.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 
-/// The slowest disk that still counts as responding, in bytes per millisecond.
+/// The lowest write rate at which a disk still counts as responsive, in bytes per millisecond.
 const SLOWEST_BYTES_PER_MS: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,8 +33,8 @@ struct Watchdog {
     /// How long the disk may take to write a few bytes.
     timeout: Duration,
     condition: Condition,
-    /// Whether this node has stepped down because of its disk. It does so only once: if all disks are this
-    /// slow, no successor is better.
+    /// Whether this node has stepped down because of its disk. It steps down only once per outage, because
+    /// the other nodes' disks may be just as slow.
     stepped_down: bool,
 }
 
@@ -62,7 +63,7 @@ impl Watchdog {
     }
 }
 
-/// Watches `disk` until it is closed or `store` is dropped. `timeout` is that of the store's writes.
+/// Watches `disk` until it is closed or `store` is dropped. `timeout` is the store's write timeout.
 pub(crate) async fn run(
     disk: Disk,
     store: Weak<dyn CheckpointStore>,
@@ -84,7 +85,7 @@ pub(crate) async fn run(
         }
         let Some(store) = store.upgrade() else { return };
         if watchdog.should_step_down() {
-            // It fails if another node leads already, or if there is no successor yet.
+            // This fails if another node already leads, or if there is no successor yet.
             watchdog.stepped_down = store.step_down(None).await.is_ok();
         }
         drop(store);

@@ -13,11 +13,11 @@ pub(crate) const RAFT_TRANSFER: u8 = 5;
 pub(crate) const FORWARD_PUT: u8 = 6;
 /// A node's resources and its replication progress.
 pub(crate) const REPORT: u8 = 7;
-/// Bootstraps the group of the most suitable nodes.
+/// Tells the most suitable nodes to form their Raft group.
 pub(crate) const BOOTSTRAP: u8 = 8;
-/// The leader and the voters, for nodes outside the group.
+/// Announces the current leader and voters to the nodes outside the Raft group.
 pub(crate) const NOTICE: u8 = 9;
-/// A read by a node outside the group.
+/// A read request from a node outside the Raft group.
 pub(crate) const READ: u8 = 10;
 /// A request to join or leave the cluster, to the aggregator.
 pub(crate) const MEMBERSHIP: u8 = 11;
@@ -31,7 +31,8 @@ pub(crate) const BLOB_AWAIT: u8 = 18;
 pub(crate) const BLOB_PIECE: u8 = 19;
 pub(crate) const BLOB_MISSING: u8 = 20;
 
-/// A starting node asks about the receiver's store, and what the receiver has seen of its own.
+/// A starting node asks for the membership status of the receiver's store, and for the latest state of the
+/// sender's store that the receiver has seen.
 pub(crate) const ADMISSION_SURVEY: u8 = 24;
 /// Asks for a copy of the receiver's tables.
 pub(crate) const ADMISSION_TABLES: u8 = 25;
@@ -39,20 +40,24 @@ pub(crate) const ADMISSION_TABLES: u8 = 25;
 pub(crate) const GOSSIP_MESSAGE: u8 = 32;
 /// Announces a new record.
 pub(crate) const GOSSIP_RUMOUR: u8 = 33;
-/// The sender holds a record and accepts it.
+/// Reports that the sender stores a checkpoint and accepts its record.
 pub(crate) const GOSSIP_HAVE: u8 = 34;
 /// Asks for the metadata of a record.
 pub(crate) const GOSSIP_DESCRIBE: u8 = 36;
-/// A candidate requests a promise.
+/// A candidate asks the receiver to promise support for its epoch, similar to a vote request in Raft.
 pub(crate) const GOSSIP_PROMISE: u8 = 37;
-/// The sender is the aggregator.
+/// Announces that the sender has become the aggregator.
 pub(crate) const GOSSIP_CLAIM: u8 = 38;
 /// Leadership transfer: the aggregator asks the receiver to take over.
-pub(crate) const GOSSIP_HAND_OVER: u8 = 39;
+pub(crate) const GOSSIP_TRANSFER_LEADERSHIP: u8 = 39;
 /// The sender led at the same time as another node, and steps down.
 pub(crate) const GOSSIP_YIELD: u8 = 40;
 /// The cluster's members, from the aggregator.
 pub(crate) const GOSSIP_MEMBERS: u8 = 41;
+/// Probes the receiver.
+pub(crate) const GOSSIP_PING: u8 = 42;
+/// Asks the receiver to probe another node.
+pub(crate) const GOSSIP_PING_FOR: u8 = 43;
 /// The aggregator's heartbeat.
 pub(crate) const BACKUP_HEARTBEAT: u8 = 48;
 /// A checkpoint, from the aggregator to one of its backups.
@@ -60,14 +65,14 @@ pub(crate) const BACKUP_STORE: u8 = 49;
 /// A candidate queries the state of its peers.
 pub(crate) const BACKUP_ENQUIRE: u8 = 50;
 /// Leadership transfer, from the aggregator to its successor.
-pub(crate) const BACKUP_HAND_OVER: u8 = 51;
+pub(crate) const BACKUP_TRANSFER_LEADERSHIP: u8 = 51;
 /// Reads the newest checkpoint, or one by id, from the aggregator.
 pub(crate) const BACKUP_READ: u8 = 52;
 /// The cluster's members, from the aggregator.
 pub(crate) const BACKUP_MEMBERS: u8 = 57;
-/// The epoch, from the fixed aggregator.
+/// The fixed aggregator of a backend without replication announces its epoch.
 pub(crate) const LOCAL_EPOCH: u8 = 54;
-/// A read, to the aggregator.
+/// A read request to the fixed aggregator of a backend without replication.
 pub(crate) const LOCAL_READ: u8 = 55;
 
 /// Decodes the head as a `T` and encodes it again.
@@ -80,13 +85,13 @@ pub fn again<T: serde::Serialize + serde::de::DeserializeOwned>(frame: Frame) ->
     Ok(Frame { head: encode(&head), ..frame })
 }
 
-/// Checks that `read`, which decodes and encodes, reaches a fixed point after one step.
+/// Checks that `read`, which decodes and re-encodes a frame, reaches a fixed point after one step.
 ///
 /// # Errors
-/// That of `read`.
+/// Returns the error of the first `read`.
 ///
 /// # Panics
-/// If it does not.
+/// If the re-encoded frame is longer, is refused, or changes again.
 #[cfg(feature = "fuzz")]
 pub fn stable(frame: &Frame, read: impl Fn(Frame) -> Result<Frame, Refusal>) -> Result<(), Refusal> {
     let first = read(frame.clone())?;

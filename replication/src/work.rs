@@ -1,14 +1,16 @@
 //! Measures the time that this process spends on hashing checkpoints and on encoding and decoding messages
 //! and parameters.
 //!
-//! The counters are statics: every measured node is its own process, and the alternative is a meter in the
-//! signature of everything that hashes. Each measurement reads the clock twice, which takes some 50 ns.
+//! The counters are statics, because every measured node is its own process, and the alternative would be to
+//! pass a meter to every function that hashes. Each measurement reads the clock twice, which takes about 50
+//! ns.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 
+/// A category of measured work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// BLAKE3 over the bytes of a checkpoint or an update.
@@ -19,10 +21,12 @@ pub enum Kind {
 
 static SPENT_NS: [AtomicU64; 3] = [const { AtomicU64::new(0) }; 3];
 
-/// Time spent so far on all threads, in nanoseconds of wall-clock time, so it includes waiting for a core.
-/// (Reading the CPU time would take longer than encoding a message.)
+/// Time spent so far, summed over all threads, in nanoseconds.
+///
+/// This is wall-clock time, so it includes waiting for a core. Reading the CPU time would take longer than
+/// encoding a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spent {
+pub struct WorkTime {
     pub hash_ns: u64,
     /// Encoding: message heads and parameters.
     pub encode_ns: u64,
@@ -39,12 +43,12 @@ pub fn timed<T>(kind: Kind, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// The time spent so far.
+/// Returns the time spent so far.
 #[must_use]
-pub fn spent() -> Spent {
+pub fn spent() -> WorkTime {
     let [hash_ns, encode_ns, decode_ns] =
         [Kind::Hash, Kind::Encode, Kind::Decode].map(|kind| SPENT_NS[kind as usize].load(Ordering::Relaxed));
-    Spent { hash_ns, encode_ns, decode_ns }
+    WorkTime { hash_ns, encode_ns, decode_ns }
 }
 
 #[cfg(test)]
@@ -54,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn work_counts_for_its_kind() {
+    fn time_is_added_to_the_counter_of_its_kind() {
         let before = spent();
         let span = Duration::from_millis(5);
         let answer = timed(Kind::Hash, || {

@@ -20,8 +20,8 @@ use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::transport::{DatagramCount, Transport};
 use replication::{
-    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, CheckpointStoreExt, Epoch, Metadata, NodeId, Payload,
-    Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, Window, open,
+    AnyStore, Blob, Carrier, Checkpoint, CheckpointId, CheckpointStoreExt, ElectionTimeout, Epoch, Metadata,
+    NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, open,
 };
 use tokio::time::Instant;
 
@@ -30,10 +30,10 @@ const CHECKPOINT_BYTES: usize = 248_024;
 const PUTS: u64 = 20;
 const HEARTBEAT_MS: u64 = 100;
 const GOSSIP_INTERVAL_MS: u64 = 500;
-const WINDOW: Window = Window { from_ms: 1000, to_ms: 2000 };
+const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 1000, to_ms: 2000 };
 /// IPv4 and UDP headers of a datagram.
 const HEADER_BYTES: u64 = 28;
-/// Traffic within this time after a put counts for it.
+/// Traffic sent up to this long after a write is attributed to that write.
 const STRETCH: Duration = Duration::from_millis(300);
 /// Length of the idle period.
 const IDLE: Duration = Duration::from_secs(5);
@@ -45,18 +45,20 @@ fn nodes() -> BTreeSet<NodeId> {
 }
 
 fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
-    let settings =
-        Settings::new(scheme).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(scheme)
+        .with_payload(payload)
+        .with_election_timeout(ELECTION_TIMEOUT)
+        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
-/// Gossip with a majority of holders.
+/// Gossip with a majority of replicas.
 fn gossip() -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders: 6,
+        replicas: 6,
         fan_out: 2,
-        phi_milli: 6000,
-        detector: Detector::Phi,
+        suspicion_milli: 6000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(GOSSIP_INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
@@ -64,13 +66,14 @@ fn gossip() -> StoreConfig {
 
 fn backup() -> StoreConfig {
     let settings = Settings::new(Scheme::Backup(Backup { backups: 2 }))
-        .with_window(WINDOW)
+        .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn ledger() -> StoreConfig {
-    let settings = Settings::new(Scheme::Ledger).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings =
+        Settings::new(Scheme::Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: 10_000, ..StoreConfig::new(settings, nodes()) }
 }
 

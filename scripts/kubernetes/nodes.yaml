@@ -1,4 +1,4 @@
-# Ten pods that wait for a node each. See README.md.
+# Ten idle pods. The controller starts one node in each; see README.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -16,7 +16,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 5
-      # A node each, as far as there are hosts.
+      # Spread the pods over the hosts, one per host if possible.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -30,7 +30,7 @@ spec:
           imagePullPolicy: IfNotPresent
           command: [sleep, infinity]
           securityContext:
-            # The file of the program asks for them, to count packets: without them the kernel does not start it.
+            # The binary has these file capabilities for packet capture, and the kernel refuses to run it without them.
             capabilities:
               add: [NET_ADMIN, NET_RAW]
           resources:

@@ -1,7 +1,7 @@
 # Prometheus' configuration for three nodes on this machine, started for example with
 #   harness leaderboard serve --metrics 9464
-# Each node shows its metrics at its own address: node i of the network 127.0.0.0 at 127.0.0.(10+i). On boards these are
-# the hosts' addresses.
+# Each node serves metrics at its own address: on loopback, node i is at 127.0.0.(10+i). On boards, use the hosts'
+# addresses.
 global:
   scrape_interval: 1s
   evaluation_interval: 5s

@@ -1,8 +1,8 @@
-# Adds to the folder of a run what the boards' own logs say of the time since they were started (under-voltage, throttling,
-# Wi-Fi), and makes the report. The nodes' logs and captures are in the folder already.
+# Copies the boards' system logs since boot (under-voltage, throttling, Wi-Fi) into a run's folder, and generates the report.
+# The nodes' logs and captures are already in that folder.
 #
 #   ansible-playbook -i boards.ini scripts/pi/collect.yml -e results=$PWD/results/run/20261127T001923Z-vm
-- name: Ask the boards
+- name: Collect system logs
   hosts: all
   gather_facts: false
   become: true
@@ -14,18 +14,18 @@
       - iw dev
       - dmesg --level=emerg,alert,crit,err,warn
   tasks:
-    - name: See that a folder was named
+    - name: Check that a results folder was given
       ansible.builtin.assert:
         that: results is defined
         fail_msg: "name the folder of a run: -e results=/path/to/results/run/..."
       run_once: true
 
-    - name: Ask
+    - name: Read the logs
       ansible.builtin.shell: "{% for question in questions %}echo '# {{ question }}'; {{ question }} 2>&1; {% endfor %}true"
       register: answers
       changed_when: false
 
-    - name: Make their folder
+    - name: Create the log folder
       ansible.builtin.file:
         path: "{{ results }}/boards"
         state: directory
@@ -34,7 +34,7 @@
       become: false
       run_once: true
 
-    - name: Keep the answers
+    - name: Save the logs
       ansible.builtin.copy:
         content: "{{ answers.stdout }}\n"
         dest: "{{ results }}/boards/{{ inventory_hostname }}.txt"
@@ -42,14 +42,14 @@
       delegate_to: localhost
       become: false
 
-- name: Make the report
+- name: Generate the report
   hosts: localhost
   connection: local
   gather_facts: false
   vars:
     controller: harness
   tasks:
-    - name: Make it
+    - name: Run the report command
       ansible.builtin.command:
         argv: ["{{ controller }}", "report", "{{ results }}"]
       changed_when: false

@@ -1,9 +1,9 @@
-# Copies the program to the boards. Copied only where it differs (by checksum); the old one stays until the new one is whole.
+# Copies the program to each board where its checksum differs. The old binary is replaced atomically.
 #
 #   ansible-playbook -i boards.ini scripts/pi/deploy.yml -e binary=$PWD/harness-aarch64
 #
-# With `-e shards=$PWD/shards`, a folder of `harness data shards --inventory boards.ini`, each board is given its shard of the data, too: run with
-# `--data /var/lib/harness/shard.tar.gz`.
+# With `-e shards=$PWD/shards` (the output of `harness data shards --inventory boards.ini`), also copies each board's shard of
+# the dataset. Run with `--data /var/lib/harness/shard.tar.gz` to use it.
 - name: Deploy the program
   hosts: all
   become: true
@@ -12,58 +12,58 @@
     data_file: /var/lib/harness/shard.tar.gz
     program: "{{ harness_program | default('/usr/local/bin/harness') }}"
   tasks:
-    - name: See that a binary was named
+    - name: Check that a binary was given
       ansible.builtin.assert:
         that: binary is defined
         fail_msg: "name the binary for these boards: -e binary=/path/to/harness"
       run_once: true
 
-    - name: Make its folder
+    - name: Create the program folder
       ansible.builtin.file:
         path: "{{ program | dirname }}"
         state: directory
         mode: "0755"
 
-    - name: Copy it
+    - name: Copy the program
       ansible.builtin.copy:
         src: "{{ binary }}"
         dest: "{{ program }}"
         mode: "0755"
 
-    - name: See its capabilities
+    - name: Read the program's capabilities
       ansible.builtin.command:
         argv: ["getcap", "{{ program }}"]
       register: capabilities
       changed_when: false
 
-    # A copy loses them.
-    - name: Let it capture without root
+    # Copying a file drops its capabilities.
+    - name: Allow packet capture without root
       ansible.builtin.command:
         argv: ["setcap", "cap_net_raw,cap_net_admin=ep", "{{ program }}"]
       when: "'cap_net_raw' not in capabilities.stdout"
 
-    - name: See that it runs here
+    - name: Check that the program runs
       ansible.builtin.command:
         argv: ["{{ program }}", "--version"]
       register: version
       changed_when: false
 
-    - name: Make the folder of its data
+    - name: Create the data folder
       ansible.builtin.file:
         path: "{{ data_file | dirname }}"
         state: directory
         mode: "0755"
       when: shards is defined
 
-    # Each board is given its own shard only. Which is whose `harness` says: Ansible's own order of boards that are in groups of
-    # different groups is another one each time.
-    - name: Copy its shard of the data
+    # Each board gets only its own shard. `harness` assigns the shards, because Ansible's order of hosts in nested groups is
+    # not deterministic.
+    - name: Copy the board's shard of the dataset
       ansible.builtin.copy:
         src: "{{ shards }}/{{ inventory_hostname }}.tar.gz"
         dest: "{{ data_file }}"
         mode: "0644"
       when: shards is defined
 
-    - name: Say its version
+    - name: Print the version
       ansible.builtin.debug:
         var: version.stdout

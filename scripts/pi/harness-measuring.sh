@@ -1,16 +1,16 @@
 #!/bin/sh
-# Settings under which a board is measured; run at every start. What a board does not have is left alone.
+# Applies the benchmark settings at every boot. Settings that the board does not support are skipped.
 set -u
 . /etc/default/harness-measuring
 
-# The processor's frequency does not follow its load.
+# Disable CPU frequency scaling.
 for governor in /sys/devices/system/cpu/cpu*/cpufreq/scaling_governor; do
     [ -w "$governor" ] && echo performance >"$governor"
 done
 
-# Wi-Fi does not sleep between packets.
+# Disable Wi-Fi power saving.
 [ -d "/sys/class/net/$HARNESS_INTERFACE/wireless" ] && iw dev "$HARNESS_INTERFACE" set power_save off
 
-# A packet is captured as it is on the wire, not joined with others.
+# Disable offloads, so that captured packets match those on the wire.
 ethtool -K "$HARNESS_INTERFACE" tso off gso off gro off
 exit 0

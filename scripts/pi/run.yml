@@ -1,5 +1,5 @@
-# Runs a job on the boards from this machine; `harness run` names whatever is wrong with one of them before it starts. What `harness` needs is said in `options`, a list of words;
-# everything a run writes is on this machine, nothing on the boards.
+# Runs a job on the boards from this machine. `harness run` checks the boards before it starts. Pass its arguments as the list
+# `options`. All results are written on this machine, none on the boards.
 #
 #   ansible-playbook -i boards.ini scripts/pi/run.yml -e '{"options": ["--rounds", "5", "--fault", "kill@aggregator,round:2"]}'
 - name: Run a job
@@ -7,17 +7,17 @@
   connection: local
   gather_facts: false
   vars:
-    # This machine's own program, of the same version as the boards'.
+    # The local binary. Its version must match the boards'.
     controller: harness
     testbed_group: boards
     options: []
     testbed_inventory: "{{ ansible_inventory_sources | first }}"
     ssh_options: []
     out: results/run
-    # Where files named above and below are looked for.
+    # Base folder for relative paths.
     folder: "{{ lookup('env', 'PWD') }}"
   tasks:
-    - name: Run it
+    - name: Run the harness
       ansible.builtin.command:
         argv: >-
           {{ [controller, 'run', '--placement', 'ssh', '--inventory', testbed_inventory, '--group', testbed_group, '--quiet',
@@ -25,6 +25,6 @@
         chdir: "{{ folder }}"
       register: job
 
-    - name: Say where the results are
+    - name: Print the location of the results
       ansible.builtin.debug:
         msg: "{{ (job.stdout | from_json).results }}: {{ (job.stdout | from_json).message }}"

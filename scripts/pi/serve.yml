@@ -1,4 +1,4 @@
-# Keeps `harness serve` running on the boards, after deploy.yml: a store for jobs of your own (docs/JOBS.md).
+# Runs `harness serve` as a service on the boards, to store your own jobs' checkpoints (docs/JOBS.md). Run deploy.yml first.
 #
 #   harness cluster 10.0.0.1 10.0.0.2 10.0.0.3
 #   ansible-playbook -i boards.ini scripts/pi/serve.yml -e cluster=$PWD/cluster.toml
@@ -15,13 +15,13 @@
     unit: "{{ lookup('ansible.builtin.file', '../../daemon/checkpoint-store.service') }}"
     program: "{{ harness_program | default('/usr/local/bin/harness') }}"
   tasks:
-    - name: See that the cluster's file was named
+    - name: Check that a cluster file was given
       ansible.builtin.assert:
         that: cluster is defined
         fail_msg: "name the file that `harness cluster` wrote: -e cluster=/path/to/cluster.toml"
       run_once: true
 
-    - name: Make the folder of its file
+    - name: Create the folder for the cluster file
       ansible.builtin.file:
         path: /var/lib/checkpoint-store
         state: directory
@@ -29,21 +29,21 @@
         mode: "0700"
 
     # The daemon keeps its copy up to date.
-    - name: Copy the cluster's file, unless there is one
+    - name: Copy the cluster file if it is missing
       ansible.builtin.copy:
         src: "{{ cluster }}"
         dest: /var/lib/checkpoint-store/cluster.toml
         force: false
         owner: "{{ trainer }}"
         mode: "0600"
-      notify: Start it again
+      notify: Restart the service
 
-    - name: Write its options
+    - name: Write the service's options
       ansible.builtin.copy:
         content: "SERVE_OPTIONS={{ serve_options | default('') }}\n"
         dest: /etc/default/checkpoint-store
         mode: "0644"
-      notify: Start it again
+      notify: Restart the service
 
     - name: Copy the service
       ansible.builtin.copy:
@@ -51,9 +51,9 @@
         dest: /etc/systemd/system/checkpoint-store.service
         mode: "0644"
       when: ansible_service_mgr == "systemd"
-      notify: Start it again
+      notify: Restart the service
 
-    - name: Start it now and at every start
+    - name: Start and enable the service
       ansible.builtin.systemd:
         name: checkpoint-store.service
         daemon_reload: true
@@ -62,7 +62,7 @@
       when: ansible_service_mgr == "systemd"
 
   handlers:
-    - name: Start it again
+    - name: Restart the service
       ansible.builtin.systemd:
         name: checkpoint-store.service
         daemon_reload: true

@@ -1,12 +1,12 @@
-# Prepares boards for measuring: what a capture and a comparison of times need. Changes are listed in README.md, and
-# teardown.yml takes them back.
+# Prepares boards for packet capture and comparable timings. README.md lists the changes, and teardown.yml reverts
+# them.
 - name: Prepare boards
   hosts: all
   become: true
   # No other facts are used.
   gather_subset: ["!all", "!min", network, service_mgr]
   tasks:
-    - name: Install what is needed
+    - name: Install packages
       ansible.builtin.apt:
         name: [chrony, ethtool, iproute2, iw, libcap2-bin]
         state: present
@@ -16,20 +16,20 @@
 
     # With `-e harness_user=NAME`, and its key in `-e harness_key=$HOME/.ssh/id_ed25519.pub`. Then log in as NAME
     # (ansible_user in the inventory); deploy.yml needs a user who may use sudo.
-    - name: See whether that user is there
+    - name: Check whether the user exists
       ansible.builtin.getent:
         database: passwd
         key: "{{ harness_user }}"
         fail_key: false
       when: harness_user is defined
 
-    # teardown.yml removes the user with its home: it must not be somebody's.
-    - name: Refuse a user that something else made
+    # teardown.yml deletes the user and its home folder, so it must not be an existing account.
+    - name: Reject a user that this playbook did not create
       ansible.builtin.fail:
-        msg: "harness_user={{ harness_user }}: this user is there already; name one of its own for nodes"
+        msg: "harness_user={{ harness_user }}: this user already exists; choose a new user name for the nodes"
       when: harness_user is defined and (getent_passwd[harness_user] or ['', '', '', 'harness nodes'])[3] != 'harness nodes'
 
-    - name: Make the user that nodes run as
+    - name: Create the user that nodes run as
       ansible.builtin.user:
         name: "{{ harness_user }}"
         comment: harness nodes
@@ -37,7 +37,7 @@
       register: user
       when: harness_user is defined
 
-    - name: Make the folder of its keys
+    - name: Create the user's ssh folder
       ansible.builtin.file:
         path: "{{ user.home }}/.ssh"
         state: directory
@@ -45,7 +45,7 @@
         mode: "0700"
       when: harness_user is defined
 
-    - name: Let its key in
+    - name: Authorize the ssh key
       ansible.builtin.lineinfile:
         path: "{{ user.home }}/.ssh/authorized_keys"
         line: "{{ lookup('ansible.builtin.file', harness_key) }}"
@@ -54,28 +54,28 @@
         mode: "0600"
       when: harness_user is defined
 
-    - name: Keep the clock right
+    - name: Enable clock synchronization
       ansible.builtin.systemd:
         name: chrony.service
         enabled: true
         state: started
       when: ansible_service_mgr == "systemd"
 
-    - name: Install the settings of measuring
+    - name: Install the benchmark settings
       ansible.builtin.copy:
         src: harness-measuring.sh
         dest: /usr/local/sbin/harness-measuring
         mode: "0755"
       notify: Apply the settings
 
-    - name: Name the interface
+    - name: Configure the network interface
       ansible.builtin.copy:
         content: "HARNESS_INTERFACE={{ harness_interface | default(ansible_default_ipv4.interface) }}\n"
         dest: /etc/default/harness-measuring
         mode: "0644"
       notify: Apply the settings
 
-    - name: Apply the settings at every start
+    - name: Install the service that applies the settings at boot
       ansible.builtin.copy:
         src: harness-measuring.service
         dest: /etc/systemd/system/harness-measuring.service
@@ -83,7 +83,7 @@
       when: ansible_service_mgr == "systemd"
       notify: Apply the settings
 
-    - name: Enable them
+    - name: Enable the service
       ansible.builtin.systemd:
         name: harness-measuring.service
         enabled: true

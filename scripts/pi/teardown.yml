@@ -1,19 +1,19 @@
-# Takes back what setup.yml, deploy.yml and serve.yml did, except for Debian's packages. The processor's governor and the interface's
-# settings are the system's own again after the next start.
-- name: Take everything back
+# Reverts setup.yml, deploy.yml and serve.yml, but leaves Debian's packages installed. The CPU governor and the interface
+# settings return to their defaults at the next boot.
+- name: Revert all changes
   hosts: all
   become: true
   # No other facts are used.
   gather_subset: ["!all", "!min", service_mgr]
   tasks:
-    - name: Do not apply the settings any more
+    - name: Disable the benchmark settings
       ansible.builtin.systemd:
         name: harness-measuring.service
         enabled: false
       when: ansible_service_mgr == "systemd"
       failed_when: false
 
-    - name: Serve no jobs any more
+    - name: Stop and disable the checkpoint store
       ansible.builtin.systemd:
         name: checkpoint-store.service
         state: stopped
@@ -34,8 +34,8 @@
         - /etc/default/checkpoint-store
         - /etc/systemd/system/checkpoint-store.service
 
-    # With `-e harness_user=NAME`, as in setup.yml: only whom that made.
-    - name: See whether the user that nodes ran as is there
+    # With `-e harness_user=NAME`. Only a user that setup.yml created is removed.
+    - name: Check whether the nodes' user exists
       ansible.builtin.getent:
         database: passwd
         key: "{{ harness_user }}"

@@ -1,8 +1,8 @@
 #!/bin/sh
-# An experiment as a job array: each task runs its share of the repetitions on a host of its own, which nobody else uses.
+# Runs an experiment as a job array: each task runs its share of the repetitions on an exclusive host.
 #
 #   sbatch --array=1-8 scripts/slurm/experiment.sbatch fig3 --repetitions 24 --out shares
-#   harness experiment merge shares/fig3/*        # once all are over
+#   harness experiment merge shares/fig3/*        # after all tasks have finished
 #
 # Tasks are numbered from 1. HARNESS is the program (by default `harness` on PATH).
 #SBATCH --job-name=harness

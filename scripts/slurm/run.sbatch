@@ -1,5 +1,5 @@
 #!/bin/sh
-# One job of federated learning on the hosts of an allocation, a node on each. Its options are those of `harness run`:
+# Runs one federated-learning job with one node on each host of an allocation. Takes the options of `harness run`:
 #
 #   sbatch --nodes=10 scripts/slurm/run.sbatch --backend gossip --rounds 20 --fault kill@aggregator,round:5
 #

@@ -1,4 +1,5 @@
-//! Ten boards whose clocks differ by hours: what a run tells of them is as right as it says.
+//! Runs a job on ten emulated boards whose clocks differ by hours, and checks that every reported time is
+//! within its stated uncertainty.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,7 +10,7 @@ use serde_json::Value;
 use super::{ended, json, rows};
 use crate::testbed::{AHEAD_S, Testbed};
 
-/// How far the clock of a node's host is ahead of the controller's: what the hosts were made with is the truth.
+/// Returns the true offset of a node's clock from the controller's, as configured in the testbed.
 fn ahead_ns(node: u64) -> i128 {
     i128::from(node * AHEAD_S) * 1_000_000_000
 }
@@ -33,17 +34,19 @@ impl Comparisons {
         }
     }
 
-    /// How wrong a moment may be at most, by any one comparison that was made before: that, and 100 ns for each ms between.
+    /// Returns the bound on the error of a timestamp from `node`. Each earlier comparison of the node's clock
+    /// with the controller's gives a bound: the comparison's uncertainty, plus 100 ns of drift per ms since
+    /// the comparison. The smallest bound is returned.
     fn promised_ns(&self, node: u64, at_ns: i128) -> i128 {
         let promises = self.of(node).filter_map(|row| {
             let (uncertainty_ns, age_ns) = (number(row, "uncertainty_ns"), at_ns - number(row, "at_ns"));
-            // The comparison itself took twice its uncertainty.
+            // Allow for drift during the clock comparison too, which lasted twice its uncertainty.
             (age_ns >= 0).then(|| uncertainty_ns + (age_ns + 2 * uncertainty_ns) / 10_000)
         });
         promises.min().unwrap_or_else(|| panic!("the clock of node {node} was not compared before {at_ns}"))
     }
 
-    /// The moments of all events, as they were translated.
+    /// Checks the times of all events after their translation to the controller's clock.
     fn assert_moments_are_right(&self, events: &[Value]) {
         for event in events {
             let shown = event["node"].as_u64().zip(event["node_at_ns"].as_u64());
@@ -56,7 +59,9 @@ impl Comparisons {
     }
 }
 
-/// The only fail-over says how uncertain it is; returns that.
+/// Checks that the run had exactly one failover, and that its row in `failovers.csv` is flagged as
+/// `uncertain` if and only if the clock uncertainty exceeds 5 % of the failover time (`agreed_ns`). Returns
+/// that uncertainty, which must be positive, in nanoseconds.
 fn assert_failover_is_flagged_if_uncertain(results: &Path) -> i128 {
     let failovers = rows(&results.join("failovers.csv"));
     let [failover] = &failovers[..] else { panic!("{failovers:?}") };
@@ -68,11 +73,12 @@ fn assert_failover_is_flagged_if_uncertain(results: &Path) -> i128 {
 }
 
 #[test]
-fn a_run_on_ten_hosts_begins_soon_measures_right_and_leaves_nothing_behind() {
+#[ignore = "needs root, OpenSSH and Ansible"]
+fn a_run_on_ten_hosts_starts_quickly_measures_correctly_and_leaves_nothing_behind() {
     let testbed = Testbed::new(10);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(10, |_| String::new())).unwrap();
     let begun_ns = runner::clock::monotonic_ns();
-    // Enough rounds for several comparisons of clocks, one every two seconds.
+    // Enough rounds for several clock comparisons, which happen every two seconds.
     let run = testbed.run(&["--rounds", "20", "--fault", "kill@aggregator,round:2", "--capture", "required"]);
     let (code, summary, said) = ended(run);
     testbed.assert_nothing_left_now(1..=10);

@@ -1,4 +1,4 @@
-//! What is wrong with hosts is named, with what helps, before anything starts.
+//! Tests that problems with hosts are reported, with a remedy, before anything starts.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -10,7 +10,8 @@ use crate::netns::{TIMEOUT, await_some};
 use crate::testbed::{PROGRAM, Testbed};
 
 #[test]
-fn the_doctor_finds_hosts_in_order_and_leaves_nothing_behind() {
+#[ignore = "needs root, OpenSSH and Ansible"]
+fn the_doctor_accepts_healthy_hosts_and_leaves_nothing_behind() {
     let testbed = Testbed::new(3);
     let lines: String =
         (1..=3).map(|host| format!("pi{host} ansible_host={}\n", testbed.address(host))).collect();
@@ -25,14 +26,14 @@ fn the_doctor_finds_hosts_in_order_and_leaves_nothing_behind() {
     }
 }
 
-/// The same size, another build.
+/// Returns a different build of the same size.
 fn another_build(testbed: &Testbed) -> PathBuf {
     let mut build = fs::read(PROGRAM).unwrap();
     *build.last_mut().unwrap() ^= 1;
     program(testbed, "build", &build)
 }
 
-/// The head of a program for a machine that nobody has.
+/// Returns an executable header for a foreign architecture.
 fn foreign_program(testbed: &Testbed) -> PathBuf {
     let mut foreign = vec![0; 256];
     foreign[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
@@ -40,7 +41,7 @@ fn foreign_program(testbed: &Testbed) -> PathBuf {
     program(testbed, "foreign", &foreign)
 }
 
-/// A program that says that it is of another version.
+/// Returns a program that reports another version.
 fn older_program(testbed: &Testbed) -> PathBuf {
     let version = format!(r#""version":"{}""#, env!("CARGO_PKG_VERSION"));
     let script = format!("#!/bin/sh\n'{PROGRAM}' \"$@\" | sed -u 's/{version}/\"version\":\"0.0.9\"/'\n");
@@ -54,7 +55,7 @@ fn forget_key(testbed: &Testbed, host: u64) {
     fs::write(testbed.path("known_hosts"), others.join("\n") + "\n").unwrap();
 }
 
-/// The shard of another board, cut for another run.
+/// Returns the shard of another board, created for another run.
 fn foreign_shard(testbed: &Testbed) -> PathBuf {
     let shard = r#"{"place":2,"cut":{"nodes":9,"partition":"iid","examples_per_node":64,"test_examples_per_node":32,"seed":8}}"#;
     fs::write(testbed.path("shard.json"), shard).unwrap();
@@ -64,21 +65,21 @@ fn foreign_shard(testbed: &Testbed) -> PathBuf {
     testbed.path("shard.tar.gz")
 }
 
-/// A host of the inventory with what is wrong with it.
+/// An inventory host with a known problem.
 struct Sick {
     name: &'static str,
-    /// What the inventory says of it.
+    /// The host's line in the inventory.
     line: String,
     wrong: &'static str,
     remedy: &'static str,
 }
 
-/// A testbed of four hosts and what ten lines of an inventory say of them, of which none is right.
+/// Returns ten faulty inventory entries for a testbed of four hosts.
 fn sick_hosts(testbed: &Testbed) -> Vec<Sick> {
     let [one, two, three, four] = [1, 2, 3, 4].map(|host| testbed.address(host));
     let own = |address, more: &str| format!("ansible_host={address} {more} harness_program={PROGRAM}");
     let other = |address, program: PathBuf| {
-        // An address of its own: two hosts with the same one are refused at once.
+        // Use a unique address, because duplicate addresses are rejected earlier.
         format!("ansible_host={two} harness_address={address} harness_program={}", program.display())
     };
     let hosts = [
@@ -112,17 +113,18 @@ fn sick_hosts(testbed: &Testbed) -> Vec<Sick> {
         (
             "differs",
             other("10.8.8.96", another_build(testbed)),
-            "its program is another build than that of taken",
+            "its binary differs from the one on taken",
             "copy the same binary",
         ),
         ("older", other("10.8.8.95", older_program(testbed)), "its program is version 0.0.9", "copy version"),
-        ("off", own("10.8.8.11".parse().unwrap(), ""), "it cannot be reached", "see whether it is up"),
+        ("off", own("10.8.8.11".parse().unwrap(), ""), "it cannot be reached", "check that it is up"),
     ];
     hosts.map(|(name, line, wrong, remedy)| Sick { name, line, wrong, remedy }).into()
 }
 
 #[test]
-fn every_trouble_is_named_with_its_host_and_remedy_before_anything_starts() {
+#[ignore = "needs root, OpenSSH and Ansible"]
+fn every_problem_is_named_with_its_host_and_remedy_before_anything_starts() {
     let testbed = Testbed::new(4);
     testbed.mount(4, &["-t", "tmpfs", "-o", "size=1m", "tmpfs", "/var/tmp"]);
     forget_key(&testbed, 3);
@@ -137,8 +139,8 @@ fn every_trouble_is_named_with_its_host_and_remedy_before_anything_starts() {
     drop(taken);
     assert_eq!(code, Some(2), "{refused}");
     assert!(!testbed.path("results").exists(), "nothing was written");
-    let other = "has the images of node 2 of 9 (seed 8, iid, 64 examples and 32 for tests each) only, \
-                 not those of node 3 of 10 (seed 7,";
+    let other = "holds the shard of node 2 of 9 (seed 8, iid, 64 examples and 32 for tests each), \
+                 not of node 3 of 10 (seed 7,";
     let refused_shard = |line: &str| line.contains("host otherwise: --data ") && line.contains(other);
     assert!(refused.lines().any(refused_shard), "{refused}");
     for Sick { name, wrong, remedy, .. } in hosts {
@@ -153,7 +155,8 @@ fn every_trouble_is_named_with_its_host_and_remedy_before_anything_starts() {
 }
 
 #[test]
-fn an_inventory_that_cannot_be_used_is_refused_before_anything_is_asked() {
+#[ignore = "needs Ansible"]
+fn an_invalid_inventory_is_refused_before_any_host_is_contacted() {
     let dir = tempfile::tempdir().unwrap();
     let refused = |words: &[&str], text: &str| {
         fs::write(dir.path().join("hosts.ini"), text).unwrap();

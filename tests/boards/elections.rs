@@ -1,4 +1,4 @@
-//! Elections among boards, whose clocks differ by hours.
+//! Tests elections on boards whose clocks differ by hours.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,8 +13,8 @@ use crate::{rows, side_by_side};
 
 const HOSTS: u64 = 3;
 const OUT: &str = "results/election";
-/// Timers that a busy machine keeps.
-const CALM: [&str; 4] = ["--window", "1500-3000ms", "--heartbeat", "150ms"];
+/// Timers that are long enough for a busy machine.
+const CALM: [&str; 4] = ["--election-timeout", "1500-3000ms", "--heartbeat", "150ms"];
 const LOW_NS: u64 = 1_500_000_000;
 const HEARTBEAT_NS: u64 = 150_000_000;
 
@@ -28,7 +28,8 @@ fn number(row: &BTreeMap<String, String>, column: &str) -> u64 {
     row[column].parse().unwrap_or_else(|_| panic!("{column} of {row:?}"))
 }
 
-/// Times are on one clock, and failovers.csv says how uncertain they are. Returns how many elections there were.
+/// Asserts that all recorded times were converted to the same clock, and that failovers.csv states the
+/// uncertainty of the conversion. Returns the number of elections.
 fn assert_right(results: &Path) -> usize {
     let (elections, failovers) = (rows(&results.join("elections.csv")), rows(&results.join("failovers.csv")));
     for row in &elections {
@@ -47,6 +48,7 @@ fn assert_right(results: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn a_stopped_aggregator_and_one_that_is_cut_off_are_replaced_on_other_hosts() {
     side_by_side(["stop", "partition"], |fault| {
         let testbed = testbed();
@@ -59,17 +61,19 @@ fn a_stopped_aggregator_and_one_that_is_cut_off_are_replaced_on_other_hosts() {
 }
 
 #[test]
-fn aggregators_that_are_killed_again_and_again_come_back_and_leave_no_connections() {
+#[ignore = "needs root, OpenSSH and Ansible"]
+fn repeatedly_killed_aggregators_come_back_and_leave_no_connections() {
     let testbed = testbed();
     let options = [&CALM[..], &["--trials", "100"]].concat();
     let mut run = testbed.start("election", &options);
     let results = testbed.await_results(OUT, &mut run);
-    // One of three hosts has lost its node twice by then.
+    // Wait for four elections, so that at least one of the three hosts has had its node killed twice.
     await_some_for("four elections", 2 * LONG, || {
         let table = fs::read_to_string(results.join("elections.csv")).ok()?;
         (table.lines().count() > 4).then_some(())
     });
-    // That of the first life keeps the store, the other one has the node.
+    // At most two `harness agent` processes may remain per host: the agent of the node's first start, which
+    // keeps the store on disk, and the agent that runs the node now.
     await_some_for("connections to end", LONG, || {
         let agents = |host| testbed.left_behind(host).iter().filter(|left| left.contains("\0agent")).count();
         (1..=HOSTS).all(|host| agents(host) <= 2).then_some(())

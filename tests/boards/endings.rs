@@ -1,4 +1,4 @@
-//! However a run ends, its hosts are as they were: no process and no file.
+//! Tests that a run leaves no process or file on its hosts, however it ends.
 
 use std::fs;
 use std::process::{Child, Command};
@@ -10,8 +10,9 @@ use crate::testbed::Testbed;
 
 const HOSTS: u64 = 5;
 
-/// One of the nodes is stopped, and sees nothing of it.
+/// In every case one node is paused with SIGSTOP, so that it cannot clean up after itself.
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {
     type End = fn(&Testbed, &mut Child);
     let endings: [(&str, End, u64); 4] = [
@@ -20,7 +21,7 @@ fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {
         ("shutdown", |testbed, _| (1..=HOSTS).for_each(|host| testbed.shut_down(host)), 20),
         ("cut", |testbed, _| cut(testbed), 60),
     ];
-    // The last ones wait for timeouts.
+    // Run the cases concurrently, because the last ones spend most of their time waiting for timeouts.
     side_by_side(endings, |(name, end, within_s)| {
         let mut testbed = Testbed::new(HOSTS);
         testbed.inventory = "hosts.yml";
@@ -36,17 +37,17 @@ fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {
         let expected = match name {
             "int" => Some(130),
             "kill" => None,
-            // Too many nodes are gone, or out of reach.
+            // Exit code 3: too many nodes are dead or unreachable.
             _ => Some(3),
         };
         if name == "int" {
-            // It has waited for its hosts.
+            // The controller has waited for its hosts to clean up.
             let (code, _, said) = ended(run);
             assert_eq!(code, expected, "{said}");
             testbed.assert_nothing_left_now(1..=HOSTS);
             return;
         }
-        // Who is killed cannot wait for hosts, and who is cut off cannot see them.
+        // A killed controller cannot wait for its hosts, and a disconnected one cannot reach them.
         testbed.assert_nothing_left(1..=HOSTS, Duration::from_secs(within_s));
         let (code, _, said) = ended(run);
         assert_eq!(code, expected, "{name}: {said}");
@@ -58,7 +59,7 @@ fn signal(run: &Child, signal: rustix::process::Signal) {
     rustix::process::kill_process(pid, signal).unwrap();
 }
 
-/// Cuts the controller off: nobody is told.
+/// Disconnects the controller without notifying either side.
 fn cut(testbed: &Testbed) {
     let mut command = Command::new("ip");
     command.args(["link", "set", "eth0", "down"]);

@@ -1,4 +1,4 @@
-//! The key-value workload on boards, with clients elsewhere.
+//! Tests the key-value workload on boards, with clients on other hosts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{ended, json};
-use crate::keyvalue::has_etcd;
 use crate::netns::await_some_for;
 use crate::rows;
 use crate::testbed::{LONG, PROGRAM, Testbed};
@@ -18,11 +17,12 @@ const ETCD: &str = "--workload kv --peer etcd --clients 4 --entries 20 --rate 20
     --fault restart@aggregator,time:500ms --fault stop@aggregator,time:5s,for:3s";
 
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn clients_on_a_host_of_their_own_load_a_store_on_others() {
     let testbed = Testbed::new(4);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, |_| String::new())).unwrap();
     let test = ["--workload", "kv", "--entries", "20", "--duration", "2"];
-    // The controller is on a host of its own, and so are its clients.
+    // The controller and its clients run on a separate host.
     let (code, summary, said) = ended(testbed.run(&[&test[..], &["--clients", "4"]].concat()));
     assert_eq!(code, Some(0), "{said}");
     assert!(summary["valid"] == true && summary["operations"].as_u64() > Some(0), "{summary}");
@@ -32,7 +32,7 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
     assert!(hosts[2]["after"]["memory_available_bytes"].as_u64() > Some(0), "{hosts}");
     testbed.assert_nothing_left_now(1..=3);
 
-    // Clients of the fourth host fetch the settings of the test from the cluster.
+    // Clients on the fourth host fetch the load settings from the cluster.
     let served = ["--clients", "0", "--cluster", "cluster.json", "--metrics", "9464", "--out", "served"];
     let mut run = testbed.run(&[&test[..], &served[..]].concat());
     await_some_for("the cluster", LONG, || testbed.path("cluster.json").exists().then_some(()));
@@ -42,7 +42,7 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
             command.args(["kv", "load", "--clients", "3", "--cluster", "cluster.json"]);
             command.current_dir(testbed.dir.path()).stdin(Stdio::null()).output()
         });
-        // Until the nodes are there it cannot reach them.
+        // The load fails until the nodes are up.
         eprint!("{}", String::from_utf8_lossy(&load.stderr));
         load.status.success().then(|| String::from_utf8_lossy(&load.stdout).into_owned())
     });
@@ -57,14 +57,17 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
 }
 
 #[test]
+#[ignore = "needs root, OpenSSH, Ansible and etcd"]
 fn etcd_on_other_hosts_has_faults_and_figures_and_leaves_nothing_behind() {
-    assert!(has_etcd(), "this test needs etcd: apt-get install etcd-server");
+    crate::require("etcd");
     let testbed = Testbed::new(3);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, |_| String::new())).unwrap();
-    // The controller itself has ssh, and no etcd.
+    // Give the controller a PATH with ssh and Ansible but without etcd, so that only the hosts' etcd can be
+    // used.
     let programs = testbed.path("programs");
     fs::create_dir(&programs).unwrap();
     symlink("/usr/bin/ssh", programs.join("ssh")).unwrap();
+    symlink(crate::require("ansible-inventory"), programs.join("ansible-inventory")).unwrap();
     let mut command = testbed.command("run", &ETCD.split_whitespace().collect::<Vec<_>>());
     command.env("PATH", &programs);
     let (code, summary, said) = ended(testbed.inside(0, || command.spawn()));
@@ -79,7 +82,7 @@ fn etcd_on_other_hosts_has_faults_and_figures_and_leaves_nothing_behind() {
     let lives = rows(&results.join("nodes.csv"));
     assert_eq!(lives.len(), 4, "one of three has two: {lives:?}");
     assert!(lives.iter().all(|life| number(life, "rss_peak_bytes") > 1_000_000), "{lives:?}");
-    // Clocks of these hosts are hours ahead of the controller's, which sees the elections.
+    // The hosts' clocks are hours ahead of the controller's, which observes the elections.
     let failovers = rows(&results.join("failovers.csv"));
     for fault in ["restart@", "stop@"] {
         let of_fault = |row: &&BTreeMap<String, String>| {
@@ -92,11 +95,12 @@ fn etcd_on_other_hosts_has_faults_and_figures_and_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn a_host_without_etcd_is_named_before_anything_starts() {
-    assert!(has_etcd(), "this test needs etcd: apt-get install etcd-server");
+    crate::require("etcd");
     let testbed = Testbed::new(2);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(2, |_| String::new())).unwrap();
-    // What is in its place there cannot be executed.
+    // Hide etcd behind a file that cannot be executed.
     testbed.mount(2, &["--bind", "/dev/null", "/usr/bin/etcd"]);
     let (code, _, said) = ended(testbed.run(&["--workload", "kv", "--peer", "etcd"]));
     assert_eq!(code, Some(2), "{said}");

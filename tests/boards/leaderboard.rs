@@ -1,23 +1,22 @@
-//! The leaderboard on boards: they have the nodes, and the controller's machine has the load balancer and the voters.
+//! Tests the leaderboard with nodes on boards, and the load balancer and voters on the controller's machine.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpListener;
 
 use super::ended;
-use crate::browser::is_installed;
 use crate::rows;
 use crate::testbed::Testbed;
 
 const VOTES: &str = "--workload leaderboard --rate 100 --duration 4 --operation-timeout 60s --capture off";
 
 #[test]
-fn no_vote_is_lost_or_doubled_when_the_leader_s_board_loses_its_node() {
+#[ignore = "needs root, OpenSSH, Ansible and haproxy"]
+fn no_vote_is_lost_or_doubled_when_the_leader_is_killed_on_its_board() {
     let testbed = Testbed::new(3);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(3, |_| String::new())).unwrap();
-    let behind_haproxy = is_installed("haproxy");
-    let balancer = if behind_haproxy { "haproxy" } else { "none" };
-    let fault = ["--balancer", balancer, "--fault", "kill@aggregator,time:1500ms"];
+    crate::require("haproxy");
+    let fault = ["--balancer", "haproxy", "--fault", "kill@aggregator,time:1500ms"];
     let options: Vec<&str> = VOTES.split(' ').chain(fault).collect();
     let (code, summary, said) = ended(testbed.run(&options));
     assert_eq!(code, Some(0), "{said}");
@@ -25,20 +24,19 @@ fn no_vote_is_lost_or_doubled_when_the_leader_s_board_loses_its_node() {
     assert_eq!((count("operations"), count("faults_injected")), (400, 1), "{summary}");
     assert_eq!((count("failed"), count("unknown")), (0, 0), "{summary}");
     assert!(summary["valid"] == true && count("votes_repeated") > 20, "{summary}");
-    if behind_haproxy {
-        let results = testbed.path(summary["results"].as_str().unwrap());
-        let votes = rows(&results.join("operations.csv"));
-        let nodes: BTreeSet<&str> =
-            votes.iter().filter(|vote| vote["ended"] == "ok").map(|vote| vote["node"].as_str()).collect();
-        assert_eq!(nodes, BTreeSet::from(["1", "2", "3"]), "round robin");
-        let configuration = fs::read_to_string(results.join("haproxy.cfg")).unwrap();
-        assert!(configuration.contains(&format!("bind {}:8000\n", testbed.address(0))), "{configuration}");
-    }
+    let results = testbed.path(summary["results"].as_str().unwrap());
+    let votes = rows(&results.join("operations.csv"));
+    let nodes: BTreeSet<&str> =
+        votes.iter().filter(|vote| vote["ended"] == "ok").map(|vote| vote["node"].as_str()).collect();
+    assert_eq!(nodes, BTreeSet::from(["1", "2", "3"]), "round robin");
+    let configuration = fs::read_to_string(results.join("haproxy.cfg")).unwrap();
+    assert!(configuration.contains(&format!("bind {}:8000\n", testbed.address(0))), "{configuration}");
     testbed.assert_nothing_left_now(1..=3);
 }
 
 #[test]
-fn a_port_that_somebody_listens_at_is_named_before_anything_starts() {
+#[ignore = "needs root, OpenSSH, Ansible and haproxy"]
+fn a_port_in_use_is_named_before_anything_starts() {
     let testbed = Testbed::new(2);
     fs::write(testbed.path("hosts.ini"), testbed.inventory(2, |_| String::new())).unwrap();
     let refused = |balancer: &str, host: u64, port: u16| {
@@ -52,9 +50,8 @@ fn a_port_that_somebody_listens_at_is_named_before_anything_starts() {
     };
     let said = refused("none", 2, 8080);
     assert!(said.contains("host pi2: TCP port 8080 cannot be used") && said.contains("ss -tlpn"), "{said}");
-    if is_installed("haproxy") {
-        let said = refused("haproxy", 0, 8000);
-        let wrong = format!("--balancer haproxy: TCP address {}:8000 cannot be used", testbed.address(0));
-        assert!(said.contains(&wrong), "{said}");
-    }
+    crate::require("haproxy");
+    let said = refused("haproxy", 0, 8000);
+    let wrong = format!("--balancer haproxy: TCP address {}:8000 cannot be used", testbed.address(0));
+    assert!(said.contains(&wrong), "{said}");
 }

@@ -1,4 +1,4 @@
-//! Boards reached over ssh, as [`testbed`](crate::testbed) gives them.
+//! Tests on boards that are reached over ssh, emulated by [`testbed`](crate::testbed).
 
 mod clocks;
 mod doctor;
@@ -23,7 +23,7 @@ fn json(path: &Path) -> Value {
     serde_json::from_slice(&fs::read(path).unwrap()).unwrap()
 }
 
-/// An executable file of a testbed.
+/// Writes an executable file into a testbed.
 fn program(testbed: &Testbed, name: &str, bytes: &[u8]) -> PathBuf {
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -33,7 +33,7 @@ fn program(testbed: &Testbed, name: &str, bytes: &[u8]) -> PathBuf {
     path
 }
 
-/// How a run ended: its exit code, its summary (null, if it gave none) and what it said.
+/// Waits for a run and returns its exit code, its summary (null if there is none) and its output.
 fn ended(run: Child) -> (Option<i32>, Value, String) {
     let output = run.wait_with_output().unwrap();
     let summary = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -41,15 +41,16 @@ fn ended(run: Child) -> (Option<i32>, Value, String) {
 }
 
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn hosts_that_are_lost_are_survived_and_one_comes_back_with_what_it_stored() {
     let mut testbed = Testbed::new(5);
-    // One look at all processes: a program for each of them would take longer on a busy machine than a hook may.
+    // Use a single `find`: one command per process would exceed the hook's timeout on a busy machine.
     let script = "#!/bin/sh\nfind /proc/[0-9]*/ns/net -maxdepth 0 -printf '%l/%p\\n' 2>/dev/null |\n\
                   grep -F \"$1/\" | cut -d/ -f4 | xargs -r kill -9\ntrue\n";
     let off = program(&testbed, "off", script.as_bytes());
     let hook = |host| format!("harness_power_off='{} {}'", off.display(), testbed.namespace(host));
     fs::write(testbed.path("hosts.ini"), testbed.inventory(5, hook)).unwrap();
-    // Raft among five goes on with three; the one that is restarted makes them three again.
+    // A Raft cluster of five continues with three nodes; the restarted node restores that number.
     let options = ["--rounds", "60", "--durability", "disk", "--out", "out", "--min-fit-clients", "1"];
     let faults = [
         "--fault",
@@ -64,7 +65,7 @@ fn hosts_that_are_lost_are_survived_and_one_comes_back_with_what_it_stored() {
     await_some_for("the power to be cut", LONG, || {
         fs::read_to_string(results.join("events.jsonl")).ok()?.contains("power-off@").then_some(())
     });
-    // The listener, and with it what it serves.
+    // Kill the sshd listener and the sessions that it serves.
     let sshd = testbed.namespace(5);
     testbed.servers[4].kill().unwrap();
     testbed.servers[4].wait().unwrap();
@@ -85,14 +86,16 @@ fn hosts_that_are_lost_are_survived_and_one_comes_back_with_what_it_stored() {
     assert_eq!(state("4", "1"), "the power of pi4 was cut");
     assert_eq!(state("5", "1"), "the connection to pi5 was lost");
     testbed.assert_nothing_left_now(1..=3);
-    // Whose power is cut may not have the time to tidy up.
+    // A host that loses power may not have time to clean up.
     for host in [4, 5] {
         assert_eq!(testbed.left_behind(host), testbed.files(host));
     }
 }
 
-/// The job is done by then, but nothing was shown of what was asked for.
+/// The hook that should inject the fault fails only after the job has completed. The run must still fail,
+/// because the requested fault was never injected.
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn a_run_whose_hook_fails_after_the_last_round_has_failed() {
     let testbed = Testbed::new(3);
     let hook =
@@ -110,8 +113,9 @@ fn a_run_whose_hook_fails_after_the_last_round_has_failed() {
     testbed.assert_nothing_left_now(1..=3);
 }
 
-/// `scripts/cross-build --check aarch64` makes the program and runs this. Three hosts, one of them of another architecture.
-/// The program must not be in /tmp, of which each host has one of its own.
+/// Runs a job on three hosts, one of which runs an aarch64 build under emulation. `scripts/cross-build
+/// --check aarch64` makes that build and runs this test. The build must not be in /tmp, because each host has
+/// a private /tmp.
 #[test]
 #[ignore = "needs HARNESS_AARCH64, a program that was built for aarch64, and qemu-user registered with the kernel"]
 fn an_emulated_board_and_two_others_run_a_job() {

@@ -1,5 +1,5 @@
-//! The playbooks of `scripts/pi`, from a login to a report and back. What is the machine's own (services, packages, the
-//! processor) is not touched.
+//! Tests the playbooks in `scripts/pi`, from the first login to a report and the teardown. The machine's own
+//! services, packages and CPU settings are not touched.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,9 +13,9 @@ use super::rows;
 use crate::netns::TIMEOUT;
 use crate::testbed::{PROGRAM, Testbed};
 
-/// How many boards they are played on, unless `HARNESS_BOARDS` says otherwise.
+/// Number of boards, unless `HARNESS_BOARDS` is set.
 const BOARDS: u64 = 4;
-/// What setup.yml writes.
+/// Files that setup.yml writes.
 const SETTINGS: &str = "/etc/default/harness-measuring";
 const SCRIPT: &str = "/usr/local/sbin/harness-measuring";
 
@@ -23,7 +23,7 @@ const SCRIPT: &str = "/usr/local/sbin/harness-measuring";
 struct Stage {
     testbed: Testbed,
     boards: u64,
-    /// Of ssh's connections; the name of a socket is short.
+    /// Folder for ssh's control sockets, whose paths must be short.
     sockets: TempDir,
 }
 
@@ -69,7 +69,7 @@ impl Stage {
     }
 
     fn deploy_twice(&self) {
-        // Copied many times.
+        // Strip the binary, because it is copied many times.
         let binary = self.testbed.path("binary");
         let mut strip = Command::new("strip");
         assert!(strip.arg("-o").arg(&binary).arg(PROGRAM).status().unwrap().success());
@@ -79,7 +79,7 @@ impl Stage {
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
     }
 
-    /// The settings of a store for other jobs.
+    /// Checks the settings of a store for users' own jobs.
     fn serve(&self) {
         let cluster = self.testbed.path("cluster.toml");
         let mut harness = Command::new(PROGRAM);
@@ -94,7 +94,7 @@ impl Stage {
         assert_eq!(written, "SERVE_OPTIONS=--backend gossip\n");
     }
 
-    /// A job whose aggregator is killed; returns the folder of its results.
+    /// Runs a job whose aggregator is killed, and returns its results folder.
     fn run(&self) -> PathBuf {
         let options = ["--rounds", "6", "--fault", "kill@aggregator,round:2", "--capture", "required"];
         let examples = ["--examples-per-node", "64", "--test-examples-per-node", "32"];
@@ -123,6 +123,7 @@ impl Stage {
 }
 
 #[test]
+#[ignore = "needs root, OpenSSH and Ansible"]
 fn playbooks_take_boards_from_set_up_to_a_report_and_back() {
     let boards = std::env::var("HARNESS_BOARDS");
     let boards = boards.map_or(BOARDS, |boards| boards.parse().expect("HARNESS_BOARDS is a number"));

@@ -1,5 +1,5 @@
-//! Hosts that are reached by a launcher in place of ssh: Slurm's, with daemons that the test starts. Needs root and
-//! slurm-wlm.
+//! Tests hosts that are reached through Slurm instead of ssh, with daemons that the test starts. Needs root
+//! and slurm-wlm.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -12,7 +12,7 @@ use crate::testbed::{LONG, PROGRAM, Testbed};
 
 use super::json;
 
-/// A cluster of Slurm on the hosts of a testbed, which it calls pi1, pi2 and so on.
+/// A Slurm cluster on the hosts of a testbed, named pi1, pi2 and so on.
 struct Slurm {
     testbed: Testbed,
     hosts: u64,
@@ -50,7 +50,7 @@ impl Slurm {
              ProctrackType=proctrack/pgid\nTaskPlugin=task/none\nMpiDefault=none\nReturnToService=2\n",
             self.testbed.address(0)
         );
-        // Without cgroups, which a machine may lack; this version looks for them all the same.
+        // cgroups are not used, because a machine may lack them, but this Slurm version still looks for them.
         fs::write(self.testbed.path("cgroup.conf"), "CgroupPlugin=cgroup/v1\n").unwrap();
         let mut names = String::from("127.0.0.1 localhost\n");
         for host in 1..=self.hosts {
@@ -74,14 +74,14 @@ impl Slurm {
         command
     }
 
-    /// A command of Slurm's, where its controller is.
+    /// Runs a Slurm command on the host of the Slurm controller.
     fn run(&self, program: &str, words: &[&str]) -> Output {
         let mut command = self.prepared(Command::new(program));
         command.args(words);
         self.testbed.inside(0, || command.stdout(Stdio::piped()).stderr(Stdio::piped()).output())
     }
 
-    /// Has a script of scripts/slurm run to its end: whether it succeeded, and what it wrote.
+    /// Submits a script from scripts/slurm and waits for it. Returns whether it succeeded, and its output.
     fn submit(&self, options: &[&str], script: &str, words: &[&str]) -> (bool, String) {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/slurm").join(script);
         let mut all = vec!["--wait", "--output=said", "--open-mode=append"];
@@ -95,6 +95,7 @@ impl Slurm {
 }
 
 #[test]
+#[ignore = "needs root and Slurm"]
 fn slurm_gives_hosts_to_a_job_and_to_the_shares_of_an_experiment() {
     let slurm = Slurm::new(4);
     let options = ["--rounds", "3", "--fault", "kill@aggregator,round:2", "--capture", "off", "--out", "out"];

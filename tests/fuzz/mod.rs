@@ -1,7 +1,8 @@
-//! Every decoder over its seeds in `fuzz/corpus`, and over mutations of them: the functions that libFuzzer is given, too
-//! (`scripts/fuzz`), without its instrumentation, so that they cost CI seconds.
+//! Runs every fuzz target on its seed inputs in `fuzz/corpus` and on mutations of those inputs. libFuzzer
+//! (`scripts/fuzz`) calls the same targets; without its instrumentation they take only seconds in CI.
 //!
-//! A seed is accepted; one whose name begins with `refused` is refused, as is what once crashed a decoder.
+//! A target must reject a seed whose name starts with `refused` or that once crashed a decoder. It must
+//! accept every other seed.
 
 #[path = "../../fuzz/src/lib.rs"]
 #[allow(unreachable_pub, reason = "there it is a crate")]
@@ -17,14 +18,14 @@ use std::path::{Path, PathBuf};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 
-/// Mutations of the seeds of each target: always the same.
+/// Number of mutations per target. They are deterministic.
 const MUTATIONS: usize = 2000;
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The seeds of a target by name.
+/// Returns the seeds of a target by name.
 fn corpus(target: &str) -> BTreeMap<String, Vec<u8>> {
     let folder = root().join("fuzz/corpus").join(target);
     let files = fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
@@ -35,7 +36,7 @@ fn corpus(target: &str) -> BTreeMap<String, Vec<u8>> {
     files.map(seed).collect()
 }
 
-/// Runs a target on bytes, which are kept if it fails.
+/// Runs a target on `bytes`, and saves them if it panics.
 fn run(target: &str, bytes: &[u8]) -> bool {
     catch_unwind(AssertUnwindSafe(|| decoders::run(target, bytes))).unwrap_or_else(|_| {
         let folder = root().join("target/fuzz/crashes");
@@ -79,5 +80,5 @@ macro_rules! targets {
 
 targets! {
     frame replication_plane gossip_state learning_plane keyvalue storage cifar tensors rest control flower manifest results tables
-    inventory_ini inventory_yaml cluster_file experiment link words packet etcd node_status
+    cluster_file experiment link words packet etcd node_status
 }

@@ -1,14 +1,14 @@
-//! Bytes that are nearly right: pieces of seeds, changed at random. Pure.
+//! Generates almost valid inputs by mutating seeds at random.
 
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 
-/// Longest result, in bytes.
+/// Maximum size of a mutated input, in bytes.
 const MAX_BYTES: usize = 16 * 1024;
-/// Bytes that mean something to many decoders.
+/// Bytes that are special to many decoders.
 const TELLING: [u8; 16] = *b"\0\x01\x7f\x80\xff\n \"',:=[]{9";
 
-/// One of `seeds`, changed in some places.
+/// Returns one of `seeds` with a few random changes.
 pub(super) fn of(seeds: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
     let any = |rng: &mut ChaCha8Rng| seeds[rng.random_range(0..seeds.len())].clone();
     let mut bytes = any(rng);
@@ -33,7 +33,7 @@ pub(super) fn of(seeds: &[Vec<u8>], rng: &mut ChaCha8Rng) -> Vec<u8> {
     bytes
 }
 
-/// Begin and end of a piece, more often a short one.
+/// Returns the start and end of a random range, biased towards short ones.
 fn piece(bytes: &[u8], rng: &mut ChaCha8Rng) -> (usize, usize) {
     let from = rng.random_range(0..=bytes.len());
     let longest = if rng.random_ratio(3, 4) { 8 } else { bytes.len() };

@@ -1,5 +1,5 @@
-//! Writes the seeds that are real encodings: what nodes of every backend say to each other on the seeded network and leave on
-//! disk. After a change of formats, and then by hand:
+//! Generates the seeds that are real encodings: the messages that nodes of every backend exchange on the
+//! seeded network, and their data on disk. Run it manually after a format change:
 //!
 //! ```sh
 //! cargo test --test suite -- --ignored fuzz::seeds
@@ -19,14 +19,14 @@ use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::signer::Signer;
 use replication::transport::{Class, Frame, Handler, Traffic, Transport, TransportError, frame, head};
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, Epoch, Exchange, Metadata,
-    NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage, StoreConfig, Window, open,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch,
+    Exchange, Metadata, NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage, StoreConfig,
+    open,
 };
 use tokio::sync::watch;
 use workloads::federated::{
     self, Config, EngineKind, Participant, Partition, Policy, Profile, SizedLearner, Training,
 };
-use workloads::keyvalue::flood::Message;
 use workloads::keyvalue::journal::{Batch, Snapshot};
 use workloads::keyvalue::machine::Machine;
 use workloads::keyvalue::message::{
@@ -47,10 +47,10 @@ fn write(target: &str, name: &str, bytes: &[u8]) {
     std::fs::write(root().join("fuzz/corpus").join(target).join(name), bytes).unwrap();
 }
 
-/// Messages by tag and whether they are answers: the shortest and the longest that is not too long.
+/// The shortest message and the longest one within the size limit, by tag and by request or response.
 type Heard = BTreeMap<(u8, bool), [Frame; 2]>;
 
-/// A node's end of a network that takes note of what is said.
+/// A transport wrapper that records messages.
 #[derive(Debug, Clone)]
 struct Tap {
     inner: Arc<dyn Transport>,
@@ -125,32 +125,36 @@ fn nodes() -> BTreeSet<NodeId> {
     (1..=4).map(NodeId).collect()
 }
 
-const WINDOW: Window = Window { from_ms: 300, to_ms: 600 };
+const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 300, to_ms: 600 };
 
 fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
-    let settings = Settings::new(scheme).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(60);
+    let settings = Settings::new(scheme)
+        .with_payload(payload)
+        .with_election_timeout(ELECTION_TIMEOUT)
+        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
-/// Every backend by a name for its files.
+/// Returns every backend, with a name for its seed files.
 fn backends() -> [(&'static str, StoreConfig); 7] {
     let (nodes, heartbeat_ms, min_put_timeout_ms, retained, seed) = (nodes(), 60, 3000, DEFAULT_RETAINED, 1);
     let subset = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 1_000_000_000 });
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders: 3,
+        replicas: 3,
         fan_out: 2,
-        phi_milli: 8000,
-        detector: Detector::Phi,
+        suspicion_milli: 8000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(50);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings = Settings::new(Scheme::Backup(Backup { backups: 2 }))
-        .with_window(WINDOW)
+        .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(heartbeat_ms);
     let backup =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
-    let settings = Settings::new(Scheme::Ledger).with_window(WINDOW).with_heartbeat_ms(heartbeat_ms);
+    let settings =
+        Settings::new(Scheme::Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(heartbeat_ms);
     let ledger = StoreConfig::new(settings, nodes.clone());
     [
         ("raft-inline", raft(Scheme::Raft, Payload::Inline)),
@@ -180,8 +184,9 @@ fn checkpoint(epoch: Epoch, round: u64, slot: Slot) -> Checkpoint {
     Checkpoint::new(id, Bytes::from(vec![round as u8; 24]), metadata)
 }
 
-/// A cluster's life: elected, written by the aggregator and workers, read, handed over, left, and the aggregator lost; what was
-/// said, and the longest rows of a storage before the loss.
+/// Runs a cluster through an election, writes by the aggregator and by workers, reads, a leadership transfer,
+/// the departure of a member, and the loss of the aggregator. Returns the recorded messages, and the longest
+/// storage rows from before the aggregator was lost.
 async fn live(backend: StoreConfig) -> (Heard, Vec<u8>) {
     let heard: Arc<Mutex<Heard>> = Arc::default();
     let network = ChannelNetwork::new(7, link(), nodes());
@@ -232,7 +237,7 @@ async fn live(backend: StoreConfig) -> (Heard, Vec<u8>) {
     (heard, longest)
 }
 
-/// The rows of a storage, as the target `storage` reads them.
+/// Encodes the rows of a storage in the input format of the `storage` target.
 fn rows(storage: &Storage) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (number, table) in
@@ -249,7 +254,7 @@ fn rows(storage: &Storage) -> Vec<u8> {
     bytes
 }
 
-/// A message as the targets of planes read it.
+/// Encodes a message in the input format of the plane targets.
 fn message(frame: &Frame, answers: bool, with_length: bool) -> Vec<u8> {
     let length = (frame.head.len() as u16).to_le_bytes();
     let length = if with_length { &length[..] } else { &[] };
@@ -281,7 +286,7 @@ fn of_the_replication_plane_and_storage() {
     let greeting =
         [&frame::MAGIC[..], &[frame::VERSION], &7_u64.to_be_bytes(), &1_u64.to_be_bytes()].concat();
     write("replication_plane", "greeting", &[&[0], &greeting[..]].concat());
-    // A survey of a node that is not admitted, and the answer of an empty one.
+    // A survey request from a node that is not admitted, and the response of an empty node.
     let waiting = Some(replication::AdmissionState::Empty { unreachable: vec![NodeId(3)] });
     let survey = Frame::new(24, head::encode(&(None::<()>, waiting)));
     write("replication_plane", "admission-24-request", &message(&survey, false, true));
@@ -290,7 +295,7 @@ fn of_the_replication_plane_and_storage() {
     write("gossip_state", "epoch", b"12@3");
 }
 
-/// What the nodes of a federated job of two rounds say to each other.
+/// Returns the messages that nodes exchange in a federated job of two rounds.
 async fn job() -> Heard {
     let config = Config {
         rounds: 2,
@@ -303,6 +308,7 @@ async fn job() -> Heard {
         seed: 5,
         profile: Profile::Prototype,
         min_fit_clients: 2,
+        fraction_train: 1.0,
         round_deadline_ms: 20_000,
         aggregator_trains: false,
         resend: false,
@@ -345,7 +351,8 @@ fn of_the_learning_plane() {
         }
     }
     let epoch = Epoch { counter: 3, node: NodeId(1) };
-    // Only larger parameters are averaged in slices.
+    // Build this message by hand: the job's parameters are too small to be averaged in slices, so the job
+    // never sends it.
     let updates = vec![(NodeId(2), replication::Digest::of(b"update"), 10_u64)];
     let order = Frame::new(70, head::encode(&(epoch, 0_u64..4, updates)));
     write("learning_plane", "70-request", &message(&order, false, false));
@@ -384,8 +391,6 @@ fn of_the_key_value_store() {
         (1, head::encode(&Response::Invalid { reason: "no key".into() })),
         (1, head::encode(&Response::Added { node: NodeId(4), address: "127.0.0.4:8080".into() })),
     ]);
-    let known = BTreeMap::from([(NodeId(1), commands.clone()), (NodeId(2), Vec::new())]);
-    all.push((2, head::encode(&Message { instance: 4, round: 1, known })));
     let previous = Some(checkpoint(epoch, 1, Slot::Part(1)).id());
     all.push((3, head::encode(&Batch { previous, commands: commands.clone() })));
     let mut machine = Machine::default();

@@ -1,5 +1,5 @@
-//! Processor time of key-value operations, from the client and back, without network and store. The paths are
-//! those of `instructions.rs`.
+//! Measures the CPU time of key-value operations from request to response, excluding network and store.
+//! `instructions.rs` measures the same code paths.
 
 mod inputs;
 mod paths;

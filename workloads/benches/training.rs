@@ -1,8 +1,8 @@
-//! Time of the main computations of workers and aggregators: an SGD step, averaging, encoding parameters,
-//! reading a shard.
+//! Benchmarks the main computations of workers and aggregators: an SGD step, averaging, encoding parameters
+//! and reading a shard.
 //!
-//! At the end averaging and a plain pass over the same memory are measured alternately. Compare the printed
-//! ratio of their medians: both saw the same load of the machine.
+//! Finally, averaging is timed alternately with a plain pass over the same memory. Compare the printed ratio
+//! of the medians across runs: it is robust to machine load, which affects both alike.
 
 mod inputs;
 mod paths;

@@ -1,4 +1,4 @@
-//! Parameters as files that other programs read: `.safetensors`, and NumPy's `.npz`.
+//! Reads and writes model parameters as `.safetensors` and NumPy `.npz` files, for exchange with other tools.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -12,17 +12,17 @@ use safetensors::tensor::TensorView;
 use safetensors::{SafeTensors, serialize};
 
 use tempfile::NamedTempFile;
-use zip::write::FileOptions;
+use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
 
 use crate::federated::model::{self, TENSORS};
 
-/// What an `.npy` file begins with; its version follows.
+/// The magic bytes at the start of an `.npy` file. The format version follows.
 const NPY_MAGIC: &[u8] = b"\x93NUMPY";
-/// The arrays of an `.npy` file begin at a multiple of this.
+/// The array data of an `.npy` file starts at a multiple of this many bytes.
 const NPY_ALIGNMENT: usize = 64;
 
-/// NumPy's names of types, little-endian.
+/// The NumPy name of each element type, little-endian.
 const TYPES: [(Dtype, &str); 13] = [
     (Dtype::BOOL, "|b1"),
     (Dtype::I8, "|i1"),
@@ -39,15 +39,16 @@ const TYPES: [(Dtype, &str); 13] = [
     (Dtype::C64, "<c8"),
 ];
 
+/// An error while reading or writing a tensor file. The message does not include the file's path.
 #[derive(Debug, thiserror::Error)]
 pub enum TensorError {
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    #[error("the name ends in neither .npz nor .safetensors")]
+    #[error("the file name must end in .npz or .safetensors")]
     UnknownFormat,
     #[error("not a valid {format} file: {reason}")]
     Invalid { format: &'static str, reason: String },
-    /// An array has a type or an order that is not read or written.
+    /// An array has an unsupported element type or memory order, or the file is too large.
     #[error("{name} {wrong}")]
     Unsupported { name: String, wrong: String },
     #[error("the model needs {0}")]
@@ -64,18 +65,19 @@ impl TensorError {
     }
 }
 
+/// A named multi-dimensional array.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tensor {
-    /// The name, as PyTorch has it in a state dict.
+    /// The name, as in a PyTorch state dict.
     pub name: String,
     pub dtype: Dtype,
-    /// The length of each dimension; none: a single element.
+    /// The length of each dimension. Empty for a scalar.
     pub shape: Vec<usize>,
-    /// The elements, little-endian, rows first.
+    /// The elements, little-endian, in row-major order.
     pub bytes: Vec<u8>,
 }
 
-/// A format, by the end of a file's name.
+/// A file format, selected by the file extension.
 #[derive(Clone, Copy)]
 enum Format {
     Npz,
@@ -92,8 +94,9 @@ impl Format {
     }
 }
 
-/// The parameters in the bytes of a checkpoint. What has no names is one
-/// array, `parameters`.
+/// Splits the bytes of a checkpoint into tensors. Safetensors data and parameters of the built-in model yield
+/// named tensors. Anything else becomes one array named `parameters`: `f32` if the length is a multiple of 4,
+/// otherwise `u8`.
 #[must_use]
 pub fn of_checkpoint(bytes: &[u8]) -> Vec<Tensor> {
     if let Ok(file) = SafeTensors::deserialize(bytes) {
@@ -135,10 +138,11 @@ fn tensors_of(file: &SafeTensors<'_>) -> Vec<Tensor> {
     tensors
 }
 
-/// Writes `tensors` to the new file `path`, in the format that its name ends in.
+/// Writes `tensors` to a new file at `path`, in the format given by its extension.
 ///
 /// # Errors
-/// See [`TensorError`]; a file that is there is left as it is.
+/// Fails if the extension is unknown, the format cannot represent a tensor, or the file cannot be created. An
+/// existing file is never overwritten.
 pub fn write(path: &Path, tensors: &[Tensor]) -> Result<(), TensorError> {
     let bytes = match Format::of(path)? {
         Format::Npz => npz(tensors)?,
@@ -150,7 +154,7 @@ pub fn write(path: &Path, tensors: &[Tensor]) -> Result<(), TensorError> {
             serialize(views.collect::<Result<Vec<_>, _>>()?, None).map_err(TensorError::safetensors)?
         }
     };
-    // Complete, or not there.
+    // Write to a temporary file first, so that `path` never holds a partial file.
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut file = NamedTempFile::new_in(folder)?;
     file.write_all(&bytes)?;
@@ -172,7 +176,7 @@ fn npz(tensors: &[Tensor]) -> Result<Vec<u8>, TensorError> {
         let before = NPY_MAGIC.len() + 4;
         let end = (before + header.len() + 1).next_multiple_of(NPY_ALIGNMENT);
         header = format!("{header:<width$}\n", width = end - before - 1);
-        let options = FileOptions::default()
+        let options = SimpleFileOptions::default()
             .compression_method(CompressionMethod::Stored)
             .large_file(tensor.bytes.len() >= u32::MAX as usize);
         archive.start_file(format!("{}.npy", tensor.name), options).map_err(TensorError::npz)?;
@@ -185,14 +189,15 @@ fn npz(tensors: &[Tensor]) -> Result<Vec<u8>, TensorError> {
     Ok(archive.finish().map_err(TensorError::npz)?.into_inner())
 }
 
-/// Reads the arrays of a file.
+/// Reads all arrays from an `.npz` or `.safetensors` file.
 ///
 /// # Errors
-/// See [`TensorError`].
+/// Fails if the extension is unknown, or the file is unreadable, malformed, too large or uses an unsupported
+/// array type.
 pub fn read(path: &Path) -> Result<Vec<Tensor>, TensorError> {
     let format = Format::of(path)?;
     let length = fs::metadata(path)?.len();
-    // Names and headers take a little more than the parameters.
+    // Allow files up to twice the parameter limit, because a file also contains names and headers.
     if length > 2 * MAX_PARAMETER_BYTES {
         let wrong = format!("more than the {MAX_PARAMETER_BYTES} bytes of the largest checkpoint");
         return Err(TensorError::Unsupported { name: format!("{length} bytes are"), wrong });
@@ -210,7 +215,8 @@ fn decode(format: Format, bytes: Vec<u8>) -> Result<Vec<Tensor>, TensorError> {
     let mut tensors = Vec::new();
     for index in 0..archive.len() {
         let file = archive.by_index(index).map_err(TensorError::npz)?;
-        let name = file.name().strip_suffix(".npy").unwrap_or(file.name()).to_owned();
+        let name = file.name().map_err(TensorError::npz)?;
+        let name = name.strip_suffix(".npy").unwrap_or(&name).to_owned();
         let mut content = Vec::new();
         file.take(left + 1).read_to_end(&mut content)?;
         left = left.checked_sub(content.len() as u64).ok_or_else(|| {
@@ -221,7 +227,7 @@ fn decode(format: Format, bytes: Vec<u8>) -> Result<Vec<Tensor>, TensorError> {
     Ok(tensors)
 }
 
-/// Reads any bytes as a file of each format; returns what they hold. For fuzz targets.
+/// Tries to parse `bytes` in each format and returns the first success. Used by fuzz targets.
 #[cfg(feature = "fuzz")]
 #[doc(hidden)]
 #[must_use]
@@ -241,25 +247,28 @@ fn npy(name: String, content: &[u8]) -> Result<Tensor, TensorError> {
     let after = |key: &str| header.split_once(key).map(|(_, value)| value.trim_start());
     let kind = after("'descr':").and_then(|value| value.split('\'').nth(1)).ok_or_else(invalid)?;
     let unsupported = |wrong: String| TensorError::Unsupported { name: name.clone(), wrong };
-    let (dtype, _) = TYPES.into_iter().find(|(_, known)| *known == kind).ok_or_else(|| {
-        unsupported(format!("has the type {kind}, which is not read; convert it to float32"))
-    })?;
+    let (dtype, _) = TYPES
+        .into_iter()
+        .find(|(_, known)| *known == kind)
+        .ok_or_else(|| unsupported(format!("has unsupported type {kind}; convert it to float32")))?;
     let shape = after("'shape':").and_then(|value| value.strip_prefix('(')?.split(')').next());
     let lengths = shape.ok_or_else(invalid)?.split(',').map(str::trim).filter(|length| !length.is_empty());
     let shape: Vec<usize> = lengths.map(str::parse).collect::<Result<_, _>>().map_err(|_| invalid())?;
     let columns_first = after("'fortran_order':").is_some_and(|value| value.starts_with("True"));
     if columns_first && shape.len() > 1 {
-        return Err(unsupported("was saved columns first; save np.ascontiguousarray() of it".into()));
+        return Err(unsupported("is in column-major order; apply np.ascontiguousarray() first".into()));
     }
-    // Checks the length.
+    // Check that the data length matches the shape and element type.
     TensorView::new(dtype, shape.clone(), bytes).map_err(|_| invalid())?;
     Ok(Tensor { name, dtype, shape, bytes: bytes.into() })
 }
 
-/// The parameters of the suite's model in a file that holds its arrays by their names, as `harness export` and PyTorch write them.
+/// Reads the parameters of the built-in model from a file of named arrays, as written by `harness export` or
+/// PyTorch.
 ///
 /// # Errors
-/// See [`TensorError`].
+/// Fails like [`read`], or if an array is missing, has the wrong shape or type, or contains a non-finite
+/// value.
 pub fn read_model(path: &Path) -> Result<Vec<f32>, TensorError> {
     let found: BTreeMap<String, Tensor> =
         read(path)?.into_iter().map(|tensor| (tensor.name.clone(), tensor)).collect();
@@ -280,7 +289,7 @@ pub fn read_model(path: &Path) -> Result<Vec<f32>, TensorError> {
             }
         }
     }
-    model::check(&parameters).map_err(|error| TensorError::OtherModel(format!("other values: {error}")))?;
+    model::check(&parameters).map_err(|error| TensorError::OtherModel(format!("finite values: {error}")))?;
     Ok(parameters)
 }
 
@@ -289,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters_come_back_from_both_formats() {
+    fn parameters_round_trip_in_both_formats() {
         let folder = tempfile::tempdir().unwrap();
         let parameters = model::initial(7);
         let tensors = of_checkpoint(&model::encode(parameters.clone()).unwrap());
@@ -304,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_the_model_is_said() {
+    fn files_that_do_not_hold_the_model_are_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("other.npz");
         write(&path, &of_checkpoint(&[1, 2, 3])).unwrap();
@@ -316,9 +325,9 @@ mod tests {
         assert!(matches!(read(Path::new("model.pt")), Err(TensorError::UnknownFormat)));
     }
 
-    /// As numpy 2.4.6 writes an array of one float64, `np.save(file, np.array([1.5]))`.
+    /// The input is what numpy 2.4.6 writes for `np.save(file, np.array([1.5]))`.
     #[test]
-    fn arrays_of_numpy_are_read() {
+    fn reads_arrays_written_by_numpy() {
         let header = format!("{:<117}\n", "{'descr': '<f8', 'fortran_order': False, 'shape': (1,), }");
         let mut content = b"\x93NUMPY\x01\x00\x76\x00".to_vec();
         content.extend_from_slice(header.as_bytes());

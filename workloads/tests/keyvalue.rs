@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
 
+mod flood;
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,21 +20,22 @@ use replication::memory::MemoryCluster;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::signer::Signer;
 use replication::transport::{Class, Frame, Handler, Traffic, Transport, TransportError};
-use replication::{AnyStore, NodeId, Payload, Scheme, Silent, Site, StoreConfig, Window, open};
+use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Scheme, Silent, Site, StoreConfig, open};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use workloads::keyvalue::check::{Verdict, linearizable, staleness};
 use workloads::keyvalue::client::Settings;
-use workloads::keyvalue::flood::{self, FloodServer};
 use workloads::keyvalue::history::{Ended, Kind, Log, Operation, Stage};
 use workloads::keyvalue::load::{Clock, Keys, Load, Runner, runners};
 use workloads::keyvalue::message::{Request, Response};
 use workloads::keyvalue::{Client, ClientError, Delivery, Freshness, MAX_VALUE_BYTES, Server};
 
+use self::flood::FloodServer;
+
 const NODES: u64 = 5;
 const CLIENTS: u64 = 4;
-const WINDOW: Window = Window { from_ms: 400, to_ms: 800 };
+const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
 const LINK: LinkSpec = LinkSpec {
     delay: Duration::from_millis(2),
     jitter: Duration::from_millis(1),
@@ -52,17 +55,17 @@ fn client_id(client: u64) -> NodeId {
 fn raft(seed: u64) -> StoreConfig {
     let settings = replication::Settings::new(Scheme::Raft)
         .with_payload(Payload::Inline)
-        .with_window(WINDOW)
+        .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn gossip(seed: u64) -> StoreConfig {
     let settings = replication::Settings::new(Scheme::Gossip(Gossip {
-        holders: 3,
+        replicas: 3,
         fan_out: 2,
-        phi_milli: 6000,
-        detector: Detector::Phi,
+        suspicion_milli: 6000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
@@ -70,12 +73,13 @@ fn gossip(seed: u64) -> StoreConfig {
 
 fn backup(seed: u64) -> StoreConfig {
     let settings = replication::Settings::new(Scheme::Backup(Backup { backups: 2 }))
-        .with_window(WINDOW)
+        .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
-/// Stores on one network; their servers and clients on another.
+/// A test cluster on two simulated networks: the stores replicate over one, and clients reach the servers
+/// over the other.
 struct Cluster {
     inner: ChannelNetwork,
     outer: ChannelNetwork,
@@ -133,7 +137,7 @@ impl Cluster {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(Duration::from_secs(60), same).await.expect("the nodes' states do not become the same");
+        timeout(Duration::from_secs(60), same).await.expect("the replicas did not converge");
     }
 
     async fn close(mut self) {
@@ -180,7 +184,8 @@ async fn inject_faults(cluster: &Cluster, seed: u64) {
     }
 }
 
-/// Fills the store, runs the load while faults are injected, and verifies; returns the history.
+/// Writes every key, runs the load while faults are injected, and then reads every key back. Returns the
+/// history of all operations.
 async fn history(cluster: &Cluster, load: Load) -> Vec<Operation> {
     let begun = Instant::now();
     let clock: Clock = Arc::new(move || begun.elapsed().as_nanos() as u64);
@@ -271,11 +276,7 @@ fn gossip_and_backup_converge_with_bounded_staleness() {
                 .into_iter()
                 .filter(|operation| operation.stage != Stage::Load || operation.kind != Kind::Get)
                 .collect();
-            assert_eq!(
-                linearizable(&verified),
-                Verdict::Linearizable,
-                "seed {seed}: what is read in the end"
-            );
+            assert_eq!(linearizable(&verified), Verdict::Linearizable, "seed {seed}: final reads");
         }
     }
 }
@@ -299,7 +300,7 @@ fn replicas_of_gossip_and_backup_converge_after_faults() {
 }
 
 #[test]
-fn a_seed_repeats_its_history() {
+fn the_same_seed_gives_the_same_history() {
     let run = |seed| {
         simulate(seed, async move {
             let cluster = Cluster::start(seed, raft(seed)).await;
@@ -388,7 +389,7 @@ async fn counted(delivery: Delivery) -> i64 {
 }
 
 #[test]
-fn with_lost_responses_counters_are_exact_with_exactly_once_only() {
+fn only_exactly_once_delivery_keeps_counters_exact_when_responses_are_lost() {
     assert_eq!(simulate(1, counted(Delivery::ExactlyOnce)), 400);
     let counted_again = simulate(1, counted(Delivery::AtLeastOnce));
     assert!(counted_again > 430, "a fifth of the responses is lost: {counted_again}");
@@ -460,12 +461,12 @@ fn a_redirect_loop_and_a_missing_leader_end_with_a_timeout() {
         looped.to_string().starts_with("nodes 1, 2 redirected the request to each other for 2"),
         "{looped}"
     );
-    let nobody = misled([None, None]);
-    assert!(nobody.to_string().starts_with("no node led within 2"), "{nobody}");
+    let no_leader = misled([None, None]);
+    assert!(no_leader.to_string().starts_with("no leader found within 2"), "{no_leader}");
 }
 
-/// The history of clients of the flooding servers, one of which may crash; and the number of frames between
-/// servers per instance.
+/// Runs a load against flooding servers, optionally crashing one. Returns the history and the number of
+/// frames between servers per instance.
 async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
     let everyone = nodes().into_iter().chain((0..CLIENTS).map(client_id));
     let outer = ChannelNetwork::new(seed ^ 1, LINK, everyone);
@@ -474,7 +475,7 @@ async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
     let inner = ChannelNetwork::with_limits(seed, LINK, nodes(), idle, 1 << 20);
     let (mut servers, mut transports, mut tasks) = (Vec::new(), Vec::new(), JoinSet::new());
     for node in nodes() {
-        let server = FloodServer::new(node, &nodes(), "the test".into());
+        let server = FloodServer::new(node, &nodes());
         let transport = inner.join(node);
         transport.serve(Arc::new(server.clone()));
         outer.join(node).serve(Arc::new(server.clone()));
@@ -515,7 +516,7 @@ async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(Duration::from_secs(5), same).await.expect("not all decide");
+    timeout(Duration::from_secs(5), same).await.expect("some nodes did not decide");
     let copies: Vec<_> = alive().map(|index| servers[index].copy()).collect();
     assert!(copies.windows(2).all(|pair| pair[0] == pair[1]), "seed {seed}");
     tasks.shutdown().await;
@@ -529,7 +530,7 @@ fn flooding_agrees_at_the_expected_cost() {
         let (history, frames) = simulate(seed, flooded(seed, crash));
         assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
         assert_eq!(linearizable(&history), Verdict::Linearizable, "seed {seed}");
-        // Each message and its acknowledgement are frames.
+        // Each consensus message takes two frames: the message and its acknowledgement.
         let most = 2.0 * flood::bound(NODES) as f64;
         assert!(frames <= most, "seed {seed}: {frames} frames an instance, at most {most}");
         assert!(crash || frames > 0.97 * most, "seed {seed}: {frames} frames an instance, {most} are needed");

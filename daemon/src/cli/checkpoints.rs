@@ -14,7 +14,7 @@ use crate::cluster::{Role, Status};
 use crate::http::{CheckpointInfo, size};
 use crate::jobs::{JobName, MAX_RETAINED, MAX_ROUND, Mode, Retention};
 
-/// The variables in which `run` tells its command the job and the token of its lease.
+/// The environment variables through which `run` passes the job name and the lease token to its command.
 pub(super) const JOB_VARIABLE: &str = "CHECKPOINT_STORE_JOB";
 pub(super) const LEASE_VARIABLE: &str = "CHECKPOINT_STORE_LEASE";
 
@@ -38,7 +38,7 @@ impl JobArgs {
         patiently(PATIENCE, async || client.call(method.clone(), &path, body).await).await
     }
 
-    /// The lease under which this command runs, if `run` has started it for this job.
+    /// Returns the lease token from the environment, if `run` started this process for the same job.
     fn lease(&self) -> Option<u64> {
         let is_own = std::env::var(JOB_VARIABLE).is_ok_and(|job| job == self.job.to_string());
         std::env::var(LEASE_VARIABLE).ok().filter(|_| is_own)?.parse().ok()
@@ -46,7 +46,8 @@ impl JobArgs {
 
     pub(super) async fn delete(self) -> anyhow::Result<()> {
         let listed: Vec<CheckpointInfo> = self.call(Method::GET, "/checkpoints", &()).await?;
-        // A job without checkpoints may still be leased or finished.
+        // Delete even if the list is empty: a job without checkpoints may still have a lease or be marked as
+        // finished.
         self.call::<()>(Method::DELETE, "", &()).await?;
         say(format_args!("job {}: deleted {} checkpoints", self.job, listed.len()));
         Ok(())
@@ -57,7 +58,7 @@ async fn warn_if_stale(client: &Client) {
     let status = client.get::<Status>("/v1/status").await;
     if status.is_ok_and(|status| !status.hosts.iter().any(|host| host.role == Role::Leader && host.reachable))
     {
-        eprintln!("warning: this host reaches no leader, so there may be newer checkpoints");
+        eprintln!("warning: this host cannot reach a leader, so there may be newer checkpoints");
     }
 }
 
@@ -110,7 +111,7 @@ pub(super) struct GetArgs {
     path: PathBuf,
     #[command(flatten)]
     job: JobArgs,
-    /// The round [default: the newest].
+    /// The round to download [default: the newest].
     #[arg(long, value_name = "N")]
     round: Option<u64>,
 }
@@ -150,7 +151,8 @@ pub(super) struct PutArgs {
     path: PathBuf,
     #[command(flatten)]
     job: JobArgs,
-    /// The round. Rounds only grow [default: the one after the newest, unless that has the same bytes].
+    /// The checkpoint's round number. Round numbers must increase [default: the one after the newest, unless
+    /// that has the same bytes].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=MAX_ROUND))]
     round: Option<u64>,
     /// A number that `retain --best` ranks the checkpoint by, such as its loss.
@@ -162,12 +164,12 @@ impl PutArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let (client, job, bar) = (self.job.connection.client(), &self.job.job, progress_bar());
         let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
-        // Under `run`, this process is stopped if the lease is lost.
+        // With a lease, retry without a time limit: `run` stops this process if the lease is lost.
         let patience = if put.lease.is_some() { std::time::Duration::MAX } else { PATIENCE };
-        let CheckpointInfo { round, bytes, holders, .. } =
+        let CheckpointInfo { round, bytes, replicas, .. } =
             patiently(patience, async || client.put(job, &self.path, put, &bar).await).await?;
         bar.finish_and_clear();
-        let hosts = if holders.len() == 1 { "1 host".into() } else { format!("{} hosts", holders.len()) };
+        let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
         say(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
         Ok(())
     }
@@ -205,10 +207,10 @@ pub(super) struct RetainArgs {
     /// Keep this many of the newest checkpoints. A new job keeps 2.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=MAX_RETAINED as i64))]
     last: Option<u8>,
-    /// Also keep this many with the best metric. A new job keeps none.
+    /// Also keep this many checkpoints with the best metric (see `put --metric`). For a new job, this is 0.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=MAX_RETAINED as i64))]
     best: Option<u8>,
-    /// Which metric is the best.
+    /// Whether a lower or a higher metric is better.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
 }

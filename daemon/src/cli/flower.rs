@@ -22,22 +22,23 @@ pub(super) struct FlowerArgs {
     /// Run this Flower app: the folder with its pyproject.toml, with the same code on every host.
     #[arg(long, value_name = "APP_DIR")]
     flower: Option<PathBuf>,
-    /// Change the app's run config, as with `flwr run`, and alike on every host. Repeatable.
+    /// Override the app's run config, as with `flwr run`. Must be the same on every host. Repeatable.
     #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
     run_config: Vec<String>,
-    /// This host's node config. Repeatable [default: a partition-id of its own, and num-partitions].
+    /// This host's node config. Repeatable [default: a unique partition-id, and num-partitions].
     #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
     node_config: Vec<String>,
-    /// The name of the app's checkpoints [default: that of its project].
+    /// The job name for the app's checkpoints [default: the project name].
     #[arg(long, value_name = "NAME", requires = "flower")]
     job: Option<JobName>,
     /// The Python that has the app's dependencies [default: the one beside this program, or python3].
     #[arg(long, value_name = "PROGRAM", requires = "flower")]
     python: Option<PathBuf>,
-    /// Stand by for the ServerApp, but do not run the ClientApp.
+    /// Act as a standby for the ServerApp, but do not run the ClientApp.
     #[arg(long, requires = "flower", conflicts_with = "node_config")]
     no_train: bool,
-    /// Only run the ClientApp, with this file from `trainer add` instead of the cluster file.
+    /// Only run the ClientApp, and connect with this credential file from `trainer add` instead of the
+    /// cluster file.
     #[arg(long, value_name = "FILE", requires = "flower", conflicts_with_all =
         ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "recover", "no_train", "run_config"])]
     pub(super) trainer: Option<PathBuf>,
@@ -50,7 +51,8 @@ impl FlowerArgs {
             let remedy = "name the folder that `flwr run` takes";
             return Err(BadInput(format!("--flower {}: it has no pyproject.toml; {remedy}", dir.display())));
         }
-        // A service does not activate the virtual environment into which the wheel was installed.
+        // Prefer the Python next to this executable: a system service does not activate the virtual
+        // environment into which the wheel was installed.
         let beside = std::env::current_exe().ok().map(|program| program.with_file_name("python3"));
         let in_environment = |python: &PathBuf| python.with_file_name("../pyvenv.cfg").is_file();
         Ok(Some(App {
@@ -65,7 +67,7 @@ impl FlowerArgs {
     }
 }
 
-/// Runs `app` beside a daemon, among the hosts and trainers of its roster.
+/// Runs `app` alongside a daemon. The hosts and trainers of the roster are its participants.
 pub(super) async fn run_beside(
     daemon: Running,
     app: Loaded,
@@ -73,7 +75,8 @@ pub(super) async fn run_beside(
 ) -> anyhow::Result<()> {
     let Running { jobs, cluster, log } = daemon;
     let of = |ClusterFile { roster, .. }: &ClusterFile| Participants {
-        // A replacement begins to train when the host that it replaces is gone, and takes over its partition.
+        // Skip hosts that are still joining. A replacement host starts to train only after the old host is
+        // removed, and then takes over the old host's data partition.
         nodes: roster
             .hosts
             .iter()
@@ -135,16 +138,16 @@ pub(super) enum TrainerCommand {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Write a trainer's file again, after `rotate-secret`.
+    /// Write a trainer's credential file again, after `rotate-secret`.
     Renew {
-        /// Its number.
+        /// The trainer's number.
         number: u32,
         #[command(flatten)]
         issue: IssueArgs,
     },
-    /// Disconnect a trainer, and refuse its file from now on.
+    /// Disconnect a trainer, and refuse its credential file from now on.
     Remove {
-        /// Its number.
+        /// The trainer's number.
         number: u32,
         #[command(flatten)]
         connection: Connection,

@@ -31,7 +31,7 @@ const EXIT_UNAVAILABLE: u8 = 3;
 
 const AFTER_HELP: &str = "\
 Examples:
-  checkpoint-store serve                   a single local node, to begin with
+  checkpoint-store serve                   start a single local node
   checkpoint-store run --job plates --dir ckpt -- python train.py
   checkpoint-store serve --flower my_app   a Flower app that survives its server
   checkpoint-store member add 10.0.0.2     grow the cluster while the job runs
@@ -57,17 +57,17 @@ enum Command {
     /// Show every host, and whether the cluster is healthy.
     #[command(after_help = "Exit codes: 0 healthy, 1 degraded, 3 unavailable.")]
     Status(operate::StatusArgs),
-    /// List the jobs, or the checkpoints of one.
+    /// List the jobs, or the checkpoints of one job.
     Ls(checkpoints::LsArgs),
     /// Download a checkpoint.
     Get(checkpoints::GetArgs),
     /// Store a file or a folder as a checkpoint.
     Put(checkpoints::PutArgs),
-    /// Drop the checkpoints after a round, and resume the job from it.
+    /// Drop the checkpoints after a round, and resume the job from that round.
     Rollback(checkpoints::RoundArgs),
     /// Keep a checkpoint regardless of the job's retention.
     Pin(checkpoints::RoundArgs),
-    /// Remove a pin.
+    /// Undo `pin`, so that the job's retention applies to the checkpoint again.
     Unpin(checkpoints::RoundArgs),
     /// Show or set which checkpoints a job keeps.
     Retain(checkpoints::RetainArgs),
@@ -81,7 +81,7 @@ enum Command {
     Trainer(flower::TrainerCommand),
     /// Replace the cluster's secret on all hosts.
     RotateSecret(Connection),
-    /// Continue from this host alone, after a majority is lost for good.
+    /// Continue from this host alone, after the permanent loss of a majority.
     Recover(recover::RecoverArgs),
 }
 
@@ -139,7 +139,7 @@ impl Command {
     }
 }
 
-/// Runs a command on the main thread. It does not wait for threads that still read or write a file.
+/// Runs a command on the main thread. Does not wait for threads that are still reading or writing a file.
 fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
@@ -159,7 +159,7 @@ fn stop_signal() -> anyhow::Result<impl Future<Output = u8>> {
     })
 }
 
-/// Prints a line. A closed standard output is no reason to stop.
+/// Prints a line. Ignores a closed standard output.
 fn say(line: impl std::fmt::Display) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
@@ -177,7 +177,7 @@ fn say_table<const N: usize>(header: [&str; N], rows: impl IntoIterator<Item = [
     say(table.trim_fmt());
 }
 
-/// A bar on standard error, if that is a terminal.
+/// Creates a progress bar on standard error. The bar is hidden if standard error is not a terminal.
 fn progress_bar() -> ProgressBar {
     let template = "{wide_bar} {decimal_bytes}/{decimal_total_bytes} {decimal_bytes_per_sec}";
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());

@@ -27,7 +27,8 @@ pub(super) struct StatusArgs {
     connection: Connection,
 }
 
-/// The newest round of a host's only job, or how many of the jobs it has the newest round of.
+/// Formats the ROUND column: the host's newest round if there is one job, otherwise the number of jobs that
+/// are up to date on it.
 fn rounds(host: &HostStatus, status: &Status) -> String {
     let mut newest = std::collections::BTreeMap::new();
     for (job, round) in status.hosts.iter().flat_map(|host| &host.rounds) {
@@ -104,14 +105,14 @@ pub(super) enum MemberCommand {
     List(Connection),
     /// Add a host. It votes once it runs and has caught up.
     Add {
-        /// Its name or IP address, optionally with a port.
+        /// The host's name or IP address, optionally with a port.
         address: Address,
         #[command(flatten)]
         connection: Connection,
     },
     /// Remove a host, running or not, unless the others would have no quorum.
     Remove {
-        /// Its node id.
+        /// The host's node id.
         node: u64,
         #[command(flatten)]
         connection: Connection,
@@ -120,7 +121,8 @@ pub(super) enum MemberCommand {
     Replace {
         /// The node id of the old host.
         node: u64,
-        /// The new host's name or IP address, optionally with a port. It may be that of the old host, if that is down.
+        /// The new host's name or IP address, optionally with a port. You can reuse the old host's address if
+        /// the old host is down.
         address: Address,
         #[command(flatten)]
         connection: Connection,

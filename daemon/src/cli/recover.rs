@@ -1,4 +1,4 @@
-//! `recover`: a cluster of one host, from the store of a survivor.
+//! `recover`: forms a single-host cluster from the store of a surviving host.
 
 use anyhow::{Context as _, bail};
 use clap::Args;
@@ -17,7 +17,8 @@ use crate::jobs::Catalog;
 pub(super) struct RecoverArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// Carry the recovery out. Checkpoints that this host lacks are lost. Without it, only show what the host has.
+    /// Perform the recovery. Checkpoints that this host lacks are lost. Without this flag, only show what the
+    /// host has.
     #[arg(long)]
     accept_loss: bool,
 }
@@ -54,14 +55,14 @@ impl RecoverArgs {
             && !running.is_empty()
         {
             bail!(BadInput(format!(
-                "other hosts run (nodes: {}), and are a majority with this one; start this host again. If they have lost their \
+                "other hosts are running (nodes: {}), and are a majority with this one; start this host again. If they have lost their \
                  stores, use `serve --recover`",
                 running.join(", ")
             )));
         }
         if self.accept_loss {
             storage.identify(node, &file.id).await?;
-            // Fails before the store is changed, if the file cannot be.
+            // Check that the cluster file is writable before changing the store.
             file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
             if !Survivor::continue_alone(&storage, node).await? {
                 bail!(BadInput(format!("{} has no Raft log; {other_backend}", path.display())));
@@ -85,7 +86,7 @@ impl RecoverArgs {
             "This host is now a cluster of its own, and the other hosts are fenced.\n\
              Start it with `checkpoint-store serve`, then add hosts with `member add`."
         } else {
-            "Nothing was changed. If the other hosts are lost for good, repeat this with\n\
+            "Nothing was changed. If the other hosts are permanently lost, repeat this with\n\
              --accept-loss on the survivor with the highest rounds."
         });
         Ok(())

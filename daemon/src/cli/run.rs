@@ -24,16 +24,19 @@ use crate::client::{Claim, Client, NoAnswer, OWN_FILES, Put, RETRY_INTERVAL, cod
 use crate::http::{CheckpointInfo, Code, size};
 use crate::jobs::{JobName, LeaseState};
 
-/// The command creates this file when its folder is a complete checkpoint. It is removed once that is stored.
+/// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores
+/// the folder and then removes the file.
 const READY_MARKER: &str = ".checkpoint-ready";
-/// The ending of the file beside the folder that marks its content as replaceable. It holds the job's name, and is locked.
+/// Suffix of the lock file next to the checkpoint folder. The file contains the job's name, and shows that
+/// `run` may overwrite the folder with that job's checkpoints.
 const OWNER_FILE: &str = ".checkpoint-job";
-/// Leads the command's process group, and kills it once its standard input closes: when `run` ends, however it ends.
+/// Shell script that leads the process group of the user's command. The script kills the whole group when its
+/// standard input closes, which happens when `run` exits for any reason.
 const WATCHDOG: &str = "trap '' HUP INT TERM; echo; read _; kill -s KILL 0";
 const MARKER_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a command may take to end after SIGTERM.
+/// How long a command may take to exit after SIGTERM.
 const STOP_GRACE: Duration = Duration::from_secs(10);
-/// Pause before the lease is claimed again, in which a standby gets it first.
+/// Pause before the lease is claimed again, so that a standby can get it first.
 const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
 
 const AFTER_HELP: &str = "\
@@ -71,14 +74,14 @@ fn log(line: impl std::fmt::Display) {
     let _ = writeln!(io::stderr(), "checkpoint-store: {line}");
 }
 
-/// How one lease ended.
+/// Why this host stopped running the command under the job's lease.
 enum Outcome {
     Finished,
     /// The command failed or hung.
     Failed(String),
-    /// Through no fault of the command.
+    /// The lease was lost through no fault of the command.
     Interrupted(String),
-    /// By a signal, with this exit code.
+    /// A signal stopped `run`, which exits with this code.
     Stopped(u8),
 }
 
@@ -95,7 +98,7 @@ impl RunArgs {
         runner.check_command()?;
         let _owner = runner.own_dir()?;
         let mut stop = pin!(stop_signal()?);
-        // Each failure with the round that the command started from.
+        // One entry per failure: the round that the command started from.
         let (mut failures, mut has_connected) = (Vec::new(), false);
         loop {
             let (claim, token) = tokio::select! {
@@ -137,7 +140,7 @@ impl Runner {
         &self.args.job.job
     }
 
-    /// A standby must not find out at the failover that it cannot run.
+    /// Checks that the command exists, so that a standby does not discover this only at failover.
     fn check_command(&self) -> Result<(), BadInput> {
         let program = Path::new(&self.args.command[0]);
         let is_program = |path: PathBuf| {
@@ -157,12 +160,12 @@ impl Runner {
         exists.then_some(()).ok_or_else(missing)
     }
 
-    /// Marks the folder as this job's, and locks it for as long as the result lives. The mark is outside, because trainers
-    /// replace their folder to save it atomically.
+    /// Marks the folder as belonging to this job, and locks it until the result is dropped. The marker file
+    /// is outside the folder, because trainers replace their folder to save it atomically.
     fn own_dir(&self) -> Result<File, BadInput> {
         let refuse =
             |wrong: &dyn std::fmt::Display| BadInput(format!("--dir {}: {wrong}", self.args.dir.display()));
-        let name = self.dir.file_name().ok_or_else(|| refuse(&"name a folder by its own name"))?;
+        let name = self.dir.file_name().ok_or_else(|| refuse(&"the path must end with a folder name"))?;
         let (path, job) =
             (self.dir.with_file_name(format!(".{}{OWNER_FILE}", name.display())), self.job().to_string());
         let in_use = || refuse(&"another `run` uses it; name another folder");
@@ -175,7 +178,7 @@ impl Runner {
         );
         if !is_empty && std::fs::read_to_string(&path).ok().as_ref() != Some(&job) {
             return Err(refuse(
-                &"its content would be replaced; name a new one. A new job starts from that content if you `put` it first",
+                &"its content would be replaced; use a new folder. To start a new job from that content, `put` it first",
             ));
         }
         let unwritable = |error| {
@@ -195,7 +198,8 @@ impl Runner {
         Ok(file)
     }
 
-    /// Waits for the lease; `None` if the job is finished. A daemon that has answered before is taken to be restarting.
+    /// Waits for the job's lease. Returns `None` if the job is finished. If the local daemon answered earlier
+    /// and then stops answering, assumes that the daemon is restarting and keeps trying.
     async fn acquire(&self, has_connected: &mut bool) -> anyhow::Result<Option<(Claim, u64)>> {
         log(format_args!("waiting for the lease of job {}", self.job()));
         loop {
@@ -247,7 +251,7 @@ impl Runner {
             loop {
                 match claim.next().await {
                     LeaseState::Lost { reason } => return reason,
-                    // The command has said so itself, and may still have work to do.
+                    // The command has marked the job as finished itself, and may still have work to do.
                     LeaseState::Finished => std::future::pending().await,
                     LeaseState::Waiting | LeaseState::Held { .. } => {}
                 }
@@ -258,7 +262,8 @@ impl Runner {
             reason = ended => Ok(if reason.starts_with(crate::jobs::NO_PROGRESS) { Outcome::Failed(reason) } else { Outcome::Interrupted(reason) }),
             code = stop => Ok(Outcome::Stopped(code)),
         };
-        // A standby may start at once: this command's writes are fenced.
+        // Release the lease before stopping the command, so that a standby can start at once. This is safe
+        // because the store rejects writes that carry the old lease token.
         drop(claim);
         if let Some(process) = process {
             process.stop().await;
@@ -321,10 +326,11 @@ impl Runner {
         let mut watchdog = Command::new("/bin/sh");
         watchdog.args(["-c", WATCHDOG]).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let mut watchdog = watchdog.spawn().context("cannot start /bin/sh")?;
-        // From its first line on it survives a SIGTERM to the group.
+        // Wait for the watchdog's first line of output, which shows that it now ignores a SIGTERM to the
+        // process group.
         watchdog.stdout.take().context("the watchdog has no output")?.read_u8().await?;
         let group =
-            watchdog.id().and_then(|id| Pid::from_raw(id as i32)).context("the watchdog has ended")?;
+            watchdog.id().and_then(|id| Pid::from_raw(id as i32)).context("the watchdog has exited")?;
         let mut command = Command::new(&self.args.command[0]);
         command.args(&self.args.command[1..]).stdin(Stdio::null()).process_group(group.as_raw_pid());
         command.env("CHECKPOINT_STORE_URL", self.client.0.to_string()).env("CHECKPOINT_STORE_DIR", &self.dir);
@@ -335,7 +341,8 @@ impl Runner {
         Ok(Process { child, group, _watchdog: watchdog })
     }
 
-    /// Stores the folder whenever the command marks it, until the command ends.
+    /// Stores the folder as a checkpoint whenever the command creates the `READY_MARKER` file, until the
+    /// command exits.
     async fn supervise(&self, process: &mut Process, token: u64) -> anyhow::Result<ExitStatus> {
         let marker = self.dir.join(READY_MARKER);
         loop {
@@ -369,12 +376,12 @@ struct Process {
 }
 
 impl Process {
-    /// Ends the command and whatever it has started.
+    /// Stops the command and all its child processes.
     async fn stop(mut self) {
-        // Fails if they have all ended.
+        // Ignore the error that occurs if all processes of the group have already exited.
         let signal = |signal| _ = kill_process_group(self.group, signal);
         signal(Signal::TERM);
-        // A stopped process would not act on it.
+        // Resume suspended processes, which would otherwise not act on the SIGTERM.
         signal(Signal::CONT);
         let _ = timeout(STOP_GRACE, self.child.wait()).await;
         signal(Signal::KILL);

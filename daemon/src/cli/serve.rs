@@ -1,4 +1,4 @@
-//! `serve` and `cluster`, which `harness` offers too.
+//! The `serve` and `cluster` subcommands. The `harness` program offers them too.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -25,7 +25,8 @@ use crate::flower::trainer::Trainer;
 use crate::http::{DEFAULT_PORT, Endpoint};
 
 const CLUSTER_FILE: &str = "cluster.toml";
-/// What is logged unless `RUST_LOG` says otherwise. The daemon reports refused connections itself, once and with a remedy.
+/// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
+/// connections, because the daemon logs each such problem once, with a remedy.
 const DEFAULT_LOG: &str = "warn,openraft=off,quinn_udp=off,arc_malachitebft=error,replication::transport::quic=error,checkpoint_store=info";
 const IO_THREADS: usize = 2;
 
@@ -47,7 +48,7 @@ pub struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// Writes the file, and says how to go on with `program`.
+    /// Writes the file, and prints the next steps, using `program` as the command name.
     ///
     /// # Errors
     /// [`BadInput`].
@@ -93,7 +94,7 @@ pub(super) struct HostArgs {
     /// The folder of this host's checkpoints [default: store, beside the cluster file].
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
-    /// Which node this host is [default: that of the store, or the one with an address of this host].
+    /// This host's node id [default: the id in the store, or the node with an address of this host].
     #[arg(long, value_name = "N")]
     node: Option<u64>,
 }
@@ -107,7 +108,7 @@ impl HostArgs {
         self.store.clone().unwrap_or_else(|| self.file_path().with_file_name("store"))
     }
 
-    /// The nodes that have a store in the folder.
+    /// Returns the ids of the nodes that have a database file in the store folder.
     fn stored_nodes(&self) -> Vec<NodeId> {
         let node = |name: &str| name.strip_prefix("node-")?.strip_suffix(".redb")?.parse().ok().map(NodeId);
         let entries = self.store_dir().read_dir().into_iter().flatten().flatten();
@@ -149,7 +150,7 @@ pub struct ServeArgs {
     /// only [default: 127.0.0.1:9465].
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<Endpoint>,
-    /// The port of the default for --listen.
+    /// The port to use if --listen is not given.
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT, conflicts_with = "listen", hide = true)]
     http_port: u16,
     /// Also serve the status page, /v1/status, /health and /metrics here, to anyone.
@@ -158,15 +159,15 @@ pub struct ServeArgs {
     /// The address to bind, if other hosts reach this one through NAT or a forwarded port.
     #[arg(long, value_name = "IP[:PORT]")]
     bind: Option<Address>,
-    /// For a cluster of one host: change the address at which later hosts will reach it.
+    /// For a cluster of one host: change the address at which hosts added later will reach this host.
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<Address>,
-    /// Start a new cluster with a majority of its hosts instead of all. Give it once, on one host, and only if the missing
-    /// hosts have no checkpoints.
+    /// Start a new cluster with a majority of its hosts instead of all. Pass this flag once, on one host, and
+    /// only if the missing hosts have no checkpoints.
     #[arg(long)]
     bootstrap: bool,
-    /// Continue from the intact stores after too many disks were lost. Give it once, on a host with an intact store.
-    /// Checkpoints that none of them has are lost.
+    /// Continue from the intact stores after too many disks were lost. Pass this flag once, on a host with an
+    /// intact store. Checkpoints that no intact store has are lost.
     #[arg(long, conflicts_with = "bootstrap")]
     recover: bool,
     #[command(flatten)]
@@ -174,10 +175,12 @@ pub struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// Runs the daemon, or a trainer, until SIGINT or SIGTERM. `configure` may change the daemon's options first.
+    /// Runs the daemon, or a trainer, until SIGINT or SIGTERM. `configure` may change the daemon's options
+    /// first.
     ///
     /// # Errors
-    /// [`BadInput`]; the node cannot start, its store fails or is fenced; the Flower app was given up on this host.
+    /// [`BadInput`]; the node cannot start, its store fails or is fenced; the ServerApp has failed
+    /// permanently on this host.
     pub fn run(&self, configure: impl FnOnce(&mut Daemon) -> anyhow::Result<()>) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
@@ -189,11 +192,13 @@ impl ServeArgs {
         block_on(serve(&daemon, writes_file, self.flower.app(&daemon.store_dir)?))
     }
 
-    /// Reads the cluster file, and checks the options against it. Without a file, the host becomes a cluster of its own.
-    /// Also returns whether the file is new or has changed.
+    /// Reads the cluster file and checks the options against it. If there is no file, configures a new
+    /// cluster with only this host. Returns the daemon's configuration, and whether the cluster file must be
+    /// written.
     fn prepare(&self) -> anyhow::Result<(Daemon, bool)> {
         let (file_path, store_dir) = (self.host.file_path(), self.host.store_dir());
-        // Any sign that a file was expected makes its absence an error: a host must not split off by accident.
+        // Create a new cluster only if neither the options nor an existing store suggest that a cluster file
+        // was expected. A host must not form a separate cluster by accident.
         let is_new = self.host.cluster.is_none()
             && !file_path.exists()
             && self.host.node.is_none_or(|node| node == 1)
@@ -297,7 +302,7 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<App>) -> anyhow::
     if writes_file {
         let path = daemon.file_path.display();
         daemon.file.write(&daemon.file_path, true).map_err(|error| {
-            BadInput(format!("{path} cannot be written ({error}); start in a folder that can"))
+            BadInput(format!("{path} cannot be written ({error}); start in a writable folder"))
         })?;
         say(format_args!(
             "wrote {path}: a cluster of this host alone; `checkpoint-store member add` grows it"
@@ -310,7 +315,7 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<App>) -> anyhow::
     };
     daemon.run(stop, say, application).await?;
     let failure = runtime.get().and_then(|runtime| runtime.failure());
-    failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp was given up: {reason}")))
+    failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
 }
 
 async fn train(app: App, file: PathBuf) -> anyhow::Result<()> {
@@ -335,7 +340,7 @@ fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(serving);
-    // A name lookup may still be running.
+    // Limit the wait, because a blocking DNS lookup may still be running.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     outcome
 }

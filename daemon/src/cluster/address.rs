@@ -1,4 +1,4 @@
-//! Where a host is reached.
+//! The network address of a host.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -18,9 +18,9 @@ pub struct Address {
 /// The two UDP ports of a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
-    /// For elections and checkpoints.
+    /// The port for elections and checkpoint replication.
     pub replication: u16,
-    /// For requests between daemons.
+    /// The port for other requests between daemons, such as status queries and Flower messages.
     pub learning: u16,
 }
 
@@ -31,19 +31,19 @@ impl Default for Ports {
 }
 
 impl Address {
-    /// The name, or the IP address as text.
+    /// Returns the host name or IP address, without the port.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.host
     }
 
-    /// The IP address, unless this is a name.
+    /// Returns the IP address, or `None` if the address is a host name.
     #[must_use]
     pub fn ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
 
-    /// Its ports, or `default` if it names none.
+    /// Returns the host's two UDP ports, or `default` if the address does not specify a port.
     #[must_use]
     pub fn ports(&self, default: Ports) -> Ports {
         self.port.map_or(default, |port| Ports { replication: port, learning: port + 1 })
@@ -78,7 +78,7 @@ impl FromStr for Address {
             (1..64).contains(&label.len())
                 && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
-        // A mistyped IPv4 address is no name.
+        // Require a letter, so that a mistyped IPv4 address is not accepted as a name.
         let is_name = host.len() < 254
             && host.split('.').all(is_label)
             && host.contains(|c: char| c.is_ascii_alphabetic());

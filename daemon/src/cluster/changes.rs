@@ -1,4 +1,5 @@
-//! Adds and removes hosts, and rotates the secret. The leader does it, one operation at a time.
+//! Adds and removes hosts, and rotates the cluster's secret. The leader performs these operations, one at a
+//! time.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,9 +14,10 @@ use super::{Address, Cluster, Host, REQUEST_TAG, Request, Roster, Secret, Secret
 use crate::Error;
 use crate::rpc::{self, reply};
 
-/// The name of the roster's slot. No job can have it.
+/// The name of the store slot that holds the roster (the list of hosts). It is not a valid job name, so it
+/// cannot collide with a job's slot.
 const ROSTER_SLOT: &str = "/roster";
-/// How often the leader looks whether a joining host votes.
+/// How often the leader checks whether a joining host has become a voter.
 const JOIN_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a host may take to store a new secret.
 const ROTATION_STEP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,7 +32,8 @@ pub(crate) enum Operation {
 }
 
 impl Cluster {
-    /// Has the leader carry out `operation`. Returns the new roster, which is then in this host's cluster file.
+    /// Asks the leader to perform `operation`. Returns the new roster after saving it to this host's cluster
+    /// file.
     pub(crate) async fn operate(&self, operation: Operation) -> Result<Roster, Error> {
         let backend = self.local.settings.description();
         let unsupported = match operation {
@@ -91,15 +94,15 @@ impl Cluster {
         Ok((jobs.node().clone(), epoch))
     }
 
-    /// Adopts the roster in the store, which an earlier leader may not have announced. Returns the highest version in use.
+    /// Reads the roster from the replicated store and adopts it if it is newer: an earlier leader may have
+    /// committed it without notifying the hosts. Returns the highest roster version in use.
     async fn load_roster(&self, node: &Node) -> Result<u64, Error> {
         let Some(stored) = node.store.newest(Slot::named(ROSTER_SLOT)).await? else {
             return Ok(self.roster().version);
         };
         let roster = serde_json::from_slice(stored.blob().bytes());
         self.adopt(
-            roster
-                .map_err(|error| Error::Refused(format!("the stored roster is not understood: {error}")))?,
+            roster.map_err(|error| Error::Refused(format!("cannot parse the stored roster: {error}")))?,
         )
         .await?;
         Ok(stored.id().round.max(self.roster().version))
@@ -123,18 +126,21 @@ impl Cluster {
             .put(Checkpoint::new(id, reply(&next)?.to_string().into_bytes().into(), Metadata::new()))
             .await?;
         self.adopt(next.clone()).await?;
-        // Those that do not answer get it with their next survey.
+        // Send the new roster to all hosts. A host that does not answer receives it with the next status
+        // poll.
         join_all(old.hosts.iter().map(|host| self.ask(host.node))).await;
         for Host { node: removed, .. } in
             old.hosts.iter().filter(|host| host.joining && next.host(host.node).is_none())
         {
-            // It may have asked to join again until it was disconnected.
+            // Remove the host from the store's membership again: it may have sent another join request before
+            // it was disconnected.
             node.store.remove(*removed).await?;
         }
         Ok(())
     }
 
-    /// While this host leads: records that a joining host votes, and removes the host that it replaces.
+    /// Runs forever. While this host is the leader, marks each joining host that has become a voter as a full
+    /// member, and removes the old host that the new member replaces, if any.
     pub(crate) async fn complete_joins(&self, node: &Node) -> Infallible {
         let (mut epochs, mut file) = (node.store.aggregator(), self.file.subscribe());
         loop {
@@ -151,7 +157,8 @@ impl Cluster {
         }
     }
 
-    /// Returns whether a host was joining.
+    /// Marks one joining host as a full member if it has become a voter. Returns whether any host was
+    /// joining.
     async fn complete_join(&self) -> Result<bool, Error> {
         let _operating = self.operating.lock().await;
         let (node, epoch) = self.as_leader()?;
@@ -169,8 +176,9 @@ impl Cluster {
         self.commit_roster(&node, epoch, version, next).await.map(|()| true)
     }
 
-    /// Every step reaches all hosts before the next begins, and hosts in adjacent steps accept each other. So a rotation may be
-    /// interrupted at any point; the first two steps end an earlier one.
+    /// Rotates the secret in steps. Every step reaches all hosts before the next starts, and hosts in
+    /// adjacent steps accept each other. A rotation may therefore be interrupted at any point; the first two
+    /// steps clean up after an interrupted one.
     async fn rotate_secret(&self) -> Result<(), Error> {
         let current = self.file.borrow().secrets;
         let (old, new) =

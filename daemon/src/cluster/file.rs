@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::{Address, Host, Ports, Roster, StoreOptions, Trainers};
 use crate::BadInput;
 
-/// The name of the authority in certificates. Clusters are told apart by their secrets.
+/// The name of the certificate authority. All clusters use the same name and differ only in their secrets.
 const AUTHORITY: &str = "cluster";
 
-/// 32 random bytes, written as 64 hexadecimal digits. Its `Debug` says nothing.
+/// 32 random bytes, written as 64 hexadecimal digits. Its `Debug` output is redacted.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Secret(pub [u8; 32]);
@@ -35,7 +35,7 @@ impl TryFrom<String> for Secret {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let wrong = "the secret has to have 64 hexadecimal digits";
+        let wrong = "the secret must have 64 hexadecimal digits";
         if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(wrong);
         }
@@ -50,9 +50,9 @@ impl TryFrom<String> for Secret {
 /// The secrets of a host. Anyone who has one can act as any host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
-    /// The one with which this host authenticates itself.
+    /// The secret with which this host authenticates itself.
     pub own: Secret,
-    /// During a rotation, a second one that other hosts may use.
+    /// A second secret that this host accepts from its peers while the secret is being rotated.
     pub accepted: Option<Secret>,
 }
 
@@ -68,7 +68,7 @@ impl Secrets {
     }
 }
 
-/// What all hosts of a cluster share.
+/// The content of the cluster file: the configuration that all hosts of a cluster share.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClusterFile {
     /// Tells the stores of different clusters apart. It never changes, and is not secret.
@@ -81,7 +81,7 @@ pub struct ClusterFile {
     pub store: StoreOptions,
 }
 
-/// The file's TOML.
+/// The layout of the cluster file in TOML, for parsing.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {
@@ -102,7 +102,7 @@ struct Written {
     store: StoreOptions,
     #[serde(default)]
     host: Vec<Host>,
-    /// Earlier versions listed only the addresses, from node 1 on.
+    /// The host list in the format of earlier releases: addresses only, with implicit node ids starting at 1.
     #[serde(default)]
     nodes: Vec<Address>,
 }
@@ -113,10 +113,11 @@ fn id_of(secret: Secret) -> String {
 }
 
 impl ClusterFile {
-    /// A new cluster, with a random secret.
+    /// Creates the configuration of a new cluster, with a random secret.
     ///
     /// # Errors
-    /// [`BadInput`] for addresses or options that contradict each other; no random numbers.
+    /// Returns [`BadInput`] if the addresses or options are inconsistent. Also fails if the system's random
+    /// number generator fails.
     pub fn new(addresses: Vec<Address>, store: StoreOptions) -> anyhow::Result<Self> {
         let (own, roster) = (Secret(identity::secret()?), Roster::new(addresses));
         roster.check().map_err(BadInput)?;
@@ -127,7 +128,7 @@ impl ClusterFile {
     /// Reads the file at `path`.
     ///
     /// # Errors
-    /// What is wrong with it. No message contains the secret.
+    /// The file is unreadable or invalid. No message contains the secret.
     pub fn read(path: &Path) -> Result<Self, BadInput> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             let remedy =
@@ -140,7 +141,7 @@ impl ClusterFile {
     /// Parses the text of a file.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The file is unreadable or invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let written: Written = parse_secret_toml(text)?;
         let Written { secret, version, recoveries, removed, trainers, store, .. } = written;
@@ -208,7 +209,8 @@ impl ClusterFile {
     }
 }
 
-/// Parses `text`. The parser's own errors would quote the line, which may be a secret.
+/// Parses TOML that contains a secret. Errors give the line number but, unlike the parser's own errors, do
+/// not quote the line.
 pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, String> {
     toml::from_str(text).map_err(|error| {
         let line = error
@@ -221,7 +223,7 @@ pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> R
 
 /// See [`ClusterFile::write`].
 pub(super) fn write_secret(path: &Path, text: &str, replace: bool) -> io::Result<()> {
-    // A link stays a link.
+    // Resolve symlinks, so that the target is replaced and not the link.
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
     let folder = path.parent().unwrap_or(Path::new("/"));
     let mut file = tempfile::NamedTempFile::new_in(folder)?;
@@ -237,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_file_is_read_back_as_written_and_no_error_shows_its_secret() {
-        let store = toml::from_str("backend = \"gossip\"\nholders = 2\nphi = 4.5").unwrap();
+        let store = toml::from_str("backend = \"gossip\"\nreplicas = 2\nsuspicion = 4.5").unwrap();
         let mut file = ClusterFile::new(
             ["10.0.0.1", "pi-2", "[fd00::3]:7000"].map(|text| text.parse().unwrap()).into(),
             store,
@@ -252,16 +254,28 @@ mod tests {
         assert!(!format!("{:?}", file.secrets).contains("171"));
         for (was, is, wrong) in [
             ("pi-2", "[fd00::3]:7001", "uses a port of node 3"),
-            ("abababab", "abababxx", "line 4: the secret has to have 64 hexadecimal digits"),
+            ("abababab", "abababxx", "line 4: the secret must have 64 hexadecimal digits"),
             ("abababab", "ababab\"ab", "line 4"),
             ("learning_port", "learning_prot", "unknown field"),
-            ("holders = 2", "holders = 9", "holders 9: there are only 3 nodes"),
-            ("holders", "voters", "gossip has no option voters"),
+            ("replicas = 2", "replicas = 9", "replicas 9: there are only 3 nodes"),
+            ("replicas", "voters", "gossip has no option voters"),
             ("\"gossip\"", "\"paxos\"", "use one of raft,"),
         ] {
             let message = ClusterFile::parse(&file.text().replacen(was, is, 1)).unwrap_err();
             assert!(message.contains(wrong) && !message.contains("abab"), "{message}");
         }
+    }
+
+    #[test]
+    fn former_store_keys_are_still_accepted() {
+        let settings = |options: &str| {
+            let store: StoreOptions = toml::from_str(&format!("backend = 'gossip'\n{options}")).unwrap();
+            store.settings(5).unwrap()
+        };
+        assert_eq!(
+            settings("holders = 2\nphi = 4.5\ndetector = 'phi'"),
+            settings("replicas = 2\nsuspicion = 4.5\ndetector = 'swim'"),
+        );
     }
 
     #[test]

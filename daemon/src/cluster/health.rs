@@ -1,4 +1,5 @@
-//! The state of a cluster as one host sees it, and the verdict on it. Pure.
+//! The state of a cluster as one host sees it, and whether that state is healthy, degraded or unavailable.
+//! This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -93,7 +94,7 @@ pub struct Status {
     pub hosts: Vec<HostStatus>,
 }
 
-/// What the backend needs and promises.
+/// The quorum size and fault tolerance of the backend.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quorum {
     /// Hosts that must acknowledge a write.
@@ -102,7 +103,7 @@ pub(super) struct Quorum {
 }
 
 impl Status {
-    /// Why the host that was asked cannot store checkpoints, if it cannot.
+    /// Returns the reason if the queried host cannot store checkpoints.
     #[must_use]
     pub fn obstacle(&self) -> Option<&str> {
         let own =
@@ -117,7 +118,8 @@ impl Status {
             && self.hosts.iter().all(|host| host.role != Role::Joining && host.missing_bytes == Some(0))
     }
 
-    /// `quorum` is `None` while the store of `node` is not open.
+    /// Computes the cluster's health, as seen by `node`, from the status of each host. `quorum` is `None` if
+    /// `node` has not opened its store yet.
     pub(super) fn new(node: NodeId, backend: &str, hosts: Vec<HostStatus>, quorum: Option<Quorum>) -> Self {
         let working = |role| hosts.iter().filter(|host| host.role == role && host.problem.is_none()).count();
         let voters = working(Role::Leader) + working(Role::Follower);
@@ -161,7 +163,8 @@ impl Status {
 mod tests {
     use super::*;
 
-    /// Upper case letters are working hosts: leader, follower, joining, standby.
+    /// Returns the verdict for a cluster with one letter per host in `hosts`: l (leader), f (follower), j
+    /// (joining) or s (standby). Upper case means that the host works, lower case that it has failed.
     fn verdict(hosts: &str, needed: usize, tolerated_losses: usize) -> String {
         let host = |(node, letter): (u64, char)| HostStatus {
             node: NodeId(node),

@@ -1,16 +1,17 @@
-//! The cluster around one daemon: its hosts, its secret and its health.
+//! The cluster of one daemon: its hosts, its secret and its health.
 //!
 //! ```text
 //!   file      the cluster file              roster, address, options   its parts (pure)
 //!   changes   adds and removes hosts, and rotates the secret, on the leader
-//!   survey    asks all hosts how they are   health   the verdict (pure)
-//!   network   resolves names, and tells the transports who the peers are
+//!   survey    polls all hosts               health   the verdict (pure)
+//!   network   resolves names, and configures the peers of the transports
 //!   trainer   the file of a machine that only trains
 
 //! ```
 //!
-//! The leader orders changes of the roster by writing them to the store. Hosts need the roster before their store is open,
-//! so each keeps it in its cluster file, and any two that talk adopt the newer of their rosters.
+//! The roster is the list of the cluster's hosts. The leader commits each roster change to the replicated
+//! store. A host needs the roster before it can open its store, so it also keeps a copy in its cluster file.
+//! When one host polls another, both adopt the newer of their two rosters.
 
 mod address;
 mod changes;
@@ -53,36 +54,36 @@ pub type Log = Arc<dyn Fn(String) + Send + Sync>;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
-    /// Exchanges rosters, and asks for a report.
+    /// Sends the sender's roster, and asks for the receiver's roster and status.
     Survey(Roster),
-    /// From the leader, during a rotation.
+    /// Sent by the leader during a secret rotation: the secrets that the receiver must use from now on.
     Secrets(Secrets),
-    /// To the leader.
+    /// Asks the leader to change the membership or to rotate the secret.
     Operate(Operation),
 }
 
-/// What a daemon knows about itself before it has a network.
+/// The local state of a daemon, available before the network is set up.
 pub(crate) struct Local {
     pub(crate) node: NodeId,
     pub(crate) settings: Settings,
     pub(crate) file_path: PathBuf,
     pub(crate) store_dir: PathBuf,
-    /// The addresses that it binds.
+    /// The local socket addresses that the daemon binds.
     pub(crate) bind: Addresses,
     pub(crate) jobs: Readiness,
-    /// What is wrong with its disk.
+    /// The current disk problem, if any.
     pub(crate) disk_trouble: Arc<Mutex<Option<String>>>,
     pub(crate) log: Log,
 }
 
-/// One daemon's part in its cluster. It answers all requests on the learning plane.
+/// One daemon's view of its cluster. It handles all requests on the learning plane.
 pub(crate) struct Cluster {
     local: Local,
     planes: Planes,
     file: watch::Sender<ClusterFile>,
-    /// Held while the file is replaced.
+    /// Locked while the cluster file is being rewritten.
     saving: tokio::sync::Mutex<()>,
-    /// Held by the leader during an operation.
+    /// Locked by the leader during a membership change or secret rotation, so that only one runs at a time.
     operating: tokio::sync::Mutex<()>,
     /// The last result of resolving each host name.
     resolved: Mutex<BTreeMap<String, Option<std::net::IpAddr>>>,
@@ -112,14 +113,15 @@ impl Cluster {
         Ok(self.jobs()?.node().clone())
     }
 
-    /// Waits until this host is no longer a member. Returns whether that is because of a recovery without it.
+    /// Waits until this host is removed from the cluster. Returns true if the cause is that the cluster was
+    /// recovered from another host with `recover`.
     pub(crate) async fn removed(&self) -> bool {
         let (mut file, recoveries) = (self.file.subscribe(), self.roster().recoveries);
         let removed = file.wait_for(|file| file.roster.host(self.local.node).is_none()).await;
         removed.is_ok_and(|file| file.roster.recoveries > recoveries)
     }
 
-    /// Writes the file after `change`, and then puts it into effect.
+    /// Applies `change` to the cluster file, writes the file, and then reconfigures the transports.
     async fn save(&self, change: impl FnOnce(&mut ClusterFile)) -> Result<(), Error> {
         let _saving = self.saving.lock().await;
         let old = self.file.borrow().clone();
@@ -133,7 +135,8 @@ impl Cluster {
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
             let (node, path) = (self.local.node, self.local.file_path.display());
             let problem = format!("node {node} cannot update {path} ({error}); make its folder writable");
-            // A host that restarts with an old roster gets the current one from its peers. With an old secret it cannot.
+            // A failed write is an error only if the secrets changed. A host that restarts with an old roster
+            // gets the current roster from its peers, but a host with an old secret cannot connect to them.
             if new.secrets != old.secrets {
                 return Err(Error::Refused(problem));
             }
@@ -156,7 +159,7 @@ impl Cluster {
         }
     }
 
-    /// Adopts `roster` if it is newer.
+    /// Replaces this host's roster by `roster` if `roster` is newer.
     async fn adopt(&self, roster: Roster) -> Result<(), Error> {
         roster.check().map_err(Error::Invalid)?;
         self.save(|file| {
@@ -188,7 +191,7 @@ impl Handler for Cluster {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let is_member = self.file.borrow().roster.host(from).is_some();
         match (request.tag, self.jobs(), self.application.get()) {
-            // Before all else: a trainer may neither change the roster nor use the store.
+            // Checked first: a trainer may neither change the roster nor use the store.
             (.., application) if Trainers::number(from).is_some() => match application {
                 Some(application) => application.handle(from, request).await,
                 None => Err(Refusal("this host runs no Flower app".into())),

@@ -1,4 +1,4 @@
-//! From the roster to the addresses that the transports use.
+//! Derives the addresses that the transports use from the roster.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -22,7 +22,8 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long [`running_peers`] waits for answers.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The IP addresses of a name, or the address itself. Blocks.
+/// Resolves a host name to its IP addresses. If `host` is already an IP address, returns that address.
+/// Blocks.
 pub(crate) fn resolve(host: &str) -> Vec<IpAddr> {
     let found: BTreeSet<IpAddr> =
         (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect();
@@ -33,7 +34,7 @@ pub(crate) fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Of both IP versions, if this machine has both.
+/// Returns the wildcard address: dual-stack if this machine supports IPv6, otherwise IPv4.
 pub(crate) fn any_interface() -> IpAddr {
     if is_local(Ipv6Addr::UNSPECIFIED.into()) {
         Ipv6Addr::UNSPECIFIED.into()
@@ -46,8 +47,9 @@ fn with_ports(ip: IpAddr, ports: Ports) -> Addresses {
     Addresses::new(ip, ports.learning, ports.replication)
 }
 
-/// What `host` binds: `bind`, or else its advertised address if that is an IP address of this machine, or else all interfaces.
-/// A name is no guide, because Debian resolves a machine's own to 127.0.1.1.
+/// Returns the addresses that `host` binds: `bind` if given, else its advertised address if that is an IP
+/// address of this machine, else all interfaces. Host names are not resolved for this, because Debian
+/// resolves a machine's own name to 127.0.1.1.
 pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address>) -> Addresses {
     let ports = host.address.ports(roster.ports);
     let one_family = |own: &IpAddr| {
@@ -60,7 +62,7 @@ pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address
     )
 }
 
-/// The other hosts that accept a connection of `node`, whose daemon does not run.
+/// Returns the other hosts that accept a connection from `node`. The daemon of `node` must be stopped.
 pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::Result<Vec<NodeId>> {
     let roster = &file.roster;
     let peer = |host: &Host| {
@@ -83,7 +85,7 @@ pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::R
 }
 
 impl Cluster {
-    /// Tells the transports the current peers and secrets.
+    /// Configures the transports with the current peers and secrets.
     pub(crate) fn connect(&self) -> Result<(), Error> {
         let failed = |error: &dyn std::fmt::Display| Error::Unavailable(error.to_string());
         let (resolved, file) = (lock(&self.resolved), self.file.borrow());
@@ -107,7 +109,7 @@ impl Cluster {
         changed.map_err(|error| failed(&error))
     }
 
-    /// Why this host cannot even dial `host`, if it cannot.
+    /// Returns the reason if the address of `host` cannot be dialled from this host.
     pub(super) fn address_problem(&self, host: &Host) -> Option<String> {
         let own = self.local.bind.replication.ip();
         match host.address.ip() {
@@ -149,12 +151,12 @@ impl Cluster {
         let has_changed = {
             let mut resolved = lock(&self.resolved);
             let current = resolved.entry(name).or_default();
-            // While the resolver is down, the last address is the best guess.
+            // If the lookup found nothing, keep the previous address: the DNS server may be down.
             let next = found.iter().find(|ip| Some(**ip) > *current).or(found.first()).copied().or(*current);
             std::mem::replace(current, next) != next
         };
         if has_changed && let Err(error) = self.connect() {
-            tracing::warn!(%error, "a resolved address is not used");
+            tracing::warn!(%error, "cannot apply a resolved address");
         }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use replication::settings::{Conditions, Given, Kind, Setting, Shared};
+use replication::settings::{Conditions, GivenOptions, Kind, Setting, Shared, current_name, current_word};
 use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
 use serde::{Deserialize, Serialize};
 
 const NS_PER_MS: u64 = 1_000_000;
 
-/// Options that are left out have the backend's defaults.
+/// The `[store]` table of the cluster file. Omitted options take the backend's default values.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct StoreOptions {
     /// The name of the backend; `raft` by default.
@@ -19,9 +19,10 @@ pub struct StoreOptions {
     pub heartbeat_ms: Option<u64>,
     /// When changed chunks are sent as compressed differences; `auto` by default.
     pub compression: Option<Compression>,
-    /// Whether TCP connections to the leader report its crash before the election timeout.
+    /// Whether hosts keep a TCP connection to the leader, to detect a leader crash before the election
+    /// timeout.
     pub fast_failover: Option<bool>,
-    /// The options that only this backend has, such as `holders`.
+    /// The options that only this backend has, such as `replicas`.
     #[serde(flatten)]
     pub of_backend: BTreeMap<String, toml::Value>,
 }
@@ -38,9 +39,10 @@ fn number(kind: Kind, value: &toml::Value) -> Option<u64> {
         Kind::Thousandths => {
             value.as_float().or(integer.map(f64::from)).map(|float| (float * 1000.0).round().max(0.0) as u64)
         }
-        Kind::Word(words) => {
-            (0..).zip(words).find(|(_, word)| value.as_str() == Some(word)).map(|(place, _)| place)
-        }
+        Kind::Word(words) => (0..)
+            .zip(words)
+            .find(|(_, word)| value.as_str().map(current_word) == Some(word))
+            .map(|(place, _)| place),
     }
 }
 
@@ -61,10 +63,10 @@ impl StoreOptions {
         let choice = choice.ok_or_else(|| {
             format!("backend = {name:?}: use one of {}", Self::backends().collect::<Vec<_>>().join(", "))
         })?;
-        let mut given = Given::default();
+        let mut given = GivenOptions::default();
         for (option, value) in &self.of_backend {
             let settings = choice.description.options;
-            let setting = settings.iter().find(|setting| key(setting) == *option).ok_or_else(|| {
+            let setting = settings.iter().find(|setting| key(setting) == current_name(option)).ok_or_else(|| {
                 let own: String = settings.iter().map(|setting| format!(", {}", key(setting))).collect();
                 format!("{name} has no option {option}; it has election_timeout_ms, heartbeat_ms, compression, fast_failover{own}")
             })?;
@@ -75,29 +77,31 @@ impl StoreOptions {
         let conditions = Conditions { nodes: hosts as u64, losses: 1, answer_ns: 0 };
         let defaults = Shared::of(choice.description, &conditions);
         let ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
-        let window = self.election_timeout_ms.map(|window| window.map(ns));
-        let [window_lo_ns, window_hi_ns] = window.unwrap_or([defaults.window_lo_ns, defaults.window_hi_ns]);
+        let election_timeout = self.election_timeout_ms.map(|election_timeout| election_timeout.map(ns));
+        let [election_timeout_lo_ns, election_timeout_hi_ns] =
+            election_timeout.unwrap_or([defaults.election_timeout_lo_ns, defaults.election_timeout_hi_ns]);
         let shared = Shared {
             payload: Payload::Digest,
             exchange: Exchange::Swarm,
             compression: self.compression.unwrap_or(Compression::Auto),
-            window_lo_ns,
-            window_hi_ns,
+            election_timeout_lo_ns,
+            election_timeout_hi_ns,
             heartbeat_ns: self.heartbeat_ms.map_or(defaults.heartbeat_ns, ns),
             fast_failover: self.fast_failover.unwrap_or(false),
-            adaptive: window.is_none() && !given.0.contains_key("phi"),
+            adaptive: election_timeout.is_none() && !given.0.contains_key("suspicion"),
         };
         let settings = Settings { scheme: (choice.with)(&given, &shared, &conditions), shared };
-        // The library names the options as the benchmark's command line does.
-        let renamed = |refusal: replication::settings::Refusal| {
+        // The library's errors use the option names of the benchmark's command line. Replace those names by
+        // the keys of the cluster file.
+        let renamed = |invalid: replication::settings::InvalidSetting| {
             let names = [
-                ("--window", "election_timeout_ms"),
+                ("--election-timeout", "election_timeout_ms"),
                 ("--heartbeat", "heartbeat_ms"),
                 ("--fan-out", "fan_out"),
                 ("--voter-grace", "voter_grace_ms"),
                 ("--", ""),
             ];
-            names.iter().fold(refusal.to_string(), |text, (option, key)| text.replace(option, key))
+            names.iter().fold(invalid.to_string(), |text, (option, key)| text.replace(option, key))
         };
         settings.check(hosts as u64).map_err(renamed)?;
         Ok(settings)

@@ -1,4 +1,4 @@
-//! The hosts of a cluster, and the rules for changing them. Pure.
+//! The roster (the list of a cluster's hosts) and the rules for changing it. This module does no I/O.
 
 use replication::NodeId;
 use serde::{Deserialize, Serialize};
@@ -9,12 +9,12 @@ use crate::Error;
 
 /// Limit on the hosts of a cluster.
 pub const MAX_HOSTS: usize = 100;
-/// How many of the most recently removed hosts are still told so when they connect.
+/// Number of recently removed hosts that may still connect to learn of their removal.
 const MAX_REMOVED: usize = 32;
 
 /// Limit on the trainers of a cluster.
 pub const MAX_TRAINERS: usize = 1000;
-/// The node ids of trainers follow this one, which is above those of all hosts.
+/// Trainer node ids start after this value, which is above all host ids.
 const TRAINER_BASE: u64 = 10_000_000_000;
 
 /// The machines that only train. They may connect to the hosts on the learning plane, and are no part of the store.
@@ -67,15 +67,16 @@ pub struct Host {
 /// The hosts of a cluster. Of two rosters, the one with the greater [`position`](Self::position) is current.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
-    /// Number of recoveries from a single survivor.
+    /// How many times the cluster has been rebuilt from a single surviving host with `recover`.
     pub recoveries: u32,
-    /// Grows with every change.
+    /// Increases with every change of the roster.
     pub version: u64,
-    /// The ports of hosts whose address has none.
+    /// The default ports, for hosts whose address does not specify a port.
     pub ports: Ports,
-    /// In ascending order of ids.
+    /// The current hosts, in ascending order of node id.
     pub hosts: Vec<Host>,
-    /// Former hosts, in ascending order. The highest id is always kept.
+    /// The ids of recently removed hosts, in ascending order. The highest id is always kept, so that no id is
+    /// reused.
     pub removed: Vec<NodeId>,
     /// The machines that only train.
     #[serde(default)]
@@ -97,7 +98,7 @@ impl Roster {
         }
     }
 
-    /// Orders rosters.
+    /// Returns the key by which rosters are ordered.
     #[must_use]
     pub fn position(&self) -> (u32, u64) {
         (self.recoveries, self.version)
@@ -116,7 +117,7 @@ impl Roster {
         })
     }
 
-    /// Returns the first contradiction.
+    /// Validates the roster and returns the first error.
     pub(crate) fn check(&self) -> Result<(), String> {
         let Ports { replication, learning } = self.ports;
         if !(1..=MAX_HOSTS).contains(&self.hosts.len()) {
@@ -162,8 +163,9 @@ impl Roster {
         NodeId(highest.unwrap_or_default().0.saturating_add(1))
     }
 
-    /// The other nodes that may connect on the learning plane: trainers and, only to exchange rosters, removed hosts and those
-    /// that a newer roster may have.
+    /// Returns the non-members that may connect on the learning plane: trainers, removed hosts, and the next
+    /// unused host ids, which a newer roster may already contain. Removed hosts and unused ids may only
+    /// exchange rosters.
     pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
         let later = (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId);
         self.removed.iter().copied().chain(later).chain(self.trainers.nodes())
@@ -175,7 +177,8 @@ impl Roster {
         })
     }
 
-    /// The roster with a joining host at `address`. It is unchanged if that host is joining already.
+    /// Returns a copy of the roster with a new joining host at `address`. The copy is unchanged if that host
+    /// is already joining.
     pub(super) fn with(&self, address: Address, replaces: Option<NodeId>) -> Result<Self, Error> {
         if self.hosts.iter().any(|host| host.joining && host.address == address && host.replaces == replaces)
         {
@@ -208,7 +211,7 @@ impl Roster {
         Ok(next)
     }
 
-    /// The roster without `node`. It is unchanged if `node` was removed before.
+    /// Returns a copy of the roster without `node`. The copy is unchanged if `node` was already removed.
     pub(crate) fn without(&self, node: NodeId) -> Result<Self, Error> {
         if self.removed.contains(&node) {
             return Ok(self.clone());
@@ -220,7 +223,8 @@ impl Roster {
         Ok(self.retaining(|host| host.node != node))
     }
 
-    /// The roster with trainer `number`, which must be the next one. It is unchanged if that was added before.
+    /// Returns a copy of the roster with trainer `number` added. `number` must be the next unused trainer
+    /// number. The copy is unchanged if the trainer is already listed.
     pub(super) fn with_trainer(&self, number: u32) -> Result<Self, Error> {
         let mut next = self.clone();
         if Some(number) == self.trainers.last.checked_add(1) {
@@ -235,7 +239,8 @@ impl Roster {
         next.check().map_err(Error::Refused).map(|()| next)
     }
 
-    /// The roster without trainer `number`. It is unchanged if that was removed before.
+    /// Returns a copy of the roster without trainer `number`. The copy is unchanged if the trainer was
+    /// already removed.
     pub(super) fn without_trainer(&self, number: u32) -> Result<Self, Error> {
         if !(1..=self.trainers.last).contains(&number) {
             return Err(Error::Invalid(format!(
@@ -276,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_never_reused_and_an_address_only_by_a_replacement() {
+    fn ids_are_never_reused_and_only_a_replacement_reuses_an_address() {
         let add = |roster: &Roster, address: &str, replaces: Option<u64>| {
             roster.with(address.parse().unwrap(), replaces.map(NodeId))
         };
@@ -292,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_local_node_neither_leaves_nor_gains_a_remote_peer() {
+    fn a_single_local_node_cannot_be_removed_or_get_a_remote_peer() {
         let single = roster(&["127.0.0.1"]);
         assert!(matches!(single.without(NodeId(1)), Err(Error::Refused(_))));
         assert!(

@@ -1,4 +1,4 @@
-//! Asks all hosts how they are, and tells the operator what has changed.
+//! Polls the status of all hosts, and logs changes for the operator.
 
 use std::collections::BTreeMap;
 
@@ -20,20 +20,23 @@ use crate::{lock, rpc};
 
 /// How long a connected host may take to answer. Long round trips extend it.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between surveys of a healthy cluster. A lost connection or leader ends it early.
+/// Pause between status polls of a healthy cluster. A lost connection or a leader change triggers a poll
+/// earlier.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
 /// Pause between surveys right after a change. While the cluster is not healthy, it grows to [`UNHEALTHY_INTERVAL`].
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a problem must last to be logged. Hosts that start together, and elections, take a moment.
+/// How long a problem must last before it is logged. This hides the brief problems during start-up and
+/// elections.
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
-/// Least time between two attempts of an unfit leader to transfer leadership. Its successor may be no better.
+/// Minimum time between two leadership transfers by a leader that cannot store checkpoints. The limit is
+/// needed because the next leader may have the same problem.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
 const OTHER_CLUSTER: &str = "its store belongs to another cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
-/// What a host says about itself.
+/// The status that a host reports about itself.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Report {
     roster: Roster,
@@ -56,7 +59,8 @@ impl Cluster {
                 Some((catalog.job.to_string(), newest.round))
             };
             let catalogs = Catalog::all(&store.known());
-            // Without a log, a replica does not fetch older checkpoints that it has missed.
+            // If the backend has no log, count only each job's newest checkpoint: replicas of such a backend
+            // do not fetch older checkpoints that they missed.
             let fetched = if self.local.settings.description().has_log { usize::MAX } else { 1 };
             let contents = catalogs
                 .iter()
@@ -104,7 +108,7 @@ impl Cluster {
         self.adopt(report.roster.clone()).await.ok().map(|()| report)
     }
 
-    /// Why `host` does not answer on `plane`.
+    /// Explains why `host` does not answer on `plane`.
     fn silence(&self, host: &Host, plane: Plane) -> String {
         let ports = host.address.ports(self.roster().ports);
         let port = if plane == Plane::Learning { ports.learning } else { ports.replication };
@@ -143,13 +147,15 @@ impl Cluster {
         if is_connected { report.problem.clone() } else { Some(self.silence(host, Plane::Replication)) }
     }
 
-    /// Asks every host. Takes up to a few seconds if one has just failed.
+    /// Polls every host and returns the cluster's status. Takes up to a few seconds if a host has just
+    /// failed.
     pub(crate) async fn status(&self) -> Status {
         let (local, hosts) = (self.local.node, self.roster().hosts);
         let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
         let jobs = self.jobs().ok();
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
-        // Where only some hosts vote, a host that knows as many other voters as there are is not one itself.
+        // For backends in which only a subset of the hosts vote, determine that subset. `candidates` lists
+        // only other hosts, so count this host as a voter if the list is short of the full number of voters.
         let chosen =
             jobs.as_ref().filter(|_| self.local.settings.description().replaces_voters).map(|jobs| {
                 let mut voters = jobs.store().candidates();
@@ -194,8 +200,9 @@ impl Cluster {
         Status::new(local, self.local.settings.name(), hosts, quorum)
     }
 
-    /// A leader whose disk is full, or which daemons cannot reach, still sends heartbeats, so no election would replace it.
-    /// Returns whether this host has tried to transfer leadership.
+    /// Transfers leadership if this leader cannot store checkpoints. A leader whose disk is full, or which
+    /// other daemons cannot reach, still sends heartbeats, so no election would replace it. Returns whether a
+    /// transfer was attempted.
     async fn step_down_if_unfit(&self, status: &Status) -> bool {
         let Some(jobs) =
             self.jobs().ok().filter(|jobs| jobs.own_epoch().is_ok() && status.health == Health::Unavailable)
@@ -234,11 +241,13 @@ impl Cluster {
             epochs.iter_mut().for_each(|epochs| epochs.mark_unchanged());
             let status = self.status().await;
             journal.update(&status, Instant::now()).into_iter().for_each(&*self.local.log);
-            // A host that lost its store, and had a cluster file from when it was alone, has formed a cluster of its own.
+            // Stop if most hosts belong to a different cluster than this host. This happens when this host
+            // lost its store, restarted with an old single-host cluster file, and formed a cluster of its
+            // own.
             let strangers =
                 status.hosts.iter().filter(|host| host.problem.as_deref() == Some(OTHER_CLUSTER)).count();
             if 2 * strangers > status.hosts.len() {
-                return "this host's store belongs to another cluster than those of most hosts; move it away and start again".into();
+                return "this host's store belongs to another cluster than the stores of most hosts; move it away and start again".into();
             }
             if transferred_at.is_none_or(|at: Instant| at.elapsed() > TRANSFER_INTERVAL)
                 && journal.is_lasting(Instant::now())
@@ -252,7 +261,7 @@ impl Cluster {
             } else {
                 (changed_at.elapsed() / 4).min(UNHEALTHY_INTERVAL)
             };
-            // At least this long, so that a burst of changes causes one survey.
+            // Always wait the minimum interval, so that a burst of changes causes only one poll.
             sleep(MIN_INTERVAL).await;
             tokio::select! {
                 () = sleep(pause) => {
@@ -272,19 +281,19 @@ impl Cluster {
     }
 }
 
-/// What the operator has been told.
+/// Tracks what has been logged, so that only changes are reported.
 #[derive(Default)]
 struct Journal {
     is_ready: bool,
     /// The last verdict that was logged, with its health.
     verdict: Option<(Health, String)>,
     unhealthy_since: Option<Instant>,
-    /// Since when each host has had a problem, and the one that was logged.
+    /// For each host with a problem: when the problem started, and the last message that was logged about it.
     problems: BTreeMap<NodeId, (Instant, Option<String>)>,
 }
 
 impl Journal {
-    /// Whether the cluster is healthy, or has been unhealthy for more than a moment.
+    /// Returns whether the cluster is healthy, or has been unhealthy for at least `LOG_AFTER`.
     fn is_lasting(&self, now: Instant) -> bool {
         self.unhealthy_since.is_none_or(|since| now - since >= LOG_AFTER)
     }

@@ -1,4 +1,5 @@
-//! The file of a machine that only trains. It has a certificate for that trainer alone, and not the cluster's secret.
+//! The configuration file of a trainer, a machine that trains but stores no replica. The file contains a
+//! certificate for that trainer only, not the cluster's secret.
 
 use std::io;
 use std::path::Path;
@@ -17,7 +18,7 @@ use crate::BadInput;
 pub struct Directory {
     /// The [position](Roster::position) of the roster from which it was made.
     pub position: (u32, u64),
-    /// The ports of hosts whose address has none.
+    /// The default ports, for hosts whose address does not specify a port.
     pub ports: Ports,
     /// The hosts.
     pub hosts: Vec<(NodeId, Address)>,
@@ -31,13 +32,14 @@ impl From<&Roster> for Directory {
     }
 }
 
-/// All that a trainer needs to take part.
+/// The credential and host list that a trainer needs to take part.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrainerFile {
     /// The hosts. The trainer keeps this up to date.
     pub directory: Directory,
-    /// Its certificate and private key. They are valid until the trainer is removed or the secret is rotated.
+    /// The trainer's certificate and private key. They are valid until the trainer is removed or the
+    /// cluster's secret is rotated.
     pub identity: Identity,
 }
 
@@ -54,7 +56,7 @@ impl TrainerFile {
     /// Reads the file at `path`.
     ///
     /// # Errors
-    /// What is wrong with it. No message contains the key.
+    /// The file is unreadable or invalid. No message contains the key.
     pub fn read(path: &Path) -> Result<Self, BadInput> {
         let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|wrong| {
@@ -66,10 +68,10 @@ impl TrainerFile {
     /// Parses the text of a file.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The file is unreadable or invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let file: Self = parse_secret_toml(text)?;
-        Trainers::number(file.identity.node()).map(|_| file).ok_or_else(|| "it is not of a trainer".into())
+        Trainers::number(file.identity.node()).map(|_| file).ok_or_else(|| "it is not a trainer file".into())
     }
 
     /// Writes the file; see [`ClusterFile::write`].

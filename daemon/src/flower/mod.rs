@@ -10,10 +10,10 @@
 //! ```text
 //!   server    stands by, holds the lease, restarts the ServerApp      session   one run of the ServerApp
 //!   worker    gives the ClientApp one message at a time               trainer   a machine that has only a worker
-//!   process   a Python process and its socket                         protocol  what all of them say
+//!   process   a Python process and its socket                         protocol  the messages between them
 //! ```
 //!
-//! This module moves messages and checkpoints, and looks into neither. What they mean is in the Python package
+//! This module moves messages and checkpoints, and interprets neither. That is left to the Python package
 //! `checkpoint_store.flower`.
 
 mod process;
@@ -49,7 +49,7 @@ pub struct App {
     pub dir: PathBuf,
     /// The Python that has flwr and checkpoint_store.
     pub python: PathBuf,
-    /// The name of its checkpoints; by default that of the project.
+    /// The job name under which the app's checkpoints are stored. Defaults to the project name.
     pub job: Option<JobName>,
     /// Changes of the run config, as `flwr run --run-config` takes them.
     pub run_config: Vec<String>,
@@ -61,40 +61,40 @@ pub struct App {
     pub state_dir: PathBuf,
 }
 
-/// The machines that take part.
+/// The hosts and trainers that take part in a Flower app.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Participants {
     /// The hosts, then the trainers, each in ascending order.
     pub nodes: Vec<NodeId>,
-    /// What trainers are told about the hosts.
+    /// The addresses of the hosts, which the server sends to trainers.
     pub directory: Directory,
 }
 
-/// What happens on this host, for measurements.
+/// An event of the Flower app on this host, reported for benchmark measurements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     /// The ServerApp sends a message.
     Sent {
-        /// Its receiver.
+        /// The node to which the message is sent.
         to: NodeId,
-        /// Whether its type is `train`.
+        /// Whether the Flower message type is `train`.
         trains: bool,
     },
     /// The ClientApp is given a message of the type `train`.
     Training,
-    /// The ServerApp is not started again on this host.
+    /// The ServerApp has failed permanently and is not restarted on this host.
     GaveUp,
 }
 
 /// Receives events. It must not block.
 pub type Observer = Arc<dyn Fn(Event) + Send + Sync>;
 
-/// How logs name a host or a trainer.
+/// Returns the name of a host or a trainer for log lines.
 fn name_of(node: NodeId) -> String {
     Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
 }
 
-/// An app whose Python processes have imported it and wait.
+/// An app whose Python processes have imported it and are idle.
 #[derive(Debug)]
 pub struct Loaded {
     app: App,
@@ -111,13 +111,15 @@ impl App {
         let client = async {
             if self.trains { Process::start(&self, Role::Client).await.map(Some) } else { Ok(None) }
         };
-        // Not `try_join`: if both fail, the message should not depend on which is faster.
+        // Wait for both processes instead of using `try_join`, so that if both fail, the reported error does
+        // not depend on which failed first.
         let (server, client) = tokio::join!(Process::start(&self, Role::Server), client);
         Ok(Loaded { server: server?, client: client?, app: self })
     }
 }
 
-/// A Flower app on one host of a cluster. Pass it the requests on the learning plane that are not the daemon's.
+/// A Flower app running on one host of a cluster. The daemon passes it all learning-plane requests that the
+/// daemon does not answer itself.
 pub struct Runtime {
     courier: Arc<Courier>,
     worker: Arc<Worker>,
@@ -131,7 +133,8 @@ impl std::fmt::Debug for Runtime {
 }
 
 impl Loaded {
-    /// The runtime on the node of `jobs`, and the future that runs it. Dropping that kills the Python processes.
+    /// Creates the runtime on the node of `jobs`, and the future that runs it. Dropping the future kills the
+    /// Python processes.
     pub fn start(
         self,
         jobs: Arc<Jobs>,
@@ -165,7 +168,7 @@ impl Loaded {
 }
 
 impl Runtime {
-    /// Why this host has given the ServerApp up, if it has.
+    /// Returns the reason if this host has stopped restarting the ServerApp.
     #[must_use]
     pub fn failure(&self) -> Option<&str> {
         self.server.failure.get().map(String::as_str)

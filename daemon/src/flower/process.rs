@@ -1,7 +1,8 @@
 //! A Python process that has imported the app, and the socket to it.
 //!
-//! A frame on the socket is a line of JSON, `[message, [[path, size], ...]]`, and then the bytes of those files. The socket
-//! is the process's standard input, so nothing else on the machine can reach it. Python ends when it is closed.
+//! A frame on the socket is a line of JSON, `[message, [[path, size], ...]]`, and then the bytes of those
+//! files. The socket is the process's standard input, so nothing else on the machine can reach it. Python
+//! exits when it is closed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -23,14 +24,15 @@ use super::App;
 use super::protocol::{Code, FromPython, ToPython, VERSION};
 use crate::BadInput;
 
-/// Limit on the JSON of a frame. The headers of all messages of one broadcast are in it.
+/// Maximum size of the JSON line of a frame. One line can contain the headers of all messages of a broadcast.
 const MAX_LINE_BYTES: u64 = 256 << 20;
 const READ_BUFFER_BYTES: usize = 256 * 1024;
 /// How long a process that has closed its socket may take to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The exit code of [`BOOTSTRAP`] if the packages are missing.
 const NOT_INSTALLED: i32 = 86;
-/// Keeps the working directory off the path, and a missing package from printing a traceback.
+/// The Python code that starts the process. It removes the working directory from `sys.path`, and exits with
+/// `NOT_INSTALLED` instead of a traceback if a required package is missing.
 const BOOTSTRAP: &str = "\
 import sys
 sys.path[:] = filter(None, sys.path)
@@ -45,7 +47,7 @@ pub(super) enum Role {
     Client,
 }
 
-/// The process with all that it has started. Dropping it kills them.
+/// The process and its descendants. Dropping it kills them.
 #[derive(Debug)]
 pub(super) struct Group {
     child: Child,
@@ -54,13 +56,14 @@ pub(super) struct Group {
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // Fails if they have all ended.
+        // Ignore the error that occurs if all processes of the group have already exited.
         self.id.inspect(|id| _ = kill_process_group(*id, Signal::KILL));
     }
 }
 
 impl Group {
-    /// How the process has ended, for example "signal: 11 (SIGSEGV)"; `None` if it still runs.
+    /// Waits briefly for the exit status, for example "signal: 11 (SIGSEGV)". Returns `None` if the process
+    /// is still running.
     pub(super) async fn exit(&mut self) -> Option<std::process::ExitStatus> {
         timeout(EXIT_TIMEOUT, self.child.wait()).await.ok()?.ok()
     }
@@ -94,12 +97,12 @@ impl Process {
             }
             Err(error) if is_closed(&error) => Err(match group.exit().await {
                 Some(status) if status.code() != Some(NOT_INSTALLED) => BadInput(format!(
-                    "Python ended while it imported the app in {} ({status}); its output is above",
+                    "Python exited while importing the app in {} ({status}); its output is above",
                     app.dir.display()
                 )),
                 _ => refuse(&"it lacks checkpoint_store, flwr or safetensors"),
             }),
-            _ => Err(refuse(&"its checkpoint_store is of another version than this program")),
+            _ => Err(refuse(&"its checkpoint_store version differs from that of this program")),
         }
     }
 }
@@ -118,7 +121,8 @@ fn spawn(app: &App, role: Role) -> io::Result<(Group, UnixStream)> {
     command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
     command.args(app.node_config.iter().map(|change| format!("--node-config={change}")));
     command.env("FLWR_TELEMETRY_ENABLED", "0");
-    // Under `harness run`, standard output belongs to the controller.
+    // Redirect Python's output to standard error: under `harness run`, this node's standard output carries
+    // messages to the controller.
     let child = command.stdin(OwnedFd::from(theirs)).stdout(io::stderr()).process_group(0).spawn()?;
     let id = child.id().and_then(|id| Pid::from_raw(id as i32));
     Ok((Group { child, id }, UnixStream::from_std(ours)?))
@@ -129,12 +133,13 @@ pub(super) fn is_closed(error: &anyhow::Error) -> bool {
     error.chain().next().is_some_and(|first| first.is::<io::Error>())
 }
 
-/// After an error or a cancelled call, the process must be dropped.
+/// Reads frames from a Python process. After an error or a cancelled read, the caller must drop the process.
 #[derive(Debug)]
 pub(super) struct Reader(BufReader<OwnedReadHalf>);
 
 impl Reader {
-    /// The next message. Its files, if it has any, are streamed into `blobs` as a folder.
+    /// Reads the next message from Python. Any files that follow the message are stored in `blobs` as one
+    /// folder.
     pub(super) async fn read(&mut self, blobs: &Blobs) -> anyhow::Result<(FromPython, Option<PinnedBlob>)> {
         let mut line = Vec::new();
         (&mut self.0).take(MAX_LINE_BYTES).read_until(b'\n', &mut line).await?;
@@ -164,7 +169,7 @@ impl Reader {
     }
 }
 
-/// After an error or a cancelled call, the process must be dropped.
+/// Writes frames to a Python process. After an error or a cancelled write, the caller must drop the process.
 #[derive(Debug)]
 pub(super) struct Writer(OwnedWriteHalf);
 

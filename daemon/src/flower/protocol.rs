@@ -1,4 +1,5 @@
-//! What a server says to workers, and what both say to their Python processes. All of it is JSON; arrays are blobs.
+//! The messages from a server to its workers, and between both and their Python processes. All messages are
+//! JSON; arrays are blobs.
 
 use replication::{BlobRef, NodeId};
 use serde::{Deserialize, Serialize};
@@ -6,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Directory;
 use crate::jobs::JobName;
 
-/// The tag of a [`Request`], on the learning plane.
+/// The byte that marks a message as a Flower [`Request`]. Flower, job and cluster requests share the
+/// connections for training traffic (the learning plane), and the receiver uses this tag to pick the handler.
 pub const REQUEST_TAG: u8 = 0x72;
 
 /// The version of the messages between the daemon and Python; `PROTOCOL` in `channel.py`.
@@ -15,20 +17,21 @@ pub(super) const VERSION: u32 = 1;
 /// Limit on the arrays of one message. Python holds them in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
 
-/// Identifies an app. Hosts work together only if theirs are equal.
+/// Identifies a Flower app. A worker accepts a server's messages only if both have the same `Code`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Code {
-    /// The name of its checkpoints.
+    /// The job name under which the app's checkpoints are stored.
     pub job: JobName,
-    /// A hash of its source files.
+    /// A hash of the app's source files.
     pub digest: String,
 }
 
-/// From the server to a worker.
+/// A request from the host that runs the ServerApp (the server) to a machine that runs the ClientApp (a
+/// worker).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
-    /// Asks for the worker's [`Presence`] once that is not the `known` one. While it is pending, the worker knows that
-    /// a server runs, and the server that the worker does.
+    /// Long-polls the worker's [`Presence`] until it differs from `known`. While the request is pending, each
+    /// side knows that the other is running.
     Watch {
         /// The server's fencing token.
         token: u64,
@@ -38,10 +41,10 @@ pub enum Request {
         run_config: String,
         /// The current hosts, for trainers.
         directory: Directory,
-        /// The last answer.
+        /// The worker's answer to the previous `Watch` request, if any.
         known: Option<Presence>,
     },
-    /// Asks for the [`Letter`] with which the ClientApp replies.
+    /// Delivers a message to the ClientApp. The response is the ClientApp's reply, as a [`Letter`].
     Deliver {
         /// The server's fencing token.
         token: u64,
@@ -54,25 +57,25 @@ pub enum Request {
     },
 }
 
-/// Whether a worker takes messages.
+/// Whether a worker accepts messages for its ClientApp, and if not, why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Presence {
-    /// It does.
+    /// The worker accepts messages.
     Ready,
-    /// It runs with `--no-train`.
+    /// The host was started with `--no-train`, so it runs no ClientApp.
     ServesOnly,
-    /// It has another app or run config than the server, as described.
+    /// The worker has a different app or run config than the server. The string describes the difference.
     Differs(String),
-    /// Its ClientApp cannot be started, for this reason.
+    /// The worker cannot start its ClientApp. The string gives the reason.
     Broken(String),
 }
 
 /// A Flower message between two hosts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Letter {
-    /// Everything but its arrays. Only Python reads it.
+    /// The serialized message without its arrays. Only Python interprets it.
     pub header: String,
-    /// Its arrays, which the receiver fetches.
+    /// A reference to the message's arrays, which the receiver fetches from the sender.
     pub arrays: Option<BlobRef>,
 }
 
@@ -85,7 +88,7 @@ pub(super) struct Outgoing {
     pub(super) header: String,
 }
 
-/// From Python. Each may be followed by files.
+/// A message from a Python process to the daemon. Files may follow it on the socket.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum FromPython {
@@ -93,34 +96,36 @@ pub(super) enum FromPython {
     Ready { protocol: u32, code: Code, run_config: String },
     /// The app cannot be imported, or the ServerApp has raised. `details` is a traceback.
     Failed { reason: String, details: String },
-    /// The ServerApp has lost its round through no fault of the app.
+    /// The ServerApp had to abandon the current round for a reason other than an error in the app.
     Interrupted { reason: String },
     /// The ServerApp has returned.
     Finished,
-    /// Messages that have the same arrays: the files or, with `same_arrays`, the last ones that were sent.
+    /// Asks the daemon to send messages that all carry the same arrays. The arrays are the files that follow
+    /// or, if `same_arrays` is true, the arrays that were sent last.
     Send { messages: Vec<Outgoing>, same_arrays: bool },
     /// The replies to these messages are no longer awaited.
     Cancel { ids: Vec<u64> },
-    /// The files are the checkpoint of `round`.
+    /// Asks the daemon to store the files that follow as the checkpoint of `round`.
     Save { round: u64 },
     /// The ClientApp's reply.
     Reply { header: String },
 }
 
-/// To Python. Each may be followed by files.
+/// A message from the daemon to a Python process. Files may follow it on the socket.
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum ToPython {
-    /// Run the ServerApp, from the checkpoint in the files if there are any. `trainers` are the nodes that train or are
-    /// expected to, and `ready` those of them that take messages now. `failures` counts those since that checkpoint.
+    /// Run the ServerApp, from the checkpoint in the files if there are any. `trainers` are the nodes that
+    /// train or are expected to, and `ready` those of them that take messages now. `failures` counts the
+    /// failures since that checkpoint.
     Start { token: u64, failures: usize, trainers: Vec<NodeId>, ready: Vec<NodeId> },
-    /// The nodes have changed.
+    /// Updates the `trainers` and `ready` lists that were sent with `Start`.
     Nodes { trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// The reply to the message `id`.
     Reply { id: u64, header: String },
-    /// The message `id` gets no reply. `is_crash` blames the ClientApp.
+    /// The message `id` gets no reply. `is_crash` is true if the ClientApp crashed.
     NoReply { id: u64, reason: String, is_crash: bool },
-    /// The checkpoint is acknowledged.
+    /// The store has committed the checkpoint of the last `Save`.
     Saved,
     /// Give the ClientApp this message.
     Execute { header: String },

@@ -18,16 +18,20 @@ use crate::{BadInput, lock};
 
 /// How long after its start a host expects other machines to be starting too.
 const START_UP: Duration = Duration::from_secs(30);
-/// How long a host that does not lead must be without a server before it claims the lease. The leader always claims it:
-/// its checkpoints take the shortest way, and only one host has to report a claim four times a second.
+/// How long a follower waits without hearing from a running ServerApp before it claims the job's lease. The
+/// leader claims the lease without waiting. The leader is preferred because its checkpoints need no
+/// forwarding, and because then only one host has to renew a claim four times a second.
 const SERVERLESS: Duration = Duration::from_secs(5);
-/// Pause after this host could not run the ServerApp, in which another one gets the lease.
+/// Pause after this host could not run the ServerApp, so that another host can get the lease.
 const YIELD: Duration = Duration::from_secs(15);
 /// How often a finished job is checked for a rollback or a deletion.
 const FINISHED_INTERVAL: Duration = Duration::from_secs(2);
-/// How often the ServerApp may fail in the same way from the same checkpoint.
+/// How many times the ServerApp may fail with the same error, without a new checkpoint, before this host
+/// stops restarting it.
 const MAX_IDENTICAL_FAILURES: usize = 3;
-/// How often it may fail from the same checkpoint at all: its message may contain a time, or a sample of clients.
+/// How many times the ServerApp may fail with any error, without a new checkpoint, before this host stops
+/// restarting it. This second limit catches a recurring error whose message varies, for example with the
+/// time.
 const MAX_FAILURES: usize = 10;
 
 pub(super) struct Server {
@@ -54,7 +58,7 @@ impl Server {
         Arc::new(Self { app, host, started: Instant::now(), failure: OnceLock::new() })
     }
 
-    /// Whether the arrays `digest` are those of a recent message to `node`.
+    /// Returns whether this host recently sent `node` a message whose arrays have the hash `digest`.
     pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {
         lock(&self.host.sent).get(&node).is_some_and(|digests| digests.contains(&digest))
     }
@@ -70,7 +74,7 @@ impl Server {
         std::future::pending().await
     }
 
-    /// Returns why that is of no use any more.
+    /// Runs and restarts the ServerApp. Returns the reason when it gives up.
     async fn keep_running(&self, mut process: Process) -> String {
         let (code, log) = (process.code.clone(), &self.host.log);
         let mut failures = Failures::default();
@@ -84,11 +88,12 @@ impl Server {
                 biased;
                 state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. })) => match state.as_deref() {
                     Ok(LeaseState::Lost { reason }) => Ending::LeaseLost(reason.clone()),
-                    _ => Ending::LeaseLost("it has ended".into()),
+                    _ => Ending::LeaseLost("the claim has ended".into()),
                 },
                 ending = Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures)) => ending,
             };
-            // Another host may take over while this one imports the app again.
+            // Release the lease, so that another host can run the ServerApp while this host imports the app
+            // again.
             drop(claim);
             let mut pause = Duration::ZERO;
             match ending {
@@ -121,7 +126,8 @@ impl Server {
         }
     }
 
-    /// Waits for the lease, also while the job is finished.
+    /// Waits until this host gets the job's lease. If the job is finished, keeps waiting in case it is rolled
+    /// back or deleted.
     async fn acquire(&self, job: &JobName, has_run: &mut bool) -> (LeaseClaim, u64) {
         let mut is_finished = false;
         loop {
@@ -147,7 +153,7 @@ impl Server {
         }
     }
 
-    /// Waits until this host leads, or no server has been heard of for a while.
+    /// Waits until this host is the leader, or has not heard from a running ServerApp for a while.
     async fn until_needed(&self, has_run: &mut bool) {
         let (mut epochs, mut watchers) =
             (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
@@ -168,7 +174,7 @@ impl Server {
         }
     }
 
-    /// Waits until a server runs elsewhere, and this host does not lead.
+    /// Waits until another host runs the ServerApp and this host is not the leader.
     async fn until_spare(&self) {
         let (mut epochs, mut watchers) =
             (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());

@@ -24,18 +24,21 @@ use crate::{Error, lock, rpc};
 
 /// How long the start of the ServerApp waits for a connected node to answer. Long round trips extend it.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for the host of the last server, which has probably failed.
+/// How long the start of the ServerApp waits for the host that ran the previous ServerApp. The wait is short
+/// because that host has probably failed.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
 /// Pause before an absent node is asked again, unless a connection changes first.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a request to the store is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Replies that wait for Python to read them. Their arrays are in the chunk store.
+/// Maximum number of ClientApp replies that are queued for the ServerApp. Their arrays stay in the chunk
+/// store, not in the queue.
 const QUEUED_REPLIES: usize = 64;
-/// How many of the last arrays that a node was sent it may read: those of its message, and their base for compression.
+/// Number of recent messages whose arrays a node may fetch: the current message, and the previous message,
+/// whose arrays are the base for delta compression.
 const READABLE: usize = 2;
 
-/// What the sessions of a host share.
+/// The state that all runs of the ServerApp on this host share.
 pub(super) struct Host {
     pub(super) jobs: Arc<Jobs>,
     pub(super) courier: Arc<Courier>,
@@ -52,7 +55,7 @@ pub(super) struct Host {
 pub(super) enum Ending {
     Finished,
     LeaseLost(String),
-    /// Through no fault of the app or of this host.
+    /// The session was interrupted by a cause outside the app and this host.
     Interrupted(String),
     /// This host cannot run the app now, but another one may.
     Unfit(String),
@@ -72,7 +75,7 @@ impl From<Error> for Ending {
     }
 }
 
-/// The failures of the ServerApp since the last checkpoint. Pure.
+/// Records the failures of the ServerApp since the last checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     round: Option<u64>,
@@ -80,21 +83,22 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// Forgets the failures, unless `round` is that of the same checkpoint as before.
+    /// Records that the newest checkpoint is of `round`. Clears the failures if the round has changed.
     fn reached(&mut self, round: Option<u64>) {
         if std::mem::replace(&mut self.round, round) != round {
             self.reasons.clear();
         }
     }
 
-    /// Records a failure. Returns how many there have been for this reason, and in all.
+    /// Records a failure. Returns the number of failures with the same reason, and the total number of
+    /// failures.
     pub(super) fn record(&mut self, reason: &str) -> (usize, usize) {
         self.reasons.push(reason.into());
         (self.reasons.iter().filter(|other| *other == reason).count(), self.reasons.len())
     }
 }
 
-/// The last answer of each node, or why it gave none. Nodes that have not been asked to the end are missing.
+/// The last answer of each node, or why it gave none. Nodes whose first request is still pending are missing.
 type Presences = BTreeMap<NodeId, Result<Presence, String>>;
 
 struct Session {
@@ -107,7 +111,8 @@ struct Session {
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
-/// Runs the ServerApp in `process` to its end. Until `start_up`, it is held back while machines are absent.
+/// Runs the ServerApp in `process` until the session ends. Delays its start while machines are absent, at
+/// most until `start_up`.
 pub(super) async fn run(
     host: Arc<Host>,
     process: Process,
@@ -160,7 +165,7 @@ impl Session {
     }
 
     async fn tell(&self, message: ToPython, files: Option<PinnedBlob>) {
-        // Fails only while the session ends.
+        // Ignore the error: sending fails only when the session is shutting down.
         let _ = self.to_python.send((message, files)).await;
     }
 
@@ -223,21 +228,23 @@ impl Session {
             (_, Ok(Presence::Broken(reason))) => self.log(format!("{name} cannot train: {reason}")),
             (Some(_), Ok(Presence::Ready)) => self.log(format!("{name} is ready to train")),
             (Some(Ok(Presence::Ready)), Err(_)) => {
-                self.log(format!("{name} is unreachable, and trains no more"))
+                self.log(format!("{name} is unreachable, and no longer trains"))
             }
             _ => {}
         }
         self.presences.send_modify(|presences| drop(presences.insert(node, now)));
     }
 
-    /// The nodes that train or are expected to, and those of them that take messages now.
+    /// Returns two lists: the nodes that train or are expected to train, and the subset that accepts messages
+    /// now.
     fn nodes(&self) -> (Vec<NodeId>, Vec<NodeId>) {
         let (presences, mut trainers) =
             (self.presences.borrow(), self.host.participants.borrow().nodes.clone());
         trainers.retain(|node| match presences.get(node) {
             Some(Ok(Presence::ServesOnly)) => false,
             Some(Ok(Presence::Ready | Presence::Broken(_))) => true,
-            // Hosts are usually started alike.
+            // For a host whose state is unknown, assume that it has the same `--no-train` setting as this
+            // host.
             _ => self.host.trains || Trainers::number(*node).is_some(),
         });
         let ready = trainers
@@ -248,7 +255,8 @@ impl Session {
         (trainers, ready)
     }
 
-    /// Waits for the nodes, because strategies size their sample by those that are there when a round begins.
+    /// Waits for the nodes to answer before the ServerApp starts. Flower strategies choose how many clients
+    /// to sample from the number of nodes that are present at the start of a round.
     async fn gather(&self, start_up: Option<Instant>) -> Result<(), Ending> {
         let (mut presences, nodes) =
             (self.presences.subscribe(), self.host.participants.borrow().nodes.clone());
@@ -291,7 +299,8 @@ impl Session {
         }
     }
 
-    /// Repeats a request to the store while its outcome is unknown or disks are full. The lease's end cuts that short.
+    /// Retries a request to the store while its outcome is unknown or disks are full. Losing the lease
+    /// cancels it.
     async fn patiently<T, F: Future<Output = Result<T, Error>>>(
         &self,
         request: impl Fn() -> F,
@@ -353,7 +362,8 @@ impl Session {
         }
     }
 
-    /// Carries out what Python asks for.
+    /// Reads and executes the requests of the ServerApp's Python process, such as sending messages and saving
+    /// checkpoints, until the session ends.
     async fn obey(self: &Arc<Self>, mut reader: Reader, failures: &mut Failures) -> anyhow::Result<Ending> {
         let (jobs, job) = (&self.host.jobs, &self.code.job);
         let mut outbox = Outbox::default();
@@ -385,7 +395,7 @@ impl Session {
         }
     }
 
-    /// Has `message` answered, and passes the reply to Python.
+    /// Delivers `message` to its node, and passes the reply to Python.
     async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>) {
         let Outgoing { id, node, trains, header } = message;
         if let Some(digest) = arrays.as_ref().map(PinnedBlob::digest) {
@@ -411,14 +421,16 @@ impl Session {
     }
 }
 
-/// The messages that are on their way. Dropping it cancels them.
+/// The ServerApp's messages that have not been answered yet. Dropping the outbox cancels their delivery.
 #[derive(Default)]
 struct Outbox {
     deliveries: JoinSet<u64>,
     pending: BTreeMap<u64, AbortHandle>,
-    /// For each node, closed when its last message is answered. A node gets its messages in the order in which they were sent.
+    /// For each node, a channel that closes when the latest message to that node is answered. The next
+    /// message waits for this, so that each node receives its messages in order.
     last: BTreeMap<NodeId, oneshot::Receiver<Infallible>>,
-    /// The last arrays that were sent, oldest first. Nodes ask for differences from those that they got before.
+    /// The last arrays that were sent, oldest first. Nodes request deltas against the arrays that they
+    /// received before.
     arrays: VecDeque<PinnedBlob>,
 }
 
@@ -429,7 +441,8 @@ impl Outbox {
         }
         self.arrays.extend(arrays.clone().filter(|arrays| self.arrays.back() != Some(arrays)));
         self.arrays.drain(..self.arrays.len().saturating_sub(READABLE));
-        // Trainers do not reach each other, and no host accepts their chunks.
+        // Only hosts relay the arrays to each other. Trainers have no connections to other trainers, and
+        // hosts do not accept relayed chunks from trainers.
         let (own, ready) = (session.host.jobs.node().id(), session.nodes().1);
         let is_relay = |node: &NodeId| *node != own && Trainers::number(*node).is_none();
         let relays: Vec<NodeId> = ready
@@ -450,7 +463,8 @@ impl Outbox {
                 let _answered = answered;
                 if let Some(swarm) = swarm {
                     let mut presences = session.presences.subscribe();
-                    // The swarm waits for a node to return. The round does not.
+                    // Stop waiting if the node is no longer ready. The swarm transfer would wait for a
+                    // disconnected node to return, which would block the training round.
                     let is_gone = |all: &Presences| all.get(&node) != Some(&Ok(Presence::Ready));
                     tokio::select! {
                         () = swarm.reached(node) => {}

@@ -30,7 +30,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Limit on a message without its arrays, as on the hosts.
 const MAX_BODY_BYTES: u64 = 32 * 1024 * 1024;
 
-/// A trainer whose ClientApp is imported and waits.
+/// A trainer whose ClientApp is imported and idle.
 pub(crate) struct Trainer {
     app: App,
     process: Process,
@@ -38,7 +38,7 @@ pub(crate) struct Trainer {
     path: PathBuf,
 }
 
-/// Answers the hosts, which are its only peers.
+/// Answers the requests that the cluster's hosts send to this trainer. A trainer has no other peers.
 struct Endpoint {
     courier: Arc<Courier>,
     worker: Arc<Worker>,
@@ -97,7 +97,8 @@ impl Trainer {
     }
 }
 
-/// Keeps the addresses of the hosts current, in the transport and in the file, and says why none is reached.
+/// Keeps the addresses of the hosts current, in the transport and in the file, and logs the reason if no host
+/// is reachable.
 async fn dial(
     transport: &QuicTransport,
     mut file: TrainerFile,
@@ -138,13 +139,14 @@ async fn dial(
             Some(ConnectFailure::Certificate) => Some(
                 "the cluster has another secret now; get a new file with `checkpoint-store trainer renew`",
             ),
-            // Connections from before a rotation stay open, so only the case above matters while there are some.
+            // While any host is connected, report only the certificate error above. That error matters even
+            // then, because connections opened before a secret rotation stay open.
             _ if !transport.connected().borrow().is_empty() => None,
             Some(ConnectFailure::Protocol) => {
                 Some("the hosts run an incompatible version; install the same one here")
             }
             Some(_) => Some("the hosts do not know this trainer; see `checkpoint-store trainer list`"),
-            None => Some("none answers; check that they run, and that their UDP ports are open"),
+            None => Some("no host answers; check that they are running, and that their UDP ports are open"),
         };
         if let Some(problem) = problem.filter(|_| problem != logged) {
             log(format!("cannot connect to the hosts: {problem}"));

@@ -18,7 +18,8 @@ use crate::cluster::Log;
 use crate::rpc::{Reply, reply};
 use crate::{BadInput, Error, lock};
 
-/// A server sends a node one message at a time. Others are those of servers that have gone.
+/// Capacity of the message queue. A server sends a node one message at a time, so any others come from
+/// previous servers.
 const QUEUED_MESSAGES: usize = 8;
 /// Pause before a ClientApp that cannot be imported is tried again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,24 +39,26 @@ type Queued = (Task, oneshot::Sender<Result<Letter, Error>>);
 pub(super) struct Worker {
     app: App,
     code: Code,
-    /// `None` on a trainer, which uses that of the server. Hosts must agree, because any of them may become the server.
+    /// This host's run config, which must equal the server's because any host may become the server. `None`
+    /// on a trainer, which uses the server's run config.
     run_config: Option<String>,
     courier: Arc<Courier>,
     log: Log,
     observer: Observer,
     presence: watch::Sender<Presence>,
-    /// The tokens of the servers that watch this worker now.
+    /// The fencing tokens of the servers that currently have a `Watch` request pending at this worker.
     pub(super) watchers: watch::Sender<Vec<u64>>,
     /// The last node that has run the ServerApp.
     pub(super) last_server: Mutex<Option<NodeId>>,
     /// The last line that was logged about the server.
     announced: Mutex<String>,
-    /// The last arrays that were received: often those of the next message too, and otherwise its base for compression.
+    /// The most recently received arrays. The next message often has the same arrays; otherwise these serve
+    /// as the base for delta compression.
     received: Mutex<Option<PinnedBlob>>,
     tasks: mpsc::Sender<Queued>,
 }
 
-/// Lists a server among the watchers until it is dropped.
+/// A guard that removes a server's token from `Worker::watchers` when it is dropped.
 struct Watcher<'a>(&'a watch::Sender<Vec<u64>>, u64);
 
 impl Drop for Watcher<'_> {
@@ -69,7 +72,8 @@ impl Drop for Watcher<'_> {
 }
 
 impl Worker {
-    /// A worker, and the future that runs its ClientApp in `process`. Without a process it takes no messages.
+    /// Creates a worker, and the future that runs its ClientApp in `process`. If `process` is `None`, the
+    /// worker accepts no messages.
     pub(super) fn new(
         app: App,
         code: Code,
@@ -105,7 +109,7 @@ impl Worker {
         })
     }
 
-    /// Answers the server on `from`.
+    /// Answers a request from the ServerApp's host, `from`.
     pub(super) async fn answer(&self, from: NodeId, request: Request) -> Reply {
         match request {
             Request::Watch { token, code, run_config, known, .. } => {
@@ -174,12 +178,14 @@ impl Worker {
                 (None, Some(_)) => queue.recv().await,
                 (None, None) => timeout(RELOAD_INTERVAL, queue.recv()).await.ok().flatten(),
             };
-            // The server may have given it up while it was queued.
+            // The server may have cancelled the message while it was queued.
             let Some((task, mut reply)) = queued.filter(|(_, reply)| !reply.is_closed()) else { continue };
             if task.trains {
                 (self.observer)(Event::Training);
             }
-            // A new server may want the result of this message. One that sends a further message has stopped waiting.
+            // Keep the ClientApp working even if the request is cancelled: after a failover, the new server
+            // may still want the result. Abort only when one server sends two messages in a row, which shows
+            // that it has stopped waiting for the first.
             let overdue = async {
                 reply.closed().await;
                 let mut token = task.token;
@@ -207,7 +213,8 @@ impl Worker {
         }
     }
 
-    /// The ClientApp's state is on disk, so a crash that does not recur costs the round nothing.
+    /// Executes `task`, and retries once after a crash. The ClientApp's state is on disk, so a single crash
+    /// does not affect the round.
     async fn execute_with_retry(
         &self,
         process: &mut Option<Process>,
@@ -241,7 +248,8 @@ impl Worker {
         process.ok()
     }
 
-    /// Takes the process away if it fails or is cancelled. [`Error::Refused`] says that it has crashed.
+    /// Executes `task`. Drops the process if that fails or is cancelled. [`Error::Refused`] means that the
+    /// process crashed.
     async fn execute(
         &self,
         process: &mut Option<Process>,
@@ -274,7 +282,7 @@ impl Worker {
     }
 }
 
-/// The arrays of a message that `from` has sent.
+/// Fetches the arrays of a message that `from` has sent.
 pub(super) async fn fetch(
     courier: &Courier,
     from: NodeId,
@@ -283,7 +291,7 @@ pub(super) async fn fetch(
 ) -> Result<Option<PinnedBlob>, Error> {
     match arrays {
         Some(arrays) if arrays.bytes > MAX_ARRAY_BYTES => {
-            Err(Error::Invalid(format!("the arrays of a message have at most {MAX_ARRAY_BYTES} bytes")))
+            Err(Error::Invalid(format!("the arrays of a message exceed {MAX_ARRAY_BYTES} bytes")))
         }
         Some(arrays) => Ok(Some(Box::pin(courier.fetch(from, arrays, base)).await?)),
         None => Ok(None),

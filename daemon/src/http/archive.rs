@@ -1,4 +1,5 @@
-//! Folders as tar streams, in both directions. Only paths and contents are kept: no owners, modes, times or empty folders.
+//! Converts folders to and from tar streams. Only file paths and contents are kept: no owners, modes, times
+//! or empty folders.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -18,7 +19,7 @@ const BLOCK_BYTES: u64 = 512;
 /// Limit on the headers of one entry, which the tar crate reads into memory, in bytes.
 const MAX_HEADER_BYTES: u64 = 1024 * 1024;
 
-/// Portions of a body that wait for the thread that parses it.
+/// Maximum number of pieces of a request body that are queued for the thread that parses the archive.
 const QUEUED_PORTIONS: usize = 4;
 
 const COPY_BYTES: usize = 256 * 1024;
@@ -27,18 +28,19 @@ fn invalid(reason: impl Display) -> Error {
     Error::Invalid(reason.to_string())
 }
 
-/// The error for a request body that broke off.
+/// Returns the error for a truncated request body.
 pub(super) fn incomplete(error: impl Display) -> Error {
     invalid(format_args!("the body is incomplete: {error}"))
 }
 
 fn malformed(error: impl Display) -> Error {
-    // The error may quote the body.
+    // Truncate the error message, because it may quote the request body.
     let error: String = error.to_string().chars().take(200).collect();
     invalid(format_args!("the body is not a complete, uncompressed tar archive: {error}"))
 }
 
-/// A body as a blocking reader. Its end is an error, because an archive marks its own end.
+/// A blocking reader for a request body. Reaching the end of the body is an error, because the tar parser
+/// stops earlier, at the end marker, if the archive is complete.
 struct Portions<'a> {
     queue: mpsc::Receiver<Bytes>,
     current: Bytes,
@@ -68,7 +70,8 @@ pub(super) async fn read<E: Display>(
     // The tar crate reads synchronously.
     let unpacking = tokio::task::spawn_blocking(move || unpack(queue, upload));
     while let Some(bytes) = body.next().await {
-        // After the end marker there is only padding, and after an error the body is drained.
+        // Sending fails once the parser has stopped, at the archive's end marker or at an error. Keep reading
+        // to drain the rest of the body.
         let _ = portions.send(bytes.map_err(incomplete)?).await;
     }
     drop(portions);
@@ -101,14 +104,14 @@ fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Er
     Ok(upload)
 }
 
-/// The blocks before the content of `file`. A long path takes several.
+/// Returns the tar header of `file`. A long path needs several header blocks.
 fn header(file: &FileEntry) -> Bytes {
     let (mut header, mut builder) = (Header::new_gnu(), Builder::new(Vec::new()));
     header.set_size(file.bytes);
     header.set_mode(0o644);
     header.set_uid(0);
     header.set_gid(0);
-    // The store has validated the path, and a vector takes any bytes.
+    // Cannot fail: the store has validated the path, and writing to a vector succeeds.
     let _ = builder.append_data(&mut header, &file.path, io::empty());
     std::mem::take(builder.get_mut()).into()
 }
@@ -118,7 +121,7 @@ fn zeros(length: u64) -> impl Stream<Item = Result<Bytes, StoreError>> {
     stream::iter([Ok(Bytes::from_static(&ZEROS[..length as usize]))])
 }
 
-/// The archive of a folder, with its length in bytes.
+/// Returns the length in bytes and the content of a tar archive of `folder`.
 pub(super) fn write(folder: &PinnedBlob) -> (u64, impl Stream<Item = Result<Bytes, StoreError>> + use<>) {
     let files = folder.files().unwrap_or_default().to_vec();
     let length: u64 =

@@ -110,7 +110,7 @@ async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusC
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// The status, and the jobs as far as they can be listed.
+/// Returns the cluster's status, and the list of jobs or the error that prevented listing them.
 async fn overview(cluster: &Cluster) -> (Status, Result<Vec<Catalog>, crate::Error>) {
     tokio::join!(cluster.status(), async { cluster.jobs()?.list().await })
 }
@@ -123,7 +123,7 @@ async fn status_page(State(cluster): Shared) -> impl IntoResponse {
     ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &jobs)))
 }
 
-/// A label, and the value if it is known.
+/// One sample of a metric: its label, and its value if the value is known.
 type Sample = ([(&'static str, String); 1], Option<u64>);
 
 /// Metrics in the OpenMetrics text format.

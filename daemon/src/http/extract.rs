@@ -1,4 +1,4 @@
-//! Extractors whose rejections are JSON like every other error, and that error.
+//! The JSON error type, and extractors that reject requests with it.
 
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ impl Problem {
         Self::new(Code::BadRequest, reason)
     }
 
-    /// Like `from`, and names the leader if that is the reason.
+    /// Converts `error` as `From` does, and adds the current leader if the error is `NotLeader`.
     pub(super) fn of(jobs: &Jobs, error: Error) -> Self {
         match error {
             Error::NotLeader { current } => {
@@ -137,7 +137,7 @@ pub(super) fn has_content_type(headers: &HeaderMap, wanted: &str) -> bool {
     kind.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case(wanted))
 }
 
-/// The jobs, once the store is open.
+/// An extractor that provides the node's `Jobs`. It rejects the request if the store is not open yet.
 pub(super) struct Ready(pub(super) Arc<Jobs>);
 
 impl FromRequestParts<Readiness> for Ready {
@@ -170,7 +170,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// A JSON body. A browser asks before it sends this content type to another site.
+/// A JSON body. Requiring this content type forces browsers to send a CORS preflight for cross-site requests.
 pub(super) struct Json<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
@@ -187,7 +187,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
             .map_err(|rejection| Problem::bad(rejection.body_text()))?;
         serde_json::from_slice(&body)
             .map(Self)
-            .map_err(|error| Problem::bad(format_args!("the body is not understood: {error}")))
+            .map_err(|error| Problem::bad(format_args!("cannot parse the body: {error}")))
     }
 }
 

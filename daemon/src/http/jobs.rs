@@ -22,7 +22,8 @@ use crate::jobs::{
     Activity, Catalog, Change, Fence, JobName, Jobs, LeaseClaim, LeaseState, Retention, Stored,
 };
 
-/// How often a stream repeats its last line, so that the client can tell a quiet daemon from a hung one.
+/// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
+/// from a hung daemon.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 type Answer<T> = Result<Json<T>, Problem>;
@@ -62,12 +63,13 @@ pub(crate) struct CheckpointInfo {
     pub(crate) metric: Option<f64>,
     pub(crate) pinned: bool,
     /// In the response to a put, the nodes that are known to hold it.
-    pub(crate) holders: Vec<u64>,
+    #[serde(rename = "holders")]
+    pub(crate) replicas: Vec<u64>,
 }
 
 impl CheckpointInfo {
     fn new(job: &JobName, stored: &Stored) -> Self {
-        let Stored { round, epoch, content, metric, pinned, ref holders } = *stored;
+        let Stored { round, epoch, content, metric, pinned, ref replicas } = *stored;
         Self {
             job: job.clone(),
             round,
@@ -77,7 +79,7 @@ impl CheckpointInfo {
             folder: content.is_folder,
             metric,
             pinned,
-            holders: holders.iter().map(|node| node.0).collect(),
+            replicas: replicas.iter().map(|node| node.0).collect(),
         }
     }
 
@@ -115,7 +117,7 @@ async fn leader(Ready(jobs): Ready, Query(Follow { follow }): Query<Follow>) -> 
                 Ok(()) = connected.changed() => Ok(()),
             }
         };
-        // Ends with the store.
+        // The stream ends when the store is closed.
         timeout(HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(())).ok()?;
         Some((LeaderInfo::new(&jobs, jobs.leader()), (jobs, epochs, connected)))
     }))
@@ -207,17 +209,17 @@ async fn lease(
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-struct Held {
+struct LeaseQuery {
     /// The token of the lease.
     lease: u64,
 }
 
 /// Report that the lease's holder makes progress.
-#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, Held), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, LeaseQuery), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn progress(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
-    Query(Held { lease }): Query<Held>,
+    Query(LeaseQuery { lease }): Query<LeaseQuery>,
     _: Json<Empty>,
 ) -> Result<StatusCode, Problem> {
     jobs.begin(&job, Fence::Lease(lease))?;
@@ -225,11 +227,11 @@ async fn progress(
 }
 
 /// Mark a job as finished. It gets no new lease until it is rolled back or deleted.
-#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, Held), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, LeaseQuery), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn finish(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
-    Query(Held { lease }): Query<Held>,
+    Query(LeaseQuery { lease }): Query<LeaseQuery>,
     _: Json<Empty>,
 ) -> Result<StatusCode, Problem> {
     jobs.finish(&job, lease).await?;
@@ -297,7 +299,7 @@ struct OfRound {
 }
 
 impl OfRound {
-    /// The number, or `None` for `word`.
+    /// Parses the round. Returns `None` if it is the keyword `word`.
     fn round(&self, word: &str) -> Result<Option<u64>, Problem> {
         let number = (self.round != word).then(|| self.round.parse()).transpose();
         number.map_err(|_| Problem::bad(format_args!("round {}: use a number, or {word}", self.round)))
@@ -412,17 +414,20 @@ impl Opened {
             ("checkpoint-epoch", stored.epoch.to_string()),
             ("checkpoint-digest", stored.content.digest.to_hex()),
         ];
-        // The download counts as progress until it ends.
+        // Keep the activity guard alive until the download ends, so that the lease's progress timeout does
+        // not expire.
         let hold = move |_: &_| _ = &activity;
         (headers, content.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
             .into_response()
     }
 }
 
-/// Streams the bytes `file` of `blob`, or the part of them that `request` asks for.
+/// Streams the byte range `file` of `blob`. If `request` has a `Range` header, streams only that part of the
+/// file.
 fn file_content(blob: &PinnedBlob, file: Range<u64>, request: &HeaderMap) -> Response {
     let size = file.end - file.start;
-    // No validator is ever sent, so none can match.
+    // Ignore `Range` if the request has `If-Range`: the daemon sends no `ETag` or `Last-Modified`, so the
+    // condition can never match.
     let asked = request.get(header::RANGE).filter(|_| !request.contains_key(header::IF_RANGE));
     let asked = asked.and_then(|range| parse_range(range.to_str().ok()?, size));
     let content = |part: &Range<u64>| {
@@ -447,7 +452,8 @@ fn file_content(blob: &PinnedBlob, file: Range<u64>, request: &HeaderMap) -> Res
     }
 }
 
-/// The part of `size` bytes that a `Range` header asks for. Anything but one valid range is ignored (RFC 9110, 14.2).
+/// Parses a `Range` header for a file of `size` bytes. Returns `None` unless the header is exactly one valid
+/// range (RFC 9110, 14.2).
 fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
     match header.strip_prefix("bytes=")?.split_once('-')? {
         ("", last) => Some(size.saturating_sub(last.parse().ok()?)..size),
@@ -478,7 +484,7 @@ impl Writer {
             Some(Epoch { counter: counter.parse().ok()?, node: NodeId(node.parse().ok()?) })
         };
         match (self.lease, self.epoch.as_deref().map(parse)) {
-            // JSON, in which the request goes to the leader, would turn it into null.
+            // The request is forwarded to the leader as JSON, which would turn a non-finite metric into null.
             _ if self.metric.is_some_and(|metric| !metric.is_finite()) => {
                 Err(Problem::bad("the metric must be a finite number; leave it out otherwise"))
             }
@@ -520,7 +526,8 @@ async fn upload(
     };
     let answer: Answer<CheckpointInfo> = answer.await;
     if answer.as_ref().is_err_and(|problem| problem.error != Code::TooLarge) {
-        // Many clients read the response only after they have sent everything.
+        // Read the rest of the body before responding: many clients read the response only after they have
+        // sent the whole request.
         while let Some(Ok(_)) = body.next().await {}
     }
     answer

@@ -57,7 +57,8 @@ pub fn openapi() -> serde_json::Value {
     document.merge(jobs::routes().into_openapi());
     document.merge(cluster::read_only_routes().into_openapi());
     document.merge(cluster::changing_routes().into_openapi());
-    // OpenAPI has no syntax for a parameter with slashes.
+    // Rewrite the wildcard `{*path}` as `{path}`: OpenAPI has no syntax for a path parameter that contains
+    // slashes.
     let paths = std::mem::take(&mut document.paths.paths).into_iter();
     document.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
     let mut document = serde_json::json!(document);
@@ -77,19 +78,21 @@ fn members(object: &mut serde_json::Value) -> impl Iterator<Item = (&String, &mu
     object.as_object_mut().into_iter().flatten()
 }
 
-/// The interface for jobs alone, for a node that is not a daemon.
+/// Returns a router with only the job routes, for a node that does not run as a daemon and so has no cluster
+/// routes.
 pub fn jobs(readiness: Readiness) -> Router {
     let document = || async { extract::Json(openapi()) };
     local_only(Router::from(jobs::routes().with_state(readiness)).route("/v1/openapi.json", get(document)))
 }
 
-/// The whole interface.
+/// Returns the daemon's router, with both the job routes and the cluster routes.
 pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>) -> Router {
     let own = cluster::read_only_routes().merge(cluster::changing_routes()).with_state(cluster);
     local_only(own.into()).reset_fallback().merge(jobs(readiness))
 }
 
-/// The routes that change nothing and show no checkpoint's bytes, for any client.
+/// Returns a router with the read-only status routes. They expose no checkpoint data, so clients on any host
+/// may use them.
 pub(crate) fn monitoring(cluster: Arc<Cluster>) -> Router {
     cluster::read_only_routes().with_state(cluster).into()
 }
@@ -109,7 +112,7 @@ fn local_only(router: Router) -> Router {
         .layer(from_fn(guard))
 }
 
-/// Whether `host`, as a request names it, is this host.
+/// Returns whether the value of a request's `Host` header is `localhost` or a loopback address.
 fn is_this_host(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

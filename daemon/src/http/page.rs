@@ -76,7 +76,7 @@ fn hosts(status: &Status) -> Markup {
 }
 
 fn checkpoints(status: &Status, jobs: &[Catalog]) -> Markup {
-    let holders = |catalog: &Catalog, round: u64| {
+    let replicas = |catalog: &Catalog, round: u64| {
         let hosts =
             status.hosts.iter().filter(|host| host.rounds.get(&catalog.job.to_string()) == Some(&round));
         hosts.map(|host| host.node.to_string()).collect::<Vec<_>>().join(", ")
@@ -93,7 +93,7 @@ fn checkpoints(status: &Status, jobs: &[Catalog]) -> Markup {
                         td.number { @if let Some(metric) = stored.metric { (metric) } }
                         td { @if stored.pinned { "yes" } }
                         td { code { (stored.content.digest) } }
-                        td { (holders(catalog, stored.round)) }
+                        td { (replicas(catalog, stored.round)) }
                     }
                 }
             }

@@ -25,17 +25,19 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
-/// How long the head of a request may take to arrive, also the next one on a connection.
+/// Timeout for the head of a request. It also applies between requests on one connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a small request may take with its body; longer than the leaderboard's timeout for a vote.
+/// Time limit for a small request, including its body. It is longer than the leaderboard's timeout for a
+/// vote.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after a connection that could not be accepted: there may be no descriptor left.
+/// Pause after `accept` fails, for example because the process has run out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Connections to the daemon that are served at once; others wait. Each claim of a lease keeps one.
+/// Maximum number of HTTP connections that the daemon serves at once. Further clients wait. Every client that
+/// holds or waits for a lease occupies one connection.
 const MAX_CONNECTIONS: usize = 512;
 
-/// A connection of either kind.
+/// A TCP or Unix socket connection.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Socket for S {}
@@ -100,7 +102,7 @@ impl Endpoint {
         };
         bound.await.map_err(|error| {
             let remedy = if error.kind() == ErrorKind::AddrInUse {
-                "stop what runs there, or choose"
+                "stop the process that uses it, or choose"
             } else {
                 "choose"
             };
@@ -116,7 +118,8 @@ impl Endpoint {
     }
 }
 
-/// A head and a small body are written separately, and Nagle's algorithm would delay the second by 40 ms.
+/// Disables Nagle's algorithm. HTTP headers and a small body are written separately, so the algorithm would
+/// delay the body by 40 ms.
 fn without_delay(stream: TcpStream) -> TcpStream {
     let _ = stream.set_nodelay(true);
     stream
@@ -132,7 +135,8 @@ pub enum Listener {
 }
 
 impl Listener {
-    /// Serves the daemon's `routes` until it is dropped. Requests have no time limit: the store ends a write that stalls.
+    /// Serves the daemon's `routes` until the future is dropped. Requests have no time limit here, because
+    /// the store itself aborts a stalled write.
     pub async fn serve(self, routes: Router) {
         self.serve_limited(routes, MAX_CONNECTIONS, Duration::MAX).await;
     }
@@ -142,7 +146,8 @@ impl Listener {
             Self::Tcp(listener) => Ok(Box::new(without_delay(listener.accept().await?.0))),
             Self::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
-                // Anyone could connect before the socket's mode was set.
+                // Check the peer's user id: any user could have connected between binding the socket and
+                // restricting its permissions.
                 let is_allowed =
                     [0, rustix::process::geteuid().as_raw()].contains(&stream.peer_cred()?.uid());
                 if is_allowed { Ok(Box::new(stream)) } else { Err(ErrorKind::PermissionDenied.into()) }
@@ -150,11 +155,12 @@ impl Listener {
         }
     }
 
-    /// Serves `service` to `max_connections` at once, until it is dropped. A request may take `within`.
+    /// Serves `service` on up to `max_connections` concurrent connections, until it is dropped. Each request
+    /// times out after `within`.
     pub async fn serve_limited(self, service: Router, max_connections: usize, within: Duration) {
         let places = Arc::new(Semaphore::new(max_connections));
         let mut served = JoinSet::new();
-        // It is never closed.
+        // The semaphore is never closed.
         while let Ok(place) = places.clone().acquire_owned().await {
             while served.try_join_next().is_some() {}
             match self.accept().await {
@@ -226,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_never_ends_a_head_or_a_body_is_given_up_and_others_are_served() {
+    async fn clients_that_stall_in_the_head_or_body_time_out_and_others_are_served() {
         let (at, _serving) = serving().await;
         let head = "POST / HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 4\r\n";
         let (half, whole) = (format!("{head}\r\nab"), format!("{head}\r\nabcd"));

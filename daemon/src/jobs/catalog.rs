@@ -1,8 +1,9 @@
-//! The retained checkpoints of a job, and how each request changes them. Pure.
+//! A job's catalog (the list of its retained checkpoints), and how each request changes it. This module does
+//! no I/O.
 //!
-//! Every change writes the whole catalog as the next record of the job's slot. The record's bytes are those of the newest
-//! checkpoint, and its metadata lists the older ones to retain. So one write decides a put, a rollback or a deletion
-//! atomically, with every backend.
+//! Every change writes the whole catalog as the next record in the job's slot of the store. The record's data
+//! is the newest checkpoint, and its metadata lists the older checkpoints to retain. A put, a rollback or a
+//! deletion is therefore a single write, and is atomic with every backend.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,11 @@ use crate::Error;
 
 const CATALOG_KEY: &str = "catalog";
 
-/// Limit on each of: the newest, the best and the pinned checkpoints of a job. All must fit into a record's metadata.
+/// Maximum number of checkpoints that a job retains in each of three groups: newest, best and pinned. The
+/// list of all retained checkpoints must fit into the metadata of one record.
 pub const MAX_RETAINED: usize = 50;
 
-/// Rounds are numbers that every JSON parser represents exactly.
+/// The highest allowed round. Every JSON parser represents integers up to this value exactly.
 pub const MAX_ROUND: u64 = 1 << 53;
 
 /// Whether a lower or a higher metric is better.
@@ -41,7 +43,7 @@ pub struct Retention {
     pub last: usize,
     /// How many of those with the best metric, from 0 to 50.
     pub best: usize,
-    /// Which metric is the best.
+    /// Whether a lower or a higher metric is better.
     pub mode: Mode,
 }
 
@@ -55,14 +57,14 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// The bytes of a checkpoint.
+/// Describes the data of a checkpoint: a file or a folder in the chunk store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
-    /// Identifies them in the chunk store.
+    /// The hash that identifies the data in the chunk store.
     pub digest: Digest,
-    /// Size in bytes; of a folder, that of all its files.
+    /// Size in bytes. For a folder, the total size of its files.
     pub bytes: u64,
-    /// Whether they are a folder.
+    /// Whether the checkpoint is a folder rather than a single file.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_folder: bool,
 }
@@ -74,28 +76,31 @@ pub struct Stored {
     pub round: u64,
     /// The epoch in which it was last written.
     pub epoch: Epoch,
-    /// Its bytes.
+    /// The digest and size of the checkpoint's data.
     #[serde(flatten)]
     pub content: Content,
-    /// What [`Retention::best`] ranks it by. It is finite.
+    /// The finite value, such as a loss, by which [`Retention::best`] ranks the checkpoint.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metric: Option<f64>,
     /// Whether it is retained regardless of the [`Retention`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub pinned: bool,
-    /// In the result of a put, the nodes that were known to hold it. Otherwise empty.
+    /// The nodes that were known to store the checkpoint when its put was acknowledged. Empty except in the
+    /// result of a put.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub holders: Vec<NodeId>,
+    #[serde(rename = "holders")]
+    pub replicas: Vec<NodeId>,
 }
 
-/// A request that changes a catalog. Repeating one changes nothing.
+/// A request that changes a job's catalog. All changes are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// Adds a checkpoint.
     Put {
-        /// Its round, or `None` for the one after the newest.
+        /// The checkpoint's round, or `None` for the round after the job's newest checkpoint.
         round: Option<u64>,
-        /// Its bytes, which the requesting node must have pinned.
+        /// The checkpoint's data. The requesting node must keep it pinned in its chunk store, so that the
+        /// leader can fetch it.
         content: Content,
         /// See [`Stored::metric`].
         metric: Option<f64>,
@@ -123,12 +128,13 @@ pub enum Change {
 pub struct Catalog {
     /// The job.
     pub job: JobName,
-    /// The round of the record in the store. It equals the newest round as long as there were only puts.
+    /// The version of this catalog, used as the round of its record in the store. It equals the round of the
+    /// newest checkpoint as long as all changes were puts.
     pub version: u64,
-    /// Which checkpoints it retains.
+    /// The rule that selects which checkpoints the job retains.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention: Retention,
-    /// Newest first.
+    /// The retained checkpoints, newest first.
     pub checkpoints: Vec<Stored>,
 }
 
@@ -156,8 +162,8 @@ impl Catalog {
         Self { job, version: 0, retention: Retention::default(), checkpoints: Vec::new() }
     }
 
-    /// The newest catalog of each job among `records`, which are oldest first, in the order of the jobs' names. Jobs
-    /// without checkpoints are left out.
+    /// Returns the newest catalog of each job in `records`, sorted by job name. `records` must be ordered
+    /// oldest first. Jobs without checkpoints are omitted.
     pub fn all<'a>(records: impl IntoIterator<Item = &'a Record>) -> Vec<Self> {
         let newest: BTreeMap<_, _> = records.into_iter().map(|record| (record.id.slot, record)).collect();
         let mut all: Vec<Self> = newest.into_values().filter_map(Self::of).collect();
@@ -214,12 +220,14 @@ impl Catalog {
                         "the metric must be a finite number; leave it out otherwise".into(),
                     ));
                 } else if round == newest && has_same_bytes {
-                    // A checkpoint that a leader has inherited may be on that node only, so it is written again.
+                    // The put repeats the newest checkpoint. Write it again in the current epoch: if an
+                    // earlier leader wrote it, it may be stored on this node only.
                     next.checkpoints[0].epoch = epoch;
                 } else if round <= newest {
                     return Err(Error::OldRound { newest });
                 } else {
-                    let stored = Stored { round, epoch, content, metric, pinned: false, holders: Vec::new() };
+                    let stored =
+                        Stored { round, epoch, content, metric, pinned: false, replicas: Vec::new() };
                     next.checkpoints.insert(0, stored);
                 }
                 next.version = self.version + (round - newest);
@@ -259,7 +267,7 @@ impl Catalog {
         let sign = if mode == Mode::Min { 1.0 } else { -1.0 };
         let ranked = self.checkpoints.iter().filter_map(|stored| Some((sign * stored.metric?, stored.round)));
         let mut ranked: Vec<(f64, u64)> = ranked.collect();
-        // The sort is stable, so the newer of two equal ones wins.
+        // The sort is stable, so of two checkpoints with equal metrics the newer is kept.
         ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
         ranked.truncate(best);
         let mut age = 0;

@@ -11,11 +11,12 @@ use super::JobName;
 use super::lease::{Claim, Claims, LeaseState};
 use crate::{Error, lock};
 
-/// A holder gives its lease up after this long without an answer of a leader. Its writes were fenced long before, so this
-/// only bounds wasted training; it is long enough for several elections.
+/// How long a training process keeps its lease without confirmation from a leader. The timeout only limits
+/// wasted training: fencing tokens already reject the writes of a replaced lease holder. It is long enough
+/// for several elections.
 const UNCONFIRMED_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The start of the reason for a lease that its progress timeout has ended.
+/// Prefix of the reason given when a lease ends because of its progress timeout.
 pub(crate) const NO_PROGRESS: &str = "the trainer made no progress";
 
 #[derive(Debug)]
@@ -58,7 +59,7 @@ pub(super) struct LocalClaims {
 }
 
 impl LocalClaims {
-    /// `process` must be a random number.
+    /// Creates an empty set of claims. `process` identifies this run of the daemon and must be random.
     pub(super) fn new(process: u64) -> Self {
         Self { process, state: Mutex::default(), changed: Notify::new() }
     }
@@ -116,7 +117,7 @@ impl LocalClaims {
 pub struct LeaseClaim {
     claims: Arc<LocalClaims>,
     id: u64,
-    /// What has become of the claim.
+    /// The current state of the claim.
     pub state: watch::Receiver<LeaseState>,
 }
 
@@ -127,7 +128,8 @@ impl Drop for LeaseClaim {
     }
 }
 
-/// A running request of a lease's holder. It counts as progress until it is dropped.
+/// A guard for a running request of a lease holder. The lease's progress timeout cannot expire while the
+/// guard exists.
 #[derive(Debug)]
 pub struct Activity {
     claims: Arc<LocalClaims>,

@@ -1,4 +1,4 @@
-//! What the leader does for all jobs, during one epoch.
+//! The leader's handling of all jobs during one epoch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,11 +14,13 @@ use super::register::Register;
 use super::{JobName, Observer, Use, fetch};
 use crate::{Error, lock};
 
-/// How long the answer to a host's claims waits for a grant. It must not delay the renewal of that host's other leases.
+/// How long the leader waits for a new lease to be committed before it answers a host's lease report. The
+/// wait is short because the same answer also renews that host's other leases.
 const GRANT_WAIT: Duration = Duration::from_millis(250);
-/// A lease outlasts at least this many round trips to its holder.
+/// Minimum lease timeout, in round-trip times between the leader and the lease holder.
 const MIN_LEASE_ROUND_TRIPS: u32 = 6;
-/// How often a change is decided anew because a write of an earlier leader has become known.
+/// Maximum number of retries of a catalog change. The leader retries when it discovers a write of an earlier
+/// leader that it did not know about.
 const MAX_ATTEMPTS: usize = 3;
 
 struct Job {
@@ -30,12 +32,12 @@ pub(super) struct Leader {
     node: Node,
     pub(super) epoch: Epoch,
     since: Instant,
-    /// The node that led before, as far as this one knows.
+    /// The previous leader, if this node knows it.
     predecessor: Option<NodeId>,
     lease_timeout: Duration,
     observer: Observer,
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
-    /// The last report of each host, and when it arrived.
+    /// The latest list of lease claims from each host, and when it arrived.
     hosts: Mutex<BTreeMap<NodeId, (Claims, Instant)>>,
 }
 
@@ -77,7 +79,8 @@ impl Leader {
         Ok(all)
     }
 
-    /// The current catalog of a job. With the `token` of a lease, also after every write of its earlier holders.
+    /// Returns the current catalog of a job. With the `token` of a lease, it includes every write of the
+    /// lease's earlier holders.
     pub(super) async fn catalog(
         &self,
         from: NodeId,
@@ -105,7 +108,8 @@ impl Leader {
         }
     }
 
-    /// Applies a change that `from` has requested. Returns the new catalog, with the holders of its newest checkpoint.
+    /// Applies a change that `from` has requested. Returns the new catalog, with the replicas of its newest
+    /// checkpoint.
     pub(super) async fn change(
         &self,
         from: NodeId,
@@ -114,7 +118,8 @@ impl Leader {
         change: Change,
     ) -> Result<Catalog, Error> {
         let (job, begun) = (self.job(name), Instant::now());
-        // Before the job is locked, so that a sender that dies midway does not hold up its successor.
+        // Fetch the checkpoint's data before locking the job, so that a sender that crashes during the
+        // transfer does not block the next lease holder.
         let _uploaded = match change {
             Change::Put { content, .. } => {
                 self.authorize(&job, from, token).await?;
@@ -125,7 +130,8 @@ impl Leader {
         let mut writer = job.catalog.writer().await;
         let mut attempts = 1..=MAX_ATTEMPTS;
         let (mut catalog, receipt) = loop {
-            // A deletion must get past a write that cannot complete, for example on full disks.
+            // A deletion does not wait for an earlier write with an unknown outcome, because that write may
+            // never complete, for example if the disks are full.
             let current = match writer.unsettled().filter(|_| change == Change::Delete) {
                 Some(unsettled) => unsettled,
                 None => writer.read().await?,
@@ -156,7 +162,7 @@ impl Leader {
             }
         };
         if let Some(newest) = catalog.checkpoints.first_mut() {
-            newest.holders = receipt.holders;
+            newest.replicas = receipt.replicas;
         }
         Ok(catalog)
     }
@@ -167,7 +173,7 @@ impl Leader {
             (Change::Put { .. }, Some(stored)) => {
                 let (bytes, put_ns) =
                     (stored.content.bytes, u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-                let (round, nodes) = (stored.round, receipt.holders.len());
+                let (round, nodes) = (stored.round, receipt.replicas.len());
                 tracing::info!(%job, round, bytes, ms = put_ns / 1_000_000, nodes, "stored");
                 (self.observer)(Use::Put { job, receipt: receipt.clone(), bytes, put_ns });
             }
@@ -211,12 +217,15 @@ impl Leader {
             Some((report, at)) => {
                 at.elapsed() < limit && report.claims.iter().any(|claim| claim.id == holder.claim)
             }
-            // A host reports as soon as it learns of a new leader, and has had the election's time to be heard. If its process
-            // has ended, the election's requests have closed its connection, and it is not waited for.
+            // The holder's host has not reported to this leader yet. Hosts report as soon as they learn of a
+            // new leader, so wait for only part of the lease timeout. Do not wait at all if the host is
+            // disconnected: if its process has exited, the election's requests have already closed the
+            // connection.
             None => {
                 let is_connected = holder.node == self.node.id()
                     || self.node.planes.replication.connected().borrow().contains(&holder.node);
-                // The last leader has been silent for an election timeout already, unless it has transferred leadership.
+                // Wait less if the holder is on the previous leader: unless that node transferred leadership,
+                // it has already been silent for an election timeout.
                 let share = if self.predecessor == Some(holder.node) { 4 } else { 2 };
                 is_connected && self.since.elapsed() < limit / share
             }
@@ -240,7 +249,8 @@ impl Leader {
             async move {
                 let state = match leader.known_answer(from, &claim) {
                     Some(state) => state,
-                    // A grant continues after the timeout, and the next report finds it.
+                    // The spawned task keeps writing the grant after the timeout. The host learns the result
+                    // with its next report.
                     None => {
                         timeout(GRANT_WAIT, tokio::spawn(leader.grant(from, claim))).await.ok()?.ok()??
                     }
@@ -257,10 +267,12 @@ impl Leader {
         lease.answer(from, claim, self.epoch, |holder| self.is_alive(holder))
     }
 
-    /// `None` if the outcome is not known yet.
+    /// Grants the job's lease to `claim` if the lease is available. Returns the claim's state, or `None` if
+    /// the outcome is not known yet.
     async fn grant(self: Arc<Self>, from: NodeId, claim: Claim) -> Option<LeaseState> {
         let job = self.job(&claim.job);
-        // Without a quorum, reports must not queue up behind a write.
+        // Give up if another write is running. Without a quorum that write blocks, and lease reports would
+        // pile up behind it.
         let mut writer = job.lease.try_writer()?;
         let lease = writer.read().await.ok()?;
         if let Some(state) = lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder)) {

@@ -1,8 +1,9 @@
-//! Who may write a job's checkpoints. Pure.
+//! Leases, which decide which training process may write a job's checkpoints. This module does no I/O.
 //!
-//! A trainer *claims* a job at its own daemon, which reports all its claims to the leader several times a second. The leader
-//! grants the lease by writing a record whose version is the fencing token. So a lease survives a failover, and safety does
-//! not depend on clocks: a timeout only decides when the next claim is granted.
+//! A training process requests (*claims*) a job's lease at its local daemon. The daemon reports all its
+//! claims to the leader several times a second. The leader grants the lease by writing a record to the
+//! replicated store, and the record's version is the fencing token. A lease therefore survives a failover.
+//! Safety does not depend on clocks: a timeout only decides when the lease goes to the next claimant.
 
 use replication::{Epoch, Metadata, NodeId, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
@@ -41,13 +42,13 @@ impl LeaseState {
     }
 }
 
-/// A trainer's wish to hold a lease.
+/// A trainer's request for a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
-    /// Unique on its host, also across restarts.
+    /// The claim's id, which is unique on its host even across restarts of the daemon.
     pub(super) id: u64,
     pub(super) job: JobName,
-    /// The token, once the trainer has been told.
+    /// The token, once the trainer has received it.
     pub(super) token: Option<u64>,
 }
 
@@ -56,7 +57,7 @@ pub(super) struct Claim {
 pub(super) struct Claims {
     /// Identifies the daemon's process.
     pub(super) process: u64,
-    /// Orders the reports of that process.
+    /// Increases with each report of that process, so that the leader can ignore an outdated report.
     pub(super) sequence: u64,
     pub(super) claims: Vec<Claim>,
 }
@@ -71,7 +72,7 @@ pub(super) struct Holder {
 pub(super) enum Status {
     #[default]
     Free,
-    /// Granted by the leader of this epoch. The holder may have gone since.
+    /// The lease was granted to this holder by the leader of this epoch. The holder may have exited since.
     Granted(Holder, Epoch),
     Finished,
 }
@@ -113,7 +114,8 @@ impl Lease {
         self.token == token && self.holder().is_some_and(|holder| holder.node == node)
     }
 
-    /// What the leader of `epoch` answers to the `claim` of `node`; `None` if it has to grant the lease first.
+    /// Returns how the leader of `epoch` answers the `claim` of `node`. Returns `None` if the claimant should
+    /// get the lease, but the leader must first write the grant to the store.
     pub(super) fn answer(
         self,
         node: NodeId,
@@ -130,7 +132,7 @@ impl Lease {
                 lost(format!("it was revoked or has expired, and is now held on node {}", holder.node))
             }
             (Status::Free, Some(_)) => lost("the job was rolled back or deleted".into()),
-            // A grant of an earlier leader may never have been acknowledged.
+            // If an earlier leader wrote the grant, write it again: that write may never have been committed.
             (Status::Granted(holder, granted), None) if holder == claimant => {
                 (granted == epoch).then_some(held)
             }

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //!   catalog   a job's retained checkpoints (pure)       lease      who may write them (pure)
-//!   leader    carries both out, during one epoch        claims     the trainers of this host
+//!   leader    manages both, during one epoch            claims     the trainers of this host
 //!   register  one value in one slot of the store       readiness  whether the store is open yet
 //! ```
 
@@ -28,8 +28,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use replication::transport::{Frame, Handler, Refusal};
 use replication::{
-    AnyStore, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, Held, Node, NodeId, PinnedBlob, Query,
-    Receipt, Record,
+    AnyStore, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, HeldCheckpoint, Node, NodeId,
+    PinnedBlob, Query, Receipt, Record,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -53,14 +53,15 @@ use crate::{Error, lock};
 pub const REQUEST_TAG: u8 = 0x71;
 /// How long a node tries to become the leader.
 pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after the leader did not transfer leadership.
+/// Pause before this node asks the leader again to transfer leadership to it.
 const LEAD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a host reports its claims. It adds to the time until a standby takes over.
+/// How often a host reports its lease claims to the leader. A standby can take up to this much longer to get
+/// a free lease.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a report may go unanswered before the next one is sent.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a job did with the store.
+/// An event in a job's use of the store, reported to the [`Observer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Use {
     /// A trainer on the leader read the newest checkpoint.
@@ -83,17 +84,17 @@ pub enum Use {
     },
 }
 
-/// Receives what jobs do. It must not block.
+/// A callback that receives the jobs' checkpoint reads and writes, for measurements. It must not block.
 pub type Observer = Arc<dyn Fn(Use) + Send + Sync>;
 
-/// The right to write a checkpoint.
+/// The condition under which a checkpoint write is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fence {
-    /// The token of a lease that a trainer of this host holds.
+    /// Accept the write only if a training process on this host holds the job's lease with this token.
     Lease(u64),
-    /// This node leads in this epoch, and no trainer holds the lease.
+    /// Accept the write only if this node is the leader of this epoch and the job's lease is not held.
     Epoch(Epoch),
-    /// No trainer holds the lease.
+    /// Accept the write only if the job's lease is not held.
     Unleased,
 }
 
@@ -119,43 +120,47 @@ enum Request {
     },
 }
 
-/// The newest checkpoint of any job whose bytes are on the node of `store`, for tools that follow a single job.
+/// Returns the newest checkpoint, across all jobs, whose data this node stores locally. Intended for tools
+/// that run only one job.
 #[must_use]
-pub fn held(store: &dyn CheckpointStore) -> Option<Held> {
+pub fn held(store: &dyn CheckpointStore) -> Option<HeldCheckpoint> {
     let is_checkpoint = |catalog: Catalog| catalog.newest().is_some();
     let records = store.known().into_iter();
     let held =
         records.filter(|record| store.holds(record.digest) && Catalog::of(record).is_some_and(is_checkpoint));
-    held.map(|record| Held { id: record.id, digest: record.digest }).max_by_key(|held| held.id)
+    held.map(|record| HeldCheckpoint { id: record.id, digest: record.digest }).max_by_key(|held| held.id)
 }
 
-/// The bytes of a checkpoint of `job`: local ones, or pulled from `holders`. Without holders, every peer is asked.
+/// Returns the blob of a checkpoint of `job`. If it is not local, pulls it from `replicas`, or from any peer
+/// if that is empty.
 async fn fetch(
     node: &Node,
     job: &JobName,
     content: Content,
-    holders: &[NodeId],
+    replicas: &[NodeId],
 ) -> Result<PinnedBlob, Error> {
     let Content { digest, bytes, .. } = content;
     if let Some(blob) = node.store.blobs().get(digest) {
         return Ok(blob);
     }
     let peers = node.planes.replication.connected().borrow().clone();
-    // The store may be receiving them already, and knows best who has them.
-    let known = node.store.known().into_iter().rfind(|record| record.digest == digest && holders.is_empty());
+    // If the store has a record for this data, read through the store: it may already be downloading the
+    // data, and it knows which nodes have it.
+    let known = node.store.known().into_iter().rfind(|record| record.digest == digest && replicas.is_empty());
     if let Some(known) = known
         && let Some(checkpoint) = node.store.open(Query::Named(known.id)).await?
     {
         return Ok(checkpoint.into_parts().1);
     }
-    // The slot selects the base for compression. With round 0, the next record of the job ends the staging of the bytes.
+    // Build a placeholder record for the download. Its slot selects the base for delta compression. Its round
+    // is 0, so that the downloaded data is kept only until the job's next record is written.
     let id = Catalog::empty(job.clone()).id(Epoch::default());
     let record = Record { id, digest, bytes, metadata: Default::default() };
-    Ok(node.fetch(&record, if holders.is_empty() { &peers } else { holders }).await?)
+    Ok(node.fetch(&record, if replicas.is_empty() { &peers } else { replicas }).await?)
 }
 
-/// The jobs of a cluster, as one of its nodes serves them. Pass it the requests with [`REQUEST_TAG`], and run
-/// [`maintain_leases`](Self::maintain_leases).
+/// Serves the checkpoints and leases of a cluster's jobs on one node. The caller must pass it all requests
+/// tagged [`REQUEST_TAG`], and must run [`maintain_leases`](Self::maintain_leases).
 pub struct Jobs {
     node: Node,
     lease_timeout: Duration,
@@ -173,8 +178,9 @@ impl std::fmt::Debug for Jobs {
 }
 
 impl Jobs {
-    /// The jobs on `node`. The lease of a host that is silent for `lease_timeout` goes to another trainer. `nonce` must differ
-    /// widely between starts of the node.
+    /// Creates the job service of `node`. If a lease holder's host does not report for `lease_timeout`, the
+    /// lease goes to another claimant. `nonce` seeds the claim ids and should be a new random number at every
+    /// start.
     #[must_use]
     pub fn new(node: Node, lease_timeout: Duration, nonce: u64, observer: Observer) -> Self {
         Self {
@@ -201,14 +207,14 @@ impl Jobs {
         self.node.planes.replication.connected()
     }
 
-    /// Whether `epoch` is one of this node.
+    /// Returns whether this node is the leader of `epoch`.
     #[must_use]
     pub fn leads_in(&self, epoch: Option<Epoch>) -> bool {
         epoch.is_some_and(|epoch| epoch.node == self.node.id())
     }
 
-    /// The current epoch. It is `None` also if this node would lead but is cut off: the others may follow another leader, of
-    /// which its store has not heard.
+    /// Returns the current epoch. Returns `None` if this node is the leader but cannot reach a quorum: the
+    /// others may already follow a new leader.
     #[must_use]
     pub fn leader(&self) -> Option<Epoch> {
         let current = *self.store().aggregator().borrow();
@@ -221,7 +227,7 @@ impl Jobs {
         let needed = match guarantees.acknowledged {
             Guarantee::LocalMemory | Guarantee::LocalDisk => 1,
             Guarantee::Majority { of } => of - guarantees.tolerated_losses,
-            Guarantee::Holders { holders } => holders,
+            Guarantee::Replicas { replicas } => replicas,
         };
         needed as usize
     }
@@ -282,7 +288,8 @@ impl Jobs {
         rpc::typed(rpc::call_leader(&self.node, rpc::encode(REQUEST_TAG, &request), local).await)
     }
 
-    /// Asks the leader once; `None` if another node leads and does not answer, or none leads.
+    /// Sends `request` to the leader without retrying. Returns `None` if there is no leader, or if a remote
+    /// leader fails to answer or returns an error.
     async fn try_call<T: DeserializeOwned>(&self, request: Request) -> Option<Result<T, Error>> {
         let mut epochs = self.store().aggregator();
         let epoch = self.leader()?;
@@ -303,10 +310,12 @@ impl Jobs {
         self.claims.add(job, progress_timeout)
     }
 
-    /// Checks `fence` as far as this node can, before a long transfer. Keep the result until the request ends.
+    /// Checks `fence` against this node's local state, so that a request can fail before a long transfer. The
+    /// caller must keep the returned guard until the request ends; the guard counts as progress under the
+    /// lease.
     ///
     /// # Errors
-    /// [`Error::LeaseLost`], or as [`own_epoch`](Self::own_epoch).
+    /// [`Error::LeaseLost`], or the errors of [`own_epoch`](Self::own_epoch).
     pub fn begin(&self, job: &JobName, fence: Fence) -> Result<Option<Activity>, Error> {
         match fence {
             Fence::Lease(token) => self.claims.activity(job, token).map(Some),
@@ -323,7 +332,8 @@ impl Jobs {
         self.call(Request::Finish { job: job.clone(), token }).await
     }
 
-    /// Reports this host's claims to the leader. A host without claims reports only to a new leader.
+    /// Runs forever, periodically reporting this host's lease claims to the leader. A host without claims
+    /// reports only once to each new leader.
     pub async fn maintain_leases(&self) -> Infallible {
         let mut epochs = self.store().aggregator();
         loop {
@@ -331,7 +341,8 @@ impl Jobs {
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
                 *lock(&self.followed) = Some(epoch.node);
             }
-            // Starts the clock of a new leader, and frees what a former one has pinned.
+            // If this node has become the leader, this starts its lease timer. If it has stepped down, this
+            // frees its pinned blobs.
             let _ = self.as_leader();
             let report = self.claims.report();
             let mut is_idle = false;
@@ -397,11 +408,12 @@ impl Jobs {
         self.call(Request::Change { job: job.clone(), token: None, change }).await
     }
 
-    /// The retained checkpoints of `job`. With the `token` of a lease they are current. Without, they may be out of date if
-    /// the leader does not answer.
+    /// Returns the retained checkpoints of `job`. With a lease `token`, the result is always current. Without
+    /// a token, falls back to this node's possibly stale replica if the leader does not answer.
     ///
     /// # Errors
-    /// [`Error::LeaseLost`]; [`Error::Unavailable`], also if this node cannot tell that the job has no checkpoint.
+    /// [`Error::LeaseLost`] or [`Error::Unavailable`]. The latter is also returned if the leader does not
+    /// answer and the local replica has no checkpoint of the job.
     pub async fn catalog(&self, job: &JobName, token: Option<u64>) -> Result<Catalog, Error> {
         let request = Request::Catalog { job: job.clone(), token };
         if token.is_some() {
@@ -413,10 +425,11 @@ impl Jobs {
         }
     }
 
-    /// The retained checkpoints of `job` in this node's replica, which may be out of date.
+    /// Returns the retained checkpoints of `job` from this node's replica, which may be stale.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] if it has none: that answer would make the job start again.
+    /// [`Error::Unavailable`] if the replica has no checkpoint of the job. Returning an empty catalog instead
+    /// would make the job restart from scratch.
     pub async fn local_catalog(&self, job: &JobName) -> Result<Catalog, Error> {
         if let Ok(leader) = self.as_leader() {
             let catalog = leader.catalog(self.node.id(), job, None).await?;

@@ -7,7 +7,8 @@ use tokio::sync::watch;
 use super::Jobs;
 use crate::Error;
 
-/// The jobs of a node once its store is open, and until then what it waits for. Clones share the state.
+/// Holds a node's `Jobs` once its store is open, and until then the reason why the node is not ready. Clones
+/// share the state.
 #[derive(Debug, Clone)]
 pub struct Readiness(watch::Sender<Result<Arc<Jobs>, String>>);
 
@@ -23,7 +24,7 @@ impl Readiness {
         self.0.send_modify(|state| *state = Ok(jobs));
     }
 
-    /// Sets the reason that requests are given, unless the store is open.
+    /// Sets the reason with which requests are refused. Has no effect once the store is open.
     pub fn wait_for(&self, reason: String) {
         self.0.send_if_modified(|state| state.as_mut().map_err(|old| *old = reason).is_err());
     }

@@ -1,7 +1,8 @@
-//! A value in one slot of the store, as the leader of one epoch reads and writes it.
+//! A replicated value in one slot of the store, read and written by the leader of one epoch.
 //!
-//! Some backends let a writer read its own unacknowledged write, which a failover may undo. A register shows only what was
-//! acknowledged or inherited, and completes a write whose outcome is unknown before it starts another.
+//! Some backends let a writer read its own unacknowledged write, which a failover may undo. A register hides
+//! such writes: it returns only values that were acknowledged, or that were in the store when the epoch
+//! started. If the outcome of a write is unknown, the register retries that write before it starts another.
 
 use std::sync::Mutex;
 
@@ -12,11 +13,11 @@ use replication::{
 
 use crate::lock;
 
-/// A value that is the metadata of a record.
+/// A versioned value that is stored in the metadata of a store record.
 pub(super) trait Versioned: Clone {
-    /// `None` if `record` holds no such value.
+    /// Decodes the value from `record`. Returns `None` if the record contains no such value.
     fn of(record: &Record) -> Option<Self>;
-    /// The round of its record.
+    /// Returns the value's version, which is used as the round of its record in the store.
     fn version(&self) -> u64;
     fn metadata(&self) -> Metadata;
 }
@@ -27,7 +28,8 @@ pub(super) struct Register<V> {
     epoch: Epoch,
     /// The value of a slot without records.
     initial: V,
-    /// `None` until it is read from the store. Readers do not wait for a running write.
+    /// The cached value, or `None` before the first read from the store. It has its own lock, so that readers
+    /// need not wait for a running write.
     known: Mutex<Option<V>>,
     writer: tokio::sync::Mutex<Writes<V>>,
 }
@@ -65,7 +67,7 @@ impl<V: Versioned> Register<V> {
         }
     }
 
-    /// Whether no write is running, or has an unknown outcome.
+    /// Returns true if no write is running and the outcome of the last write is known.
     pub(super) fn is_settled(&self) -> bool {
         self.try_writer().is_some_and(|writer| writer.writes.unsettled.is_none())
     }
@@ -80,7 +82,7 @@ impl<V: Versioned> Register<V> {
 }
 
 impl<V: Versioned> Writer<'_, V> {
-    /// The value after all earlier writes.
+    /// Returns the current value. First retries the last write if its outcome is unknown.
     pub(super) async fn read(&mut self) -> Result<V, StoreError> {
         if let Some((value, blob)) = self.writes.unsettled.clone() {
             match self.write(value, blob).await {
@@ -107,11 +109,13 @@ impl<V: Versioned> Writer<'_, V> {
         self.writes.receipt.as_ref()
     }
 
-    /// Writes `value`. After [`StoreError::Superseded`], read again: an earlier write has become known since.
+    /// Writes `value`. [`StoreError::Superseded`] means that the store has a write that this register did not
+    /// know about; the caller must then read the value again.
     pub(super) async fn write(&mut self, value: V, blob: PinnedBlob) -> Result<Receipt, StoreError> {
         let Register { store, slot, epoch, known, .. } = self.register;
         let id = CheckpointId { slot: *slot, ..CheckpointId::of_round(value.version(), *epoch) };
-        // Recorded first, because the caller may stop waiting.
+        // Mark the outcome as unknown before the write starts, because the caller may drop this future during
+        // the write.
         self.writes.unsettled = Some((value.clone(), blob.clone()));
         let outcome = store.commit(Checkpoint::pinned(id, blob, value.metadata()), Carrier::Store).await;
         match &outcome {

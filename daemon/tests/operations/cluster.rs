@@ -42,7 +42,7 @@ fn status_and_the_log_follow_a_host_that_fails_and_returns() {
     );
 
     hosts.stop(3);
-    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "other hosts run (nodes: 1, 2)");
+    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "other hosts are running (nodes: 1, 2)");
 
     hosts.daemons.retain(|host, _| *host == 1);
     hosts.exits(1, "checkpoint-store status", 3, "unavailable: a write needs 2 working hosts");
@@ -50,7 +50,7 @@ fn status_and_the_log_follow_a_host_that_fails_and_returns() {
 }
 
 #[test]
-fn a_leader_that_is_stopped_leaves_a_successor() {
+fn a_stopped_leader_transfers_leadership() {
     // No election could happen within this test.
     let mut hosts = Hosts::three("");
     for host in 1..=3 {
@@ -77,9 +77,10 @@ fn a_leader_is_removed_although_its_first_choice_of_successor_is_dead() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn a_leader_with_a_full_disk_is_reported_and_replaced() {
     let mut hosts = Hosts::three("");
-    let Some(_small) = hosts.start_on_small_disk(1, "--node 1") else { return };
+    let _small = hosts.start_on_small_disk(1, "--node 1");
     (2..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
     hosts.ok(1, "checkpoint-store status --wait 60");
     hosts.lead(1);
@@ -92,7 +93,7 @@ fn a_leader_with_a_full_disk_is_reported_and_replaced() {
 }
 
 #[test]
-fn a_wrong_secret_and_another_backend_are_reported_once_and_nobody_is_ready() {
+fn a_wrong_secret_and_another_backend_are_reported_once_and_no_host_is_ready() {
     let mut hosts = Hosts::three("");
     hosts.ok(2, &format!("sed -i 's/^secret = .*/secret = \"{}\"/' cluster.toml", "0".repeat(64)));
     hosts.ok(3, "sed -i '/^\\[store]/a backend = \"gossip\"' cluster.toml");
@@ -109,7 +110,7 @@ fn a_wrong_secret_and_another_backend_are_reported_once_and_nobody_is_ready() {
 }
 
 #[test]
-fn a_backend_that_cannot_change_its_hosts_says_so() {
+fn a_backend_with_fixed_membership_refuses_changes() {
     let mut hosts = Hosts::running("--backend gossip");
     for command in ["add 127.0.0.9", "remove 3", "replace 3 127.0.0.9"] {
         hosts.exits(2, &format!("checkpoint-store member {command}"), 1, "gossip cannot change its hosts");
@@ -124,7 +125,7 @@ fn a_backend_that_cannot_change_its_hosts_says_so() {
 }
 
 #[test]
-fn a_host_that_is_reinstalled_with_its_first_cluster_file_does_not_go_on_alone() {
+fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
     let mut hosts = Hosts::new();
     hosts.ok(1, &format!("checkpoint-store cluster {}1 && cp cluster.toml first", hosts.network));
     hosts.start(1, "");
@@ -143,14 +144,14 @@ fn a_host_that_is_reinstalled_with_its_first_cluster_file_does_not_go_on_alone()
     hosts.stop(1);
     hosts.ok(1, "rm -r store && cp first cluster.toml");
     hosts.start(1, "");
-    hosts.logs(1, "belongs to another cluster than those of most hosts");
+    hosts.logs(1, "belongs to another cluster than the stores of most hosts");
     assert_eq!(hosts.daemons.get_mut(&1).unwrap().wait().code(), Some(1));
     hosts.ok(1, "rm -r store");
     hosts.start(1, "--node 1");
     hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store get --job a out && cmp out first");
 }
 
-/// A port that is free, like the one after it.
+/// Returns a free port whose successor is also free.
 fn free_ports() -> u16 {
     wait_for("two free ports", || {
         let first = UdpSocket::bind("[::]:0").ok()?;
@@ -160,10 +161,9 @@ fn free_ports() -> u16 {
 }
 
 #[test]
+#[ignore = "needs IPv6"]
 fn a_single_node_grows_by_a_named_host_and_an_ipv6_one() {
-    if UdpSocket::bind("[::1]:0").is_err() {
-        return eprintln!("NOT TESTED: this machine has no IPv6 loopback");
-    }
+    UdpSocket::bind("[::1]:0").expect("this test needs an IPv6 loopback address");
     let mut hosts = Hosts::new();
     hosts.start(1, &format!("--advertise 127.0.0.1:{} --bind ::", free_ports()));
     hosts.logs(1, "healthy: tolerates no failure");
@@ -182,6 +182,7 @@ fn a_single_node_grows_by_a_named_host_and_an_ipv6_one() {
 }
 
 #[test]
+#[ignore = "needs chromium"]
 fn the_page_shows_hosts_jobs_and_checkpoints_in_a_browser() {
     let mut hosts = Hosts::three("");
     let monitor = TcpListener::bind(format!("{}1:0", hosts.network)).unwrap().local_addr().unwrap();
@@ -195,9 +196,7 @@ fn the_page_shows_hosts_jobs_and_checkpoints_in_a_browser() {
             Err(ureq::Error::StatusCode(404))
         ));
     }
-    if hosts.run(1, "command -v chromium").0 != 0 {
-        return eprintln!("NOT TESTED: chromium is not installed (apt-get install chromium)");
-    }
+    assert_eq!(hosts.run(1, "command -v chromium").0, 0, "this test needs chromium");
     let sandbox = if rustix::process::geteuid().is_root() { "--no-sandbox" } else { "" };
     let quiet = "--disable-gpu --disable-background-networking --disable-component-update --no-first-run --no-proxy-server";
     let page = hosts.ok(

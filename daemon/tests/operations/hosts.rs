@@ -1,4 +1,4 @@
-//! Hosts on loopback addresses of their own.
+//! Test hosts, each on a separate loopback address.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ pub(crate) fn wait_for<T>(what: &str, mut found: impl FnMut() -> Option<T>) -> T
     }
 }
 
-/// Killed when it is dropped.
+/// A child process that is killed when this value is dropped.
 pub(crate) struct Process(Child);
 
 impl Process {
@@ -84,7 +84,7 @@ impl Hosts {
         fs::copy(self.dir(from).join("cluster.toml"), self.dir(to).join("cluster.toml")).unwrap();
     }
 
-    /// A file of a host, or of all of them with `../`. Empty if it does not exist.
+    /// Reads a file of a host, or a shared file if the path starts with `../`. Empty if it does not exist.
     pub(crate) fn read(&self, host: u8, file: &str) -> String {
         fs::read_to_string(self.dir(host).join(file)).unwrap_or_default()
     }
@@ -119,17 +119,14 @@ impl Hosts {
         self.daemons.insert(host, daemon);
     }
 
-    /// Starts a daemon whose store has 24 MB; `None` if this user cannot mount that.
-    pub(crate) fn start_on_small_disk(&self, host: u8, options: &str) -> Option<Process> {
+    /// Starts a daemon whose store is on a file system of only 24 MB.
+    pub(crate) fn start_on_small_disk(&self, host: u8, options: &str) -> Process {
         let unshare = "unshare --map-root-user --mount";
-        if self.run(host, &format!("{unshare} true")).0 != 0 {
-            eprintln!("NOT TESTED: this user cannot make a mount namespace");
-            return None;
-        }
+        assert_eq!(self.run(host, &format!("{unshare} true")).0, 0, "this test needs user namespaces");
         let serve = format!("checkpoint-store serve --listen $CHECKPOINT_STORE_URL {options}");
         let command =
             format!("{unshare} sh -c 'mkdir store && mount -t tmpfs -o size=24m none store && exec {serve}'");
-        Some(self.spawn(host, &command, "serve.log"))
+        self.spawn(host, &command, "serve.log")
     }
 
     pub(crate) fn stop(&mut self, host: u8) {

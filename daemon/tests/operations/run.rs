@@ -1,4 +1,4 @@
-//! `run`, and the commands for checkpoints.
+//! Tests `checkpoint-store run`, and the subcommands that manage checkpoints.
 
 use std::fs;
 
@@ -6,7 +6,8 @@ use rustix::process::Signal;
 
 use crate::hosts::{Hosts, Process, wait_for};
 
-/// Counts to 6, with the marker. At round 3 it hangs on every host that has the file `hangs`.
+/// A trainer that counts to 6 and uses the ready marker. At round 3 it hangs on every host that has the file
+/// `hangs`.
 const TRAINER: &str = r#"
 round=$(cat state/round 2> /dev/null || echo 0)
 echo "host $HOST from $round" >> ../starts
@@ -36,7 +37,7 @@ fn with_standby(hosts: &Hosts, options: &str) -> [Process; 2] {
     [first, train(hosts, 2, options)]
 }
 
-/// Waits until the child of the trainer that hangs has ended.
+/// Waits until the child process of the hung trainer has exited.
 fn is_stopped(hosts: &Hosts) {
     let child = format!("/proc/{}/cmdline", hosts.read(1, "hangs").trim());
     wait_for("the trainer's child to be stopped", || {
@@ -100,14 +101,14 @@ fn a_run_that_is_killed_takes_the_whole_command_with_it() {
     hosts.exits(1, "checkpoint-store run --job cups --dir state -- true", 2, "another `run` uses it");
     drop(run);
     is_stopped(&hosts);
-    // As a trainer does that saves atomically.
+    // Replace the folder, like a trainer that saves atomically.
     hosts.ok(1, "rm -r hangs state && mkdir state && echo 5 > state/round");
     assert!(train(&hosts, 1, "").wait().success());
     assert_eq!(hosts.read(1, "../starts"), "host 1 from 0\nhost 1 from 3\n");
 }
 
 #[test]
-fn a_command_that_always_fails_is_given_up_with_its_output() {
+fn run_gives_up_on_a_command_that_always_fails_and_shows_its_output() {
     let output = single().exits(
         1,
         "checkpoint-store run --job a --dir d -- sh -c 'echo no GPU; exit 7'",
@@ -143,11 +144,10 @@ fn files_and_folders_are_stored_listed_and_retained() {
 }
 
 #[test]
+#[ignore = "needs user namespaces"]
 fn a_disk_that_small_checkpoints_have_filled_is_freed_by_a_deletion() {
     let hosts = Hosts::new();
-    let Some(_daemon) = hosts.start_on_small_disk(1, &format!("--advertise {}1", hosts.network)) else {
-        return;
-    };
+    let _daemon = hosts.start_on_small_disk(1, &format!("--advertise {}1", hosts.network));
     hosts.logs(1, "ready for jobs");
     hosts.ok(1, "head -c 10000000 /dev/urandom > large && checkpoint-store put --job large large");
     let put =
@@ -162,10 +162,11 @@ fn a_disk_that_small_checkpoints_have_filled_is_freed_by_a_deletion() {
 fn bad_input_gets_one_line_with_a_remedy_and_changes_nothing() {
     let hosts = single();
     hosts.ok(1, "mkdir mine linked && echo 1 > mine/data && ln -s ../mine linked/to && checkpoint-store put --job a --round 5 mine");
-    // Larger than the socket's buffer, so that it is still being sent when it is refused.
+    // The file is larger than the socket's buffer, so that the client is still uploading when the daemon
+    // rejects the request.
     hosts.ok(1, "head -c 20000000 /dev/zero > large");
     for (command, code, text) in [
-        ("run --job a --dir mine -- true", 2, "name a new one"),
+        ("run --job a --dir mine -- true", 2, "use a new folder"),
         ("run --job a --dir new -- no-such-program", 2, "not an executable program"),
         ("put --job a linked", 2, "replace links"),
         ("put --job a --metric inf large", 2, "finite"),

@@ -7,7 +7,8 @@ use crate::hosts::{Hosts, Process, wait_for};
 
 const RUNBOOK: &str = include_str!("../../../docs/OPERATIONS.md");
 
-/// Every checkpoint lists all rounds that it builds on, each with the token of its lease. Its weights take several chunks.
+/// A trainer script. Each checkpoint that it writes lists all earlier rounds that the checkpoint builds on,
+/// each with the lease token under which it was written. The weights are large enough to span several chunks.
 const TRAINER: &str = r#"
 round=$CHECKPOINT_STORE_ROUND
 while :; do
@@ -23,7 +24,7 @@ done
 struct Site {
     trainers: BTreeMap<u8, Process>,
     hosts: Hosts,
-    /// The round that stands for the one in the runbook.
+    /// The round that replaces the example round in the runbook.
     pinned: u64,
     /// The token of the last lease before the rollback.
     rolled_back: u64,
@@ -44,7 +45,8 @@ impl Site {
     }
 
     fn start(&mut self, host: u8) {
-        // All addresses are those of this machine, so the daemon cannot tell which is its own.
+        // Pass `--node`: every host's address belongs to this machine, so the daemon cannot infer its node ID
+        // from the addresses.
         self.hosts.start(host, &format!("--node {host}"));
         wait_for("the daemon", || {
             (!self.hosts.run(host, "checkpoint-store member list").1.contains("error")).then_some(())
@@ -142,7 +144,8 @@ fn no_procedure_loses_an_acknowledged_checkpoint() {
     }
     hosts.start(2, "");
     hosts.logs(2, "it has another secret");
-    // Together they would be a majority of the old cluster.
+    // Restart old hosts 7 and 8. Together they would be a majority of the old cluster, so both must be
+    // fenced.
     [7, 8].into_iter().for_each(|old| hosts.start(old, ""));
     for old in [7, 8] {
         hosts.logs(old, "is fenced");

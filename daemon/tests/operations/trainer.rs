@@ -1,4 +1,5 @@
-//! What the credential of a trainer does not allow. The tests of the Python package run real apps.
+//! Tests that a trainer's credential is refused for requests that only cluster members may make. Real Flower
+//! apps are tested in the Python package.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::hosts::Hosts;
 
-/// A Python whose app is imported, and never does anything.
+/// A fake Python that reports the app as imported and then does nothing.
 const PYTHON: &str = r#"#!/bin/sh
 echo '[{"type":"ready","protocol":1,"code":{"job":"app","digest":"0"},"run_config":""},[]]' >&0
 exec cat >/dev/null

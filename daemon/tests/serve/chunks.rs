@@ -1,4 +1,4 @@
-//! What checkpoints of many chunks cost on the wire, with every backend.
+//! Network cost of checkpoints with many chunks, with every backend.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ fn on_every_store(test: impl AsyncFn(Cluster)) {
     }
 }
 
-/// Waits until `node` has `stored` without being asked for it.
+/// Waits until the checkpoint `stored` has been replicated to `node`, without triggering a fetch by reading
+/// it.
 async fn arrives(cluster: &Cluster, node: NodeId, stored: &Stored) {
     let holds = async || cluster.jobs(node)?.store().holds(stored.content.digest).then_some(());
     cluster.until(&format!("round {} on node {node}", stored.round), holds).await;
@@ -47,7 +48,7 @@ fn only_changed_chunks_are_sent() {
         let first = parameters(1, SIZE);
         let all = cost(&cluster, 2, &first).await;
         assert!((SIZE..SIZE + SIZE / 10).contains(&all), "{all}");
-        // An insertion moves all later bytes.
+        // Insert bytes in the middle of the checkpoint, which shifts the offsets of all later bytes.
         let second = [&first[..SIZE / 2], &parameters(2, 1001), &first[SIZE / 2..]].concat().into();
         let changed = cost(&cluster, 3, &second).await;
         assert!(changed < SIZE / 20, "{changed}");
@@ -56,7 +57,7 @@ fn only_changed_chunks_are_sent() {
     });
 }
 
-/// Weights of which every one has changed in its lowest byte.
+/// Returns model weights in which every weight differs from the previous round only in its lowest byte.
 fn weights(round: u64) -> Bytes {
     let header = format!(r#"{{"w":{{"dtype":"F32","shape":[{}],"data_offsets":[0,{SIZE}]}}}}"#, SIZE / 4);
     let mut values = parameters(0, SIZE).to_vec();
@@ -82,7 +83,7 @@ fn differences_are_compressed_on_slow_links_only() {
 fn a_replica_that_returns_gets_the_newest_checkpoint_first_and_resumes_after_a_crash() {
     on_every_store(async |cluster| {
         if cluster.settings.name() == "backup" {
-            // Its third node is no replica.
+            // Skip `backup`: with this backend, one of the three nodes holds no replica.
             return;
         }
         let away = cluster.others(cluster.leader().await)[0];

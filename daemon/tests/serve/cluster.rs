@@ -11,7 +11,7 @@ use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Jobs, Stored};
 use replication::conformance::parameters;
 use replication::node::{Disk, Network, Planes};
-use replication::settings::{Conditions, Given, Shared};
+use replication::settings::{Conditions, GivenOptions, Shared};
 use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Lane, Transport};
@@ -28,7 +28,7 @@ pub(crate) const STORES: [&str; 6] = ["raft", "raft-inline", "raft-subset", "gos
 /// How long anything may take once all faults are repaired.
 pub(crate) const BOUND: Duration = Duration::from_secs(90);
 
-/// That of the Python client.
+/// Pause before a failed request is retried. The Python client uses the same value.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -40,9 +40,9 @@ pub(crate) struct Host {
     transport: Option<Arc<dyn Transport>>,
     /// Set while the host is ready for jobs.
     jobs: Option<Arc<Jobs>>,
-    /// Whether its store was lost and has not been refilled since.
+    /// Whether the host's store was lost and has not yet been refilled from the other hosts.
     pub(crate) lost: bool,
-    /// What it has reported since it started.
+    /// The admission states that the host has reported since it started.
     pub(crate) reported: Vec<AdmissionState>,
     pub(crate) failure: Option<String>,
     /// Makes the task that applies the next checkpoint panic.
@@ -104,7 +104,8 @@ pub(crate) fn value(round: u64) -> Bytes {
 }
 
 impl Cluster {
-    /// `count` hosts, or the four that a ledger needs. None is started.
+    /// Creates a cluster of `count` hosts, or of four if the store is the ledger, which needs that many.
+    /// Starts no host.
     pub(crate) fn new(store: &str, count: u64, seed: u64) -> Self {
         let (name, payload) =
             store.strip_suffix("-inline").map_or((store, Payload::Digest), |name| (name, Payload::Inline));
@@ -120,7 +121,8 @@ impl Cluster {
             compression: Compression::Auto,
             ..Shared::of(choice.description, &conditions)
         };
-        let settings = Settings { scheme: (choice.with)(&Given::default(), &shared, &conditions), shared };
+        let settings =
+            Settings { scheme: (choice.with)(&GivenOptions::default(), &shared, &conditions), shared };
         let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();
         let replication = ChannelNetwork::with_limits(
             seed,
@@ -233,7 +235,7 @@ impl Cluster {
             ..NodeConfig::new(store, Network::Provided(planes))
         };
         let running = Node::start(config).await?;
-        let lease_timeout = Duration::from_nanos(self.settings.shared.window_hi_ns);
+        let lease_timeout = Duration::from_nanos(self.settings.shared.election_timeout_hi_ns);
         let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, Arc::new(drop)));
         learning.serve(jobs.clone());
         self.host(node).jobs = Some(jobs.clone());
@@ -267,7 +269,7 @@ impl Cluster {
         self.replace_disk(node, SimulatedDisk::default());
     }
 
-    /// Waits until `found` returns something, or panics after [`BOUND`].
+    /// Polls `found` until it returns a value. Panics after [`BOUND`].
     pub(crate) async fn until<T>(&self, what: &str, found: impl AsyncFn() -> Option<T>) -> T {
         let waiting = async {
             loop {
@@ -293,7 +295,7 @@ impl Cluster {
         self.until("a host to be ready", async || self.jobs(node)).await
     }
 
-    /// The newest epoch that a host claims as its own.
+    /// Returns the newest epoch in which any host considers itself the leader.
     pub(crate) fn epoch(&self) -> Option<Epoch> {
         self.nodes.iter().filter_map(|node| self.jobs(*node)?.own_epoch().ok()).max()
     }
@@ -323,7 +325,8 @@ impl Cluster {
 
     pub(crate) async fn latest(&self, node: NodeId, job: &JobName) -> Option<(Stored, Bytes)> {
         let jobs = self.jobs(node)?;
-        // The node's own replica has to know it, whatever the leader says.
+        // Return the checkpoint only if it is also the newest in this node's local replica. A read through
+        // the leader alone would not show that the checkpoint reached this node.
         let own = jobs.local_catalog(job).await.ok()?;
         latest(&jobs, job)
             .await

@@ -16,7 +16,8 @@ fn a_cluster_is_bootstrapped_by_all_hosts_or_on_request() {
             cluster.refuses(1).await;
             assert_eq!(cluster.host(NodeId(2)).reported, [Empty { unreachable: vec![late] }]);
 
-            // `serve` refuses the option for this backend.
+            // Skip the rest for backends that replace voters: `serve` does not let them bootstrap from only a
+            // majority of the hosts.
             if cluster.settings.description().replaces_voters {
                 return;
             }
@@ -99,7 +100,8 @@ fn a_wiped_majority_refuses_writes_until_it_is_recovered() {
     }
 }
 
-/// Node 3 has round 1 only, node 2 is wiped, and node 1, which has round 2, is down.
+/// Returns a cluster in which no running node has the newest checkpoint: node 1 has round 2 but is down, node
+/// 2 is wiped, and node 3 has only round 1.
 async fn without_the_newest_replica(store: &str) -> Cluster {
     let cluster = Cluster::running(store).await;
     cluster.kill(NodeId(3));
@@ -183,7 +185,9 @@ fn a_running_host_that_a_recovery_left_behind_stops() {
     });
 }
 
-/// No host can detect the rollback in time here. The only copy of round 2 must at least be kept and reported.
+/// A host's disk is rolled back to an old copy while the only host that could notice is down, so the cluster
+/// continues without the acknowledged rounds 2 and 3. When the host with the only copy of those rounds
+/// returns, it must stop and report the divergence instead of discarding them.
 #[test]
 fn a_raft_store_that_diverged_through_an_unnoticed_rollback_stops() {
     simulate(1, async {

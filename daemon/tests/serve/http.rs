@@ -55,7 +55,7 @@ async fn told(jobs: &Arc<Jobs>, method: &str, path: &str, body: &str) -> (u16, V
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_writes_where_it_leads_and_is_read_everywhere() {
+async fn a_job_writes_on_the_leader_and_is_read_on_every_host() {
     let [one, two, _] = nodes().await;
     let (_, leader) = told(&one, "GET", "/v1/leader", "").await;
     assert_eq!((&leader["node"], &leader["here"]), (&1.into(), &true.into()), "{leader}");
@@ -84,7 +84,7 @@ async fn a_job_writes_where_it_leads_and_is_read_everywhere() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_of_the_leadership_gets_every_change_and_heartbeats() {
+async fn the_leader_stream_reports_every_change_and_heartbeats() {
     let [one, two, _] = nodes().await;
     let response = router(one).oneshot(request("GET", "/v1/leader?follow=true", "")).await.unwrap();
     let mut body = response.into_body();
@@ -109,9 +109,9 @@ async fn bad_input_is_refused_with_a_reason() {
         ("PUT", "/v1/jobs/a/checkpoints/x?epoch=1@1", "", 400, ""),
         ("PUT", "/v1/jobs/a%20b/checkpoints/1?epoch=1@1", "", 400, "the name of a job"),
         ("GET", "/v1/leader?follow=maybe", "", 400, ""),
-        ("POST", "/v1/leader/claim", "", 400, "the body is not understood"),
+        ("POST", "/v1/leader/claim", "", 400, "cannot parse the body"),
         ("POST", "/v1/leader/claim", r#"{"to": 1}"#, 400, "unknown field"),
-        ("POST", "/v1/leader/step-down", r#"{"to": "x"}"#, 400, "the body is not understood"),
+        ("POST", "/v1/leader/step-down", r#"{"to": "x"}"#, 400, "cannot parse the body"),
     ] {
         let (code, body) = told(&one, method, path, body).await;
         assert_eq!((code, &body["error"]), (status, &"bad_request".into()), "{method} {path}: {body}");
@@ -120,7 +120,7 @@ async fn bad_input_is_refused_with_a_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_page_in_a_browser_can_do_nothing() {
+async fn requests_from_web_pages_are_refused() {
     let [one, ..] = nodes().await;
     let mut rebound = request("GET", "/v1/leader", "");
     rebound.headers_mut().insert(header::HOST, "evil.example:9465".parse().unwrap());
@@ -152,7 +152,8 @@ fn the_openapi_document_defines_everything_it_refers_to() {
         ("/v1/members", "post"),
         ("/v1/jobs/{job}/checkpoints/{round}/files/{path}", "get"),
     ] {
-        // Required by OpenAPI 3.1.0, section 4.8.17.1, and left out by utoipa 6.0.0.
+        // OpenAPI 3.1.0 (section 4.8.17.1) requires a description for every response, and utoipa 6.0.0 omits
+        // it by default.
         assert_eq!(
             document["paths"][path][method]["responses"]["200"]["description"], "OK",
             "{method} {path}"

@@ -23,7 +23,7 @@ fn any_host_writes_and_every_host_reads_it_at_once() {
             let bytes = parameters(round, 600_000);
             let stored =
                 cluster.ready(*node).await.put(&job(), round, Fence::Unleased, bytes.clone()).await.unwrap();
-            assert!(stored.holders.len() >= 2, "{stored:?}");
+            assert!(stored.replicas.len() >= 2, "{stored:?}");
             for reader in &cluster.nodes {
                 assert!(latest(&*cluster.ready(*reader).await, &job()).await.unwrap().unwrap().1 == bytes);
             }
@@ -81,7 +81,8 @@ fn pinned_and_best_checkpoints_outlive_later_rounds_a_restart_and_the_leaders_di
                 jobs.commit(&job(), None, Fence::Unleased, &blob, Some(loss)).await.unwrap().content.digest,
             );
         }
-        // A Raft log with inline bytes keeps them until it is compacted.
+        // With the inline payload, the bytes of a dropped checkpoint stay in the Raft log until the log is
+        // compacted.
         let dropped = async || {
             (cluster.settings.shared.payload == replication::Payload::Inline
                 || !jobs.store().holds(digests[5]))
@@ -124,7 +125,7 @@ fn a_rollback_and_a_deletion_survive_a_failover() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_says_that_it_does_not_lead() {
+fn a_partitioned_leader_reports_that_it_does_not_lead() {
     simulate(1, async {
         let cluster = Cluster::running("raft").await;
         let leader = cluster.leader().await;
@@ -136,7 +137,7 @@ fn a_leader_that_is_cut_off_says_that_it_does_not_lead() {
 }
 
 #[test]
-fn names_are_plain() {
+fn job_names_are_validated() {
     for refused in ["", "..", "a b", "a/b", "é", &"x".repeat(MAX_NAME_BYTES + 1)] {
         assert!(refused.parse::<JobName>().unwrap_err().contains("1 to 64 letters"), "{refused}");
     }

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{BOUND, Cluster, STORES, job, read, value};
 
-const TAKEOVER: Duration = Duration::from_secs(3);
+const FAILOVER: Duration = Duration::from_secs(3);
 
 struct Trainer {
     jobs: Arc<Jobs>,
@@ -40,7 +40,7 @@ impl Trainer {
         }
     }
 
-    /// Writes `round`, and repeats it like a client.
+    /// Writes `round`, and retries after failures as a real client would.
     async fn put(&self, token: u64, round: u64) -> Result<(), Error> {
         loop {
             match self.jobs.put(&self.job, round, Fence::Lease(token), value(round)).await {
@@ -51,7 +51,7 @@ impl Trainer {
     }
 }
 
-/// `test` gets a running cluster, its leader and two followers.
+/// Runs `test` once per backend, passing a running cluster and the IDs of its leader and two followers.
 fn on_every_store(test: impl AsyncFn(&Cluster, [NodeId; 3])) {
     for store in STORES {
         simulate(1, async {
@@ -102,13 +102,14 @@ fn a_standby_takes_over_within_three_seconds_from_a_dead_trainer_and_from_a_dead
         let first_token = first.token().await;
         let (mut second, died) = (Trainer::on(cluster, two).await, Instant::now());
         drop(first);
-        assert!(second.token().await > first_token && died.elapsed() < TAKEOVER / 3, "{:?}", died.elapsed());
+        assert!(second.token().await > first_token && died.elapsed() < FAILOVER / 3, "{:?}", died.elapsed());
         let (mut third, died) = (Trainer::on(cluster, leader).await, Instant::now());
         cluster.network(|plane| plane.isolate(two));
         third.token().await;
         println!("{:?}", died.elapsed());
-        // A backup has to be replaced first, after its own timeout.
-        assert!(died.elapsed() < TAKEOVER || cluster.settings.name() == "backup", "{:?}", died.elapsed());
+        // The time limit does not apply to `backup`, which must first replace the failed backup node after a
+        // separate timeout.
+        assert!(died.elapsed() < FAILOVER || cluster.settings.name() == "backup", "{:?}", died.elapsed());
     });
 }
 
@@ -125,7 +126,7 @@ fn a_standby_takes_over_from_a_trainer_on_a_dead_leader() {
             let died = Instant::now();
             cluster.network(|plane| plane.isolate(leader));
             standby.token().await;
-            assert!(died.elapsed() < TAKEOVER, "seed {seed}: {:?}", died.elapsed());
+            assert!(died.elapsed() < FAILOVER, "seed {seed}: {:?}", died.elapsed());
         });
     }
 }
@@ -159,7 +160,7 @@ fn a_trainer_without_progress_loses_its_lease() {
         }
         let since = Instant::now();
         standby.token().await;
-        assert!((limit..limit + TAKEOVER).contains(&since.elapsed()), "{:?}", since.elapsed());
+        assert!((limit..limit + FAILOVER).contains(&since.elapsed()), "{:?}", since.elapsed());
         assert_eq!(hung.put(token, 5).await, Err(Error::LeaseLost));
     });
 }

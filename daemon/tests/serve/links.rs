@@ -1,4 +1,4 @@
-//! Long round trips and little bandwidth, without any option.
+//! Tests that the default options work on links with long round-trip times or low bandwidth.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ const QUARTER_MBIT_PER_S: u64 = 31_250;
 /// Time between two checkpoints: longer than any lease.
 const TRAINING: Duration = Duration::from_secs(40);
 
-/// With openraft 0.10.0-alpha.37, heartbeat replies that take longer than `heartbeat_interval` do not renew the
-/// leader's lease (`core/heartbeat/worker.rs`).
+/// Guards against a pitfall of openraft 0.10.0-alpha.37: heartbeat replies that take longer than
+/// `heartbeat_interval` do not renew the leader's lease (`core/heartbeat/worker.rs`).
 #[test]
 fn changing_round_trips_cost_neither_a_write_nor_the_leader() {
     for store in STORES {
@@ -54,7 +54,7 @@ fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
             let cluster = Cluster::running(store).await;
             cluster.set_link(40, Some(QUARTER_MBIT_PER_S));
             cluster.try_put(2, parameters(2, size)).await.unwrap();
-            // Replicas beyond the quorum complete meanwhile.
+            // Give the replicas that were not needed for the quorum time to finish receiving the checkpoint.
             sleep(Duration::from_secs(600)).await;
             let needed = size * cluster.ready(cluster.leader().await).await.store().receivers().len();
             let copies = cluster.bulk_bytes() as f64 / needed as f64;
@@ -65,14 +65,16 @@ fn a_put_over_a_slow_link_succeeds_at_once_and_sends_nothing_twice() {
 
 #[test]
 fn one_slow_host_does_not_hold_up_a_fast_quorum() {
-    // `backup` has no quorum: it waits for the backup that it has chosen.
+    // Skip `backup`, which has no quorum: a write waits for the chosen backup node, even if that node is
+    // slow.
     for store in STORES.into_iter().filter(|store| *store != "backup") {
         simulate(1, async {
             let cluster = Cluster::running(store).await;
             let slow = cluster.others(cluster.leader().await)[0];
             cluster.network(|plane| plane.set_bandwidth(slow, QUARTER_MBIT_PER_S));
             for round in 2..=4 {
-                // The slow host needs 64 s for each.
+                // The slow host needs 64 s to receive each checkpoint, so an acknowledgement within 10 s
+                // cannot have waited for that host.
                 let put = cluster.try_put(round, parameters(round, 2_000_000));
                 timeout(Duration::from_secs(10), put).await.unwrap().unwrap();
             }
@@ -82,7 +84,8 @@ fn one_slow_host_does_not_hold_up_a_fast_quorum() {
 
 #[test]
 fn a_voter_is_not_removed_before_a_slow_one_has_the_bytes_of_every_put() {
-    // The put is acknowledged before the removal begins, or is under way when it does.
+    // Vary the timing, so that the write is sometimes acknowledged before the removal starts and sometimes
+    // still in progress.
     for head_start_ms in [0, 20, 50, 100, 200, 2000] {
         simulate(1, async {
             let cluster = Cluster::running("raft").await;

@@ -1,5 +1,6 @@
-//! The job interface of `checkpoint-store serve`, with its default options, on simulated networks and disks. No controller
-//! helps these hosts: they are only ever started, with the same arguments.
+//! Tests the job interface of `checkpoint-store serve`, with its default options, on simulated networks and
+//! disks. Unlike in benchmark runs, no controller coordinates the hosts: a test only starts or restarts them,
+//! always with the same arguments.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

@@ -53,7 +53,8 @@ impl Lineage {
         self.0.iter().rposition(|version| version.acknowledged)
     }
 
-    /// The rounds of the acknowledged versions on which the last one does not build.
+    /// Returns the rounds of the lost checkpoints: those that were acknowledged but are not ancestors of the
+    /// last one.
     fn lost(&self) -> Vec<u64> {
         let kept: BTreeSet<usize> =
             std::iter::successors(self.last_acknowledged(), |at| self.0[*at].parent).collect();
@@ -117,7 +118,8 @@ impl Trainer {
             sleep(Duration::from_millis(*[100, 1500, 4000, 8000].choose(&mut self.rng).unwrap())).await;
             let (index, round) = self.lineage.lock().unwrap().add(parent);
             let mut bytes = [&index.to_le_bytes(), self.job.to_string().as_bytes()].concat();
-            // Large versions have their last chunks in common.
+            // One version in ten is large. Large versions end with the same bytes, so that they share chunks
+            // in the store.
             let is_large = self.rng.random_ratio(1, 10);
             bytes.extend_from_slice(&parameters(index as u64, if is_large { LEAST_BYTES / 2 } else { 100 }));
             bytes.extend_from_slice(&parameters(0, if is_large { LEAST_BYTES } else { 0 }));
@@ -134,7 +136,7 @@ impl Trainer {
                     outcome => break outcome?,
                 }
             };
-            assert!(stored.holders.len() >= 2, "acknowledged without a replica: {stored:?}");
+            assert!(stored.replicas.len() >= 2, "acknowledged without a replica: {stored:?}");
             self.lineage.lock().unwrap().0[index].acknowledged = true;
             parent = Some(index);
         }
@@ -154,17 +156,18 @@ enum Fault {
     Claim,
     /// All hosts but one lose power.
     CrashOthers,
-    /// A host is down while the job continues. Then it takes the place of the leader, and a third host is wiped.
+    /// One host is down while the job continues, so its store becomes stale. Then the leader is killed, a
+    /// third host is wiped, and the stale host restarts.
     WipeBesideStaleHost,
     Pause,
-    /// The leader pauses until it has a successor, which restarts.
+    /// The leader is paused until a new leader is elected, and then the new leader is restarted.
     RestartSuccessor,
     Partition,
     RoundTrip,
     Repair,
 }
 
-/// Faults of one host without false suspicions. One at a time, they are all that `backup` promises to survive.
+/// Single-host faults that cause no false suspicions. `backup` only promises to survive these, one at a time.
 const CRASH_FAULTS: [Fault; 6] =
     [Fault::Crash, Fault::Restart, Fault::PowerCut, Fault::Wipe, Fault::RollBack, Fault::Claim];
 const OTHER_FAULTS: [Fault; 8] = [
@@ -229,7 +232,7 @@ impl Nemesis {
             }
             Fault::Wipe => self.wipe(node),
             Fault::RollBack => {
-                // Only a peer that saw the later state can tell.
+                // Only a peer that saw the later state can detect the rollback.
                 self.repair().await;
                 let backup = cluster.host(node).disk.image();
                 self.wait_up_to(6000).await;
@@ -309,7 +312,8 @@ async fn run(store: &str, seed: u64) {
     for (job, lineage) in &jobs {
         let next = lineage.lock().unwrap().0.len();
         let stored = async || {
-            // As a service manager does: a host ends if it learns late that its store was rolled back.
+            // Restart any host that has exited, as a service manager would. A host exits if it learns after
+            // start-up that its store was rolled back.
             cluster.start_all();
             lineage.lock().unwrap().last_acknowledged().filter(|last| *last >= next)
         };
@@ -321,7 +325,8 @@ async fn run(store: &str, seed: u64) {
         let lost = lineage.lock().unwrap().lost();
         assert!(lost.is_empty() || !(linear || crashes_only), "{job} lost the acknowledged rounds {lost:?}");
     }
-    // Frees the disks: tasks and handlers refer to each other.
+    // Wipe the hosts to free the memory of their simulated disks. Tasks and handlers hold references to each
+    // other, so dropping the cluster would not free it.
     cluster.nodes.iter().for_each(|node| cluster.wipe(*node));
     sleep(RETRY_PAUSE).await;
 }
@@ -384,7 +389,8 @@ fn ledger() {
     check("ledger");
 }
 
-/// A restarted leader hears of its predecessor's epoch, while its peers still follow its own.
+/// Replays schedules in which a restarted leader learns of the previous leader's epoch while its peers still
+/// follow the restarted leader's epoch.
 #[test]
 fn gossip_nodes_do_not_follow_each_other_for_ever() {
     for seed in [115, 1915, 1926] {

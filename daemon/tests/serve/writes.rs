@@ -17,7 +17,8 @@ fn a_retry_is_not_acknowledged_without_replicas() {
             let node = cluster.others(cluster.leader().await)[0];
             let jobs = cluster.ready(node).await;
             let epoch = jobs.lead().await.unwrap();
-            // So that the leader has read the job in this epoch, and the write below gets to the store.
+            // Write once first, so that the leader has loaded the job's state in this epoch. Otherwise the
+            // write below would fail while loading that state, before it reaches the store.
             jobs.put(&job(), 2, Fence::Epoch(epoch), value(2)).await.unwrap();
             cluster.others(node).into_iter().for_each(|other| cluster.kill(other));
             cluster.refuses(5).await;
@@ -39,7 +40,7 @@ fn a_retry_on_the_next_leader_is_replicated_again() {
             cluster.kill(cluster.leader().await);
             let stored = cluster.put(1).await;
             assert_eq!(Some(stored.epoch), cluster.epoch());
-            assert!(stored.holders.len() >= 2, "{stored:?}");
+            assert!(stored.replicas.len() >= 2, "{stored:?}");
         });
     }
 }
@@ -74,7 +75,7 @@ fn an_abandoned_transfer_expires_whenever_its_target_dies() {
 }
 
 #[test]
-fn an_inline_follower_catches_up_on_more_than_a_frame_holds() {
+fn an_inline_follower_catches_up_on_more_data_than_fits_in_a_frame() {
     simulate(1, async {
         let cluster = Cluster::running("raft-inline").await;
         let follower = cluster.others(cluster.leader().await)[0];
@@ -91,7 +92,8 @@ fn an_inline_follower_catches_up_on_more_than_a_frame_holds() {
     });
 }
 
-/// The observer runs inside openraft's state machine task, and inside the task that drives Malachite.
+/// Triggers the panic in the store's observer callback. With Raft that callback runs in openraft's state
+/// machine task, and with the ledger in the task that drives the Malachite consensus library.
 #[tokio::test(start_paused = true)]
 async fn a_panic_in_a_library_task_fails_its_node() {
     for (store, library) in [("raft", "openraft"), ("ledger", "Malachite")] {

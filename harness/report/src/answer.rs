@@ -1,7 +1,7 @@
-//! The answer that an experiment gives, before all figures: which store sends least, which one is back at work first, what was lost,
-//! and what each store costs and survives. Pure: trials in, sentences, a table and one drawing out.
+//! The findings at the top of a report: which store sends the least, which recovers fastest, what was lost,
+//! and what each store costs and tolerates. Pure: takes trials and returns sentences, a table and a figure.
 //!
-//! Bytes are those of the job, without the start-up, in which connections are made whatever the store.
+//! Byte counts exclude start-up, during which every store has to establish connections.
 
 use maud::{Markup, html};
 use schema::stats::difference::may_be_as_good;
@@ -18,52 +18,56 @@ use super::safety::Safety;
 use super::study::{Cell, Experiment, Trial};
 use super::table::Table;
 
-/// Fewest trials of a store that tell it from another.
+/// Minimum number of trials per store for a reliable comparison.
 const LEAST_TRIALS: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// The number of nodes, which store sends least and how much in a round, which one is back at work first and after how long; dashes if
-    /// unknown.
+    /// The row in the overview: number of nodes, the store that sends the least and its bytes per round, the
+    /// store that recovers fastest and its recovery time. Unknown values are dashes.
     pub(super) brief: [String; 5],
-    /// Sentences, each for itself.
+    /// The findings, as independent sentences.
     pub(super) says: Vec<String>,
     /// A row for each store.
     pub(super) stores: Table,
-    /// Bytes against time to recover, if both were measured.
+    /// Traffic versus recovery time, if both were measured.
     pub(super) figure: Option<Figure>,
 }
 
-/// A store where the experiment is at its greatest.
+/// One store's results at the largest value of the factor that the experiment varies, such as the number of
+/// workers.
 struct Store<'a> {
     label: String,
     backend: &'a str,
     bytes: Vec<u64>,
     recovery_ns: Vec<u64>,
-    /// How many nodes may be lost at once, so that the others go on with all that was acknowledged.
+    /// Number of simultaneous node failures tolerated without losing acknowledged data or availability.
     survived_losses: Option<u64>,
-    /// What went wrong with it in any trial of the experiment: who takes it has to know.
+    /// Describes what went wrong with this store in any trial of the experiment, such as a job that did not
+    /// finish. The findings must mention it.
     failure: Option<String>,
-    /// Whether the store replaces dead voters, but did so in none of these trials.
+    /// Whether the store can replace failed voters but replaced none in these trials, so that the
+    /// measurements omit the cost of a replacement.
     omits_replacement: bool,
 }
 
-/// Bytes on the replication plane per round, of every node.
+/// Returns the bytes that all nodes sent on the replication plane per round.
 fn bytes_per_round(trial: &Trial) -> Option<u64> {
     let sent = trial.sent_bytes("job", "replication").filter(|_| trial.completed())?;
     Some(sent / trial.rounds_finished().max(1))
 }
 
 fn recoveries(trials: &[&Trial]) -> Vec<u64> {
-    trials.iter().flat_map(|trial| trial.take_overs()).filter_map(|row| row.resumed_ns).collect()
+    trials.iter().flat_map(|trial| trial.aggregator_failovers()).filter_map(|row| row.resumed_ns).collect()
 }
 
 fn replicates(series: &Series<'_>) -> bool {
     replication::described(&series.backend).is_some_and(|backend| backend.elects)
 }
 
-/// The answers of an experiment that measured two or more stores, each with its name: one for each network, and of other facets the
-/// first one.
+/// Returns the findings of an experiment that measured two or more stores: one named set of findings per
+/// network. If the experiment also varies other settings, the findings cover only one combination of those
+/// settings, preferably one in which the aggregator fails.
 pub(super) fn of(experiment: &Experiment) -> Vec<(String, Answer)> {
     let trials: Vec<&Trial> = experiment.trials.iter().collect();
     let mut places = largest(&trials);
@@ -88,7 +92,7 @@ fn link<'a>(place: &Largest<'a>) -> &'a str {
     place.series.first().and_then(|series| series.trials.first()).map_or("", |trial| trial.cell.get("link"))
 }
 
-/// What a place's trials have in common whatever the network.
+/// Returns the settings of the trials in `place`, without the settings of the network link.
 fn job(place: &Largest<'_>) -> Option<Cell> {
     let mut cell = place.series.first()?.trials.first()?.cell.clone();
     cell.0.retain(|name, _| !["link", "link_value"].contains(&name.as_str()));
@@ -107,7 +111,7 @@ fn answer(
         .filter(|series| replicates(series))
         .map(|series| store(series, &trials))
         .collect();
-    // What all have in common is not said of each.
+    // If all stores use the same payload mode (digest or inline), omit the mode from their labels.
     for payload in [" digest", " inline"] {
         if stores.iter().all(|store| store.label.contains(payload)) {
             stores.iter_mut().for_each(|store| store.label = store.label.replace(payload, ""));
@@ -122,7 +126,7 @@ fn answer(
     let without = if failures.is_empty() || failures.len() == stores.len() {
         ""
     } else {
-        " of those that finished every run and lost nothing"
+        " among the stores that finished every run without data loss"
     };
     let cheapest = best(&stores, |store| store.bytes.clone());
     let soonest = best(&stores, |store| store.recovery_ns.clone());
@@ -133,23 +137,27 @@ fn answer(
     let ([least, bytes], [first, time]) = (brief(&cheapest, show_bytes), brief(&soonest, show_ns));
     let mut says = Vec::new();
     says.extend(cheapest.map(|Best { store, alike, .. }| {
-        format!("{}{store} sends least{without}{alike}.", at(place, &trials))
+        format!("{}{store} sends the least data{without}{alike}.", at(place, &trials))
     }));
     says.extend(stores.iter().find(|store| store.omits_replacement && !store.bytes.is_empty()).map(
         |store| {
             format!(
-                "The bytes of {} omit the cost of replacing a dead voter: no run replaced one.",
+                "The traffic of {} excludes the cost of replacing a failed voter, because no run replaced \
+                 one.",
                 store.backend
             )
         },
     ));
     says.extend((!failures.is_empty()).then(|| format!("Note that {}.", failures.join(", and "))));
-    says.extend(soonest.map(|Best { store, alike, .. }| format!("Back at work first is {store}{alike}.")));
+    says.extend(soonest.map(|Best { store, alike, .. }| format!("Recovery is fastest with {store}{alike}.")));
     says.extend(losses(&trials));
-    says.extend(price_of_lies(&stores));
+    says.extend(byzantine_cost(&stores));
     let few = stores.iter().map(|store| store.bytes.len().max(store.recovery_ns.len())).min().unwrap_or(0);
     if few < LEAST_TRIALS {
-        says.push(format!("So few trials of a store ({few}) are a first impression: {LEAST_TRIALS} or more can tell stores apart."));
+        says.push(format!(
+            "These results are preliminary: a store has only {few} of the {LEAST_TRIALS} \
+            trials needed for a reliable comparison."
+        ));
     }
     let of_place = if of > 1 { words(&[&place.at, &place.facet]) } else { String::new() };
     let figure = figure(experiment, &place.series).map(|drawn| Figure {
@@ -161,21 +169,25 @@ fn answer(
     Some(Answer { brief: [nodes, least, bytes, first, time], says, stores: table(&stores), figure })
 }
 
-/// All answers at one glance, if there are several.
+/// Returns an overview table if there are several findings.
 pub(super) fn overview(answers: &[(String, Answer)]) -> Option<Table> {
     let row =
         |(name, answer): &(String, Answer)| [name.clone()].into_iter().chain(answer.brief.clone()).collect();
     (answers.len() > 1).then(|| Table {
-        title: "Fewest bytes and fastest recovery".into(),
-        head: ["", "nodes", "sends least", "it sends a round", "back at work first", "after"].map(str::to_owned).into(),
+        title: "Least traffic and fastest recovery".into(),
+        head: ["", "nodes", "least traffic", "sent per round", "fastest recovery", "recovery time"]
+            .map(str::to_owned)
+            .into(),
         rows: answers.iter().map(row).collect(),
-        note: "Of the stores that finished every run and lost nothing. This is not a recommendation: short runs omit the cost of \
-               repair after a failure. Compare stores within a row, not rows: their rounds and detection times differ. All stores are below."
+        note: "Includes only stores that finished every run without data loss. This is not a \
+            recommendation: short runs omit the cost of repair after a failure. Rows are not comparable \
+            with each other, because their round lengths and election timeouts differ. Results for all \
+            stores follow."
             .into(),
     })
 }
 
-/// What each store sends, how soon it is back and what it survives, cheapest first.
+/// Returns a table of each store's traffic, recovery time and fault tolerance, lowest traffic first.
 fn table(stores: &[Store<'_>]) -> Table {
     let mut stores: Vec<&Store<'_>> = stores.iter().collect();
     stores.sort_by_key(|store| {
@@ -191,7 +203,7 @@ fn table(stores: &[Store<'_>]) -> Table {
     };
     Table {
         title: String::new(),
-        head: ["store", "sent a round", "back at work after", "nodes that may be lost at once"]
+        head: ["store", "sent per round", "recovery time", "node failures tolerated"]
             .map(str::to_owned)
             .into(),
         rows: stores.iter().map(row).collect(),
@@ -199,7 +211,7 @@ fn table(stores: &[Store<'_>]) -> Table {
     }
 }
 
-/// What is said, with commas.
+/// Joins the non-empty phrases with commas.
 fn words(said: &[&str]) -> String {
     said.iter().copied().filter(|words| !words.is_empty()).collect::<Vec<_>>().join(", ")
 }
@@ -221,7 +233,7 @@ fn store<'a>(series: &'a Series<'_>, trials: &[&Trial]) -> Store<'a> {
     }
 }
 
-/// What went wrong with the store of `series` in any of `trials`.
+/// Describes the failures of the store of `series` in any of `trials`.
 fn failure(series: &Series<'_>, trials: &[&Trial]) -> Option<String> {
     let payload = if series.digest { "digest" } else { "inline" };
     let is_own = |trial: &&&Trial| {
@@ -237,16 +249,17 @@ fn failure(series: &Series<'_>, trials: &[&Trial]) -> Option<String> {
     (!said.is_empty()).then(|| said.join(" and "))
 }
 
-/// By what was promised of the first checkpoint.
+/// Returns how many simultaneous node failures the trial's store tolerates. The number is derived from the
+/// replication guarantee recorded with the first checkpoint, such as `majority_of_5`.
 fn survived_losses(trial: &Trial) -> Option<u64> {
     let promise = trial.checkpoints.iter().find_map(|row| row.guarantee.as_deref())?;
     if let Some(voters) = promise.strip_prefix("majority_of_") {
         let others = voters.parse::<u64>().ok()?.checked_sub(1)?;
-        // Nodes that lie can outvote more honest ones.
+        // Byzantine fault tolerance needs 3f + 1 nodes instead of 2f + 1.
         return Some(others / if trial.cell.get("backend") == "ledger" { 3 } else { 2 });
     }
-    let holders: u64 = promise.strip_suffix("_holders")?.parse().ok()?;
-    Some(holders.checked_sub(1)?.min(nodes_of(trial)?.saturating_sub(holders)))
+    let replicas: u64 = promise.strip_suffix("_holders")?.parse().ok()?;
+    Some(replicas.checked_sub(1)?.min(nodes_of(trial)?.saturating_sub(replicas)))
 }
 
 fn nodes(place: &Largest<'_>) -> Option<u64> {
@@ -257,17 +270,18 @@ fn nodes_of(trial: &Trial) -> Option<u64> {
     Some(trial.cell.number("workers")? as u64 + 1)
 }
 
-/// Words of a place as a sentence has them; none of what is said otherwise.
+/// Rephrases a setting for use in a sentence. Returns `None` for settings that the sentence already covers.
 fn plainly(words: &str) -> Option<String> {
     match words {
         "placement simulated" => Some("simulated links".into()),
         _ if words.ends_with("workers") || words.ends_with(" round") || words.ends_with(" rounds") => None,
-        _ if words.starts_with("kill@aggregator") => Some("the death of the aggregator".into()),
+        _ if words.starts_with("kill@aggregator") => Some("an aggregator crash".into()),
         _ => Some(words.to_owned()),
     }
 }
 
-/// Where the answer holds: `With 10 nodes, Ethernet (lan), the paper's model and rounds of 180 ms, `.
+/// Describes the conditions of the findings: `With 10 nodes, Ethernet (lan), the paper's model and rounds of
+/// 180 ms, `.
 fn at(place: &Largest<'_>, trials: &[&Trial]) -> String {
     let here = place.series.iter().flat_map(|series| &series.trials);
     let sizes: std::collections::BTreeSet<u64> =
@@ -289,7 +303,8 @@ fn at(place: &Largest<'_>, trials: &[&Trial]) -> String {
     }
 }
 
-/// The store with the least of something, that, and in words who cannot be told from it.
+/// The store with the lowest median of some quantity. `value` is that median, and `alike` is a phrase that
+/// names the other stores that are not significantly worse.
 struct Best<'a> {
     store: &'a str,
     value: u64,
@@ -322,28 +337,28 @@ fn losses(trials: &[&Trial]) -> Option<String> {
     Some(match (safety.lost.sum + safety.superseded.sum, safety.lost.unknown) {
         (0, 0) => format!("None of {acknowledged} acknowledged checkpoints was lost."),
         (0, unknown) => format!(
-            "None of {acknowledged} acknowledged checkpoints is known to be lost; {unknown} trials do not tell."
+            "None of {acknowledged} acknowledged checkpoints is known to be lost; {unknown} trials lack the data to check."
         ),
         (lost, _) => format!(
-            "{lost} of {acknowledged} acknowledged checkpoints were lost or replaced: see the table of safety."
+            "{lost} of {acknowledged} acknowledged checkpoints were lost or replaced: see the safety table."
         ),
     })
 }
 
-/// What a ledger sends beside Raft and gossip.
-fn price_of_lies(stores: &[Store<'_>]) -> Option<String> {
+/// Compares the ledger's traffic with that of Raft and gossip.
+fn byzantine_cost(stores: &[Store<'_>]) -> Option<String> {
     let of = |backend: &str| stores.iter().rfind(|store| store.backend == backend);
     let ledger = of("ledger")?;
     let beside = |name: &str| {
         let found = ratio(&ledger.bytes, &of(name)?.bytes, CONFIDENCE)?;
-        Some(format!("{:.1} times the bytes of {name}", found.ratio))
+        Some(format!("{:.1} times the traffic of {name}", found.ratio))
     };
     let beside: Vec<String> = ["raft", "gossip"].into_iter().filter_map(beside).collect();
-    let for_that = if beside.is_empty() { String::new() } else { format!(", for {}", beside.join(" and ")) };
-    Some(format!("Only the ledger survives nodes that lie{for_that}."))
+    let for_that = if beside.is_empty() { String::new() } else { format!(", at {}", beside.join(" and ")) };
+    Some(format!("Only the ledger tolerates Byzantine nodes{for_that}."))
 }
 
-/// A store at one number of workers.
+/// One point of the figure: a store's traffic and recovery time at one number of workers.
 struct Point {
     bytes: Estimate,
     recovery: Estimate,
@@ -355,7 +370,7 @@ fn points(series: &Series<'_>) -> Vec<Point> {
         let bytes: Vec<u64> = trials.iter().filter_map(|trial| bytes_per_round(trial)).collect();
         let (bytes, recovery) = (estimate(&bytes, CONFIDENCE)?, estimate(&recoveries(&trials), CONFIDENCE)?);
         let hint = format!(
-            "{}, {workers} workers: {} a round, {} to recover, n = {}",
+            "{}, {workers} workers: {} per round, {} to recover, n = {}",
             series.label,
             show_bytes(bytes.median),
             show_ns(recovery.median),
@@ -366,7 +381,7 @@ fn points(series: &Series<'_>) -> Vec<Point> {
     points.collect()
 }
 
-/// The same series with all its numbers of workers.
+/// Returns `series` together with the experiment's trials that differ from it only in the number of workers.
 fn whole<'a>(experiment: &'a Experiment, series: &Series<'a>) -> Series<'a> {
     let but_workers = |trial: &Trial| {
         let mut cell = trial.cell.clone();
@@ -395,15 +410,16 @@ fn figure<'a>(experiment: &'a Experiment, at_largest: &[Series<'a>]) -> Option<F
     let counts = drawn.iter().flat_map(|(_, points)| points.iter().map(|point| point.recovery.n));
     let counts = count_words(counts);
     let several = drawn.iter().any(|(_, points)| points.len() > 1);
-    let sizes = if several { " Small dots are smaller numbers of workers." } else { "" };
+    let sizes = if several { " Small dots show runs with fewer workers." } else { "" };
     let (body, height) = body(&drawn);
     Some(Figure {
         id: String::new(),
-        title: "Bytes against time to recover".into(),
-        says: "Further left costs less, further down is back at work sooner.".into(),
+        title: "Traffic versus recovery time".into(),
+        says: "Stores further left send less; stores further down recover faster.".into(),
         how: format!(
-            "Bytes that all nodes send for replication in a round, with headers, without the start-up; time from the loss of the \
-             aggregator to the next acknowledged checkpoint. Medians with 95 % bootstrap intervals; {counts} fail-overs per point.{sizes}"
+            "Traffic is the replication bytes sent by all nodes per round, including headers and excluding \
+             start-up. Recovery time runs from the aggregator's failure to the next acknowledged \
+             checkpoint. Medians with 95 % bootstrap intervals; {counts} failovers per point.{sizes}"
         ),
         command: command(experiment),
         height,
@@ -411,14 +427,14 @@ fn figure<'a>(experiment: &'a Experiment, at_largest: &[Series<'a>]) -> Option<F
     })
 }
 
-/// The powers of ten around a value above 0.
+/// Returns the powers of ten below and above a positive value.
 fn decade(value: f64) -> (f64, f64) {
     let power = value.log10();
     (10_f64.powf(power.floor()), 10_f64.powf(power.ceil()))
 }
 
 fn body(drawn: &[(&Series<'_>, Vec<Point>)]) -> (Markup, f64) {
-    // Names stand beside the points.
+    // Leave room for the labels to the right of the points.
     let area = Area { x: 34.0, y: 30.0, w: 540.0, h: 300.0 };
     let (kb, seconds) = (|bytes: u64| bytes as f64 / 1e3, |ns: u64| ns as f64 / 1e9);
     let points = || drawn.iter().flat_map(|(_, points)| points);
@@ -437,8 +453,8 @@ fn body(drawn: &[(&Series<'_>, Vec<Point>)]) -> (Markup, f64) {
     let wanted: Vec<f64> = ends.iter().map(|(_, at)| *at).collect();
     let heights = spread(&wanted, area.y, area.bottom());
     let markup = html! {
-        (x_axis(area, &x, "kB a round"))
-        (y_axis(area, &y, "seconds to recover"))
+        (x_axis(area, &x, "kB per round"))
+        (y_axis(area, &y, "recovery time, s"))
         @for (((series, points), end), height) in drawn.iter().zip(&ends).zip(&heights) {
             @let (stroke, dot) = line_classes(&series.backend, series.digest);
             @let whisker = stroke.replace("line ", "whisker ").replace("dashed ", "");
@@ -504,8 +520,8 @@ mod tests {
         let failed = Trial { outcome: "failed".into(), ..trial("raft-subset", 1) };
         let trials = vec![trial("raft", 9), trial("raft-subset", 1), failed];
         let says = answer(trials).unwrap().says.join(" ");
-        let expected = "With 10 nodes, raft sends least of those that finished every run and lost nothing. The bytes of \
-                        raft-subset omit the cost of replacing a dead voter: no run replaced one. Note that \
+        let expected = "With 10 nodes, raft sends the least data among the stores that finished every run without data loss. The traffic of \
+                        raft-subset excludes the cost of replacing a failed voter, because no run replaced one. Note that \
                         raft-subset did not finish 1 of 2 runs.";
         assert!(says.starts_with(expected), "{says}");
     }
@@ -522,9 +538,9 @@ mod tests {
         let found = answers(trials.into());
         let first = |index: usize| (found[index].0.as_str(), found[index].1.says[0].as_str());
         assert_eq!(found.len(), 2);
-        let expected = "With 10 nodes and Ethernet (lan), raft sends least.";
+        let expected = "With 10 nodes and Ethernet (lan), raft sends the least data.";
         assert_eq!(first(0), ("own, Ethernet (lan)", expected));
-        let expected = "With 10 nodes and Wi-Fi (wifi-pi3), gossip sends least.";
+        let expected = "With 10 nodes and Wi-Fi (wifi-pi3), gossip sends the least data.";
         assert_eq!(first(1), ("own, Wi-Fi (wifi-pi3)", expected));
     }
 
@@ -537,16 +553,18 @@ mod tests {
         };
         let found = answer(trials(5).collect()).unwrap();
         let (says, rows) = (found.says.join(" "), &found.stores.rows);
-        assert!(says.starts_with("With 10 nodes, raft sends least."), "{says}");
+        assert!(says.starts_with("With 10 nodes, raft sends the least data."), "{says}");
         assert!(
-            says.contains("lie, for 5.0 times the bytes of raft and 0.5 times the bytes of gossip."),
+            says.contains(
+                "Byzantine nodes, at 5.0 times the traffic of raft and 0.5 times the traffic of gossip."
+            ),
             "{says}"
         );
         let of = |row: usize| [rows[row][0].as_str(), rows[row][1].as_str()];
         assert_eq!([of(0), of(1), of(2)], [["raft", "9.0 kB"], ["ledger", "45.0 kB"], ["gossip", "90.0 kB"]]);
-        assert!(!says.contains("first impression"), "{says}");
+        assert!(!says.contains("preliminary"), "{says}");
         let few = answer(trials(1).collect()).unwrap().says.join(" ");
-        assert!(few.contains("(1) are a first impression"), "{few}");
+        assert!(few.contains("has only 1 of the 5 trials"), "{few}");
     }
 
     #[test]

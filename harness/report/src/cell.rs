@@ -1,15 +1,17 @@
-//! Settings of trials as factors by name, and how trials are grouped by them for drawing. Pure.
+//! Represents trial settings as named factors, and groups trials by them for figures. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use replication::BACKENDS;
+use replication::settings::{current_name, current_word};
 use schema::rows::Election;
 use schema::units::exact_ms;
 use schema::{plan, shell};
 
 use super::study::{Cell, Trial};
 
-/// What distinguishes repetitions, and never makes another setting; or says where things are.
+/// Columns that are not experimental settings (factors), because they only identify a repetition or a
+/// location.
 const NO_FACTORS: [&str; 15] = [
     "trial",
     "repetition",
@@ -28,11 +30,11 @@ const NO_FACTORS: [&str; 15] = [
     "nodes",
 ];
 
-/// Factors in the order in which they are said; others follow by name.
+/// Display order of the factors. Others follow alphabetically.
 const ORDER: [&str; 8] =
     ["backend", "payload", "profile", "workers", "parameter_bytes", "rounds_planned", "link", "fault"];
 
-/// Where a factor is said among others.
+/// Returns the display position of a factor.
 #[must_use]
 pub fn order(name: &str) -> usize {
     ORDER.iter().position(|known| *known == name).unwrap_or(ORDER.len())
@@ -43,7 +45,7 @@ pub fn of_trial(trial: &plan::Trial) -> Cell {
     of_options(trial.options().into_iter().map(|(name, value)| (name.to_owned(), value)))
 }
 
-/// The cell that a command line of `harness run` describes: older folders say no more of a run.
+/// Parses a cell from a `harness run` command line, which is all that older results folders record.
 #[must_use]
 pub fn of_command(command: &str) -> Cell {
     let mut words = shell::words(command).unwrap_or_default().into_iter().peekable();
@@ -69,17 +71,26 @@ fn of_options(options: impl Iterator<Item = (String, Option<String>)>) -> Cell {
     of_columns(factors.iter().map(|(name, value)| (name.as_str(), value.as_str())))
 }
 
-/// The cell of these columns; what is no setting is left out, and `nodes` becomes `workers`.
+/// Returns the factor name for an option or column name. Old names, which old results may contain, are
+/// translated to the current ones.
+pub(crate) fn factor(name: &str) -> String {
+    current_name(&name.replace('_', "-")).replace('-', "_")
+}
+
+/// Builds a cell from columns. Skips columns that are not factors and converts `nodes` to `workers`.
 #[must_use]
 pub fn of_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a str)>) -> Cell {
     let mut cell = Cell::default();
     for (name, value) in columns {
+        let name = &*factor(name);
+        let value = if name == "detector" { current_word(value) } else { value };
         if name == "nodes"
             && let Ok(nodes) = value.parse::<u64>()
         {
             cell.0.insert("workers".into(), nodes.saturating_sub(1).to_string());
         }
-        // One setting of a link is a factor of its own, so that it can be an axis.
+        // Split a link such as `delay_ms=25` into the factors `link` (the key) and `link_value` (the number),
+        // so that a figure can use the number as an axis.
         if name == "link"
             && let Some((setting, number)) =
                 value.split_once('=').filter(|(_, number)| number.parse::<f64>().is_ok())
@@ -96,15 +107,15 @@ pub fn of_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a str)>) -> Cell
     cell
 }
 
-/// The cell of an election: what `harness election` was asked for, by the names of its options.
+/// Returns the cell of an election, with factors named after the options of `harness election`.
 #[must_use]
 pub fn of_election(row: &Election) -> Cell {
-    let window = format!("{}-{}", exact_ms(row.window_lo_ns), exact_ms(row.window_hi_ns));
+    let election_timeout = format!("{}-{}", exact_ms(row.window_lo_ns), exact_ms(row.window_hi_ns));
     let logs = if row.equal_logs { "equal" } else { "unequal" };
     let columns = [
         ("backend", row.backend.replace('_', "-")),
         ("nodes", row.nodes.to_string()),
-        ("window", window),
+        ("election_timeout", election_timeout),
         ("heartbeat", exact_ms(row.heartbeat_ns)),
         ("fast_failover", row.fast_failover.to_string()),
         ("logs", logs.to_owned()),
@@ -114,31 +125,34 @@ pub fn of_election(row: &Election) -> Cell {
     Cell(given.map(|(name, value)| (name.to_owned(), value)).collect())
 }
 
-/// Trials that differ in nothing but the factor that a figure varies, and how they are drawn.
+/// One line or group of bars in a figure: trials that differ only in the factor on the horizontal axis, and
+/// the style in which they are drawn.
 #[derive(Debug, Clone)]
 pub struct Series<'a> {
     /// The backend, which decides the colour.
     pub backend: String,
-    /// Whether it is drawn hollow or dashed: bytes travel beside the log.
+    /// Whether the payload is `digest`, which is drawn hollow or dashed.
     pub digest: bool,
-    /// Backend, payload, and what else is its own.
+    /// Backend, payload and any other distinguishing settings.
     pub label: String,
     pub trials: Vec<&'a Trial>,
 }
 
-/// Series that share all settings but those that make a series.
+/// A group of series that are drawn in the same figure. The series differ in their store and its options, and
+/// share all other settings.
 #[derive(Debug, Clone)]
 pub struct Facet<'a> {
-    /// Its settings in words; empty if there is only one.
+    /// The facet's settings in words. Empty if the experiment has only one facet.
     pub label: String,
-    /// Its series, in order.
+    /// The facet's series, in display order.
     pub series: Vec<Series<'a>>,
 }
 
-/// Rank of the backend, payload and own factors of a series, by which series are ordered.
+/// Sort key of a series: the backend's display position, the payload mode, and the values of the
+/// backend-specific factors.
 type SeriesKey = (u8, String, Vec<String>);
 
-/// Factors whose values differ among `trials`, in the order in which they are said.
+/// Returns the factors whose values differ among `trials`, in display order.
 #[must_use]
 pub fn varying(trials: &[&Trial]) -> Vec<String> {
     let names: BTreeSet<&String> = trials.iter().flat_map(|trial| trial.cell.0.keys()).collect();
@@ -148,8 +162,9 @@ pub fn varying(trials: &[&Trial]) -> Vec<String> {
     varying
 }
 
-/// Groups `trials` for a figure over the factor `x`. Factors that vary within every backend make facets, those that vary
-/// within some only make series.
+/// Groups `trials` into facets (separate figures) and series (lines within a figure), for plotting against
+/// the factor `x`. Another factor that varies for every backend splits the trials into facets. A factor that
+/// varies for only some backends splits those backends into several series.
 #[must_use]
 pub fn facets<'a>(trials: &[&'a Trial], x: &str) -> Vec<Facet<'a>> {
     let others: Vec<String> = varying(trials)
@@ -197,7 +212,7 @@ fn series<'a>(trials: Vec<&'a Trial>, own: &[&String]) -> Series<'a> {
     }
 }
 
-/// What a number of this setting of the network counts.
+/// Returns the unit label of a link setting.
 #[must_use]
 pub fn link_unit(setting: &str) -> &str {
     match setting {
@@ -208,7 +223,7 @@ pub fn link_unit(setting: &str) -> &str {
     }
 }
 
-/// These factors of a cell in words.
+/// Describes the factors `names` of a cell in words.
 #[must_use]
 pub fn say(cell: &Cell, names: &[&String]) -> String {
     let numbered = names.iter().any(|name| *name == "link_value");
@@ -241,23 +256,23 @@ pub fn say(cell: &Cell, names: &[&String]) -> String {
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// Backends in the order in which they are shown.
+/// Returns the display position of a backend.
 #[must_use]
 pub fn rank(backend: &str) -> u8 {
     BACKENDS.iter().position(|known| known.description.name == backend).unwrap_or(BACKENDS.len()) as u8
 }
 
 fn sort_payload(trial: &Trial) -> String {
-    // "inline" first.
+    // The empty key sorts the inline payload before the others.
     if trial.cell.get("payload") == "inline" { String::new() } else { trial.cell.get("payload").to_owned() }
 }
 
-/// Numbers in their order.
+/// Returns a sort key that orders numbers numerically.
 fn sortable(value: &str) -> String {
     value.parse::<f64>().map_or_else(|_| value.to_owned(), |number| format!("{number:020.6}"))
 }
 
-/// The factor that a figure varies: the first of `candidates` with more than one numeric value.
+/// Returns the first of `candidates` that has more than one numeric value.
 #[must_use]
 pub fn swept(trials: &[&Trial], candidates: &[&str]) -> Option<String> {
     let values = |name: &str| -> BTreeSet<String> {

@@ -1,4 +1,6 @@
-//! Two studies side by side: per matching cell, medians, their ratio with its interval, and which differences are real. Pure.
+//! Compares two sets of results (studies). For each cell (combination of settings) that both contain,
+//! computes the medians, their ratio with a confidence interval, and whether the difference is significant.
+//! Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +12,7 @@ use super::cell;
 use super::figures::CONFIDENCE;
 use super::study::{Cell, Study, Trial};
 
-/// One quantity of one cell, in both studies.
+/// The comparison of one measured quantity between the two studies, for one combination of settings.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Difference {
     pub cell: String,
@@ -18,53 +20,55 @@ pub struct Difference {
     pub quantity: &'static str,
     /// Samples, lower median and 95 % interval of the first study.
     pub a: Side,
-    /// The same of the second.
+    /// Number of samples, lower median and 95 % interval of the second study.
     pub b: Side,
-    /// Median of the second by that of the first; none if that is 0.
+    /// The second median divided by the first, or `None` if the first is 0.
     pub ratio: Option<f64>,
-    /// Lower end of the ratio's 95 % interval, by itself.
+    /// Lower bound of the ratio's 95 % interval, not corrected for multiple comparisons.
     pub ratio_lo: Option<f64>,
-    /// Upper end of it.
+    /// Upper bound of the ratio's 95 % interval.
     pub ratio_hi: Option<f64>,
-    /// Median of the second less that of the first.
+    /// The second median minus the first.
     pub difference: i64,
-    /// The chance of ranks that are at least as uneven if there is no difference, by itself.
+    /// Uncorrected p-value of the rank-sum test.
     pub p: f64,
-    /// Whether there is a difference, at [`Comparison::error_rate`]; none: there are too few samples to tell.
+    /// Whether the difference is significant at [`Comparison::error_rate`], or `None` if there are too few
+    /// samples.
     pub real: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Side {
-    /// Samples.
+    /// Number of samples.
     pub n: usize,
-    /// Lower median, raw.
+    /// Lower median of the samples, in the unit in which they were recorded.
     pub median: u64,
-    /// Lower end of its 95 % interval.
+    /// Lower end of the median's 95 % confidence interval.
     pub lo: u64,
-    /// Upper end of it.
+    /// Upper end of the median's 95 % confidence interval.
     pub hi: u64,
 }
 
-/// A factor that is not the same on both sides.
+/// A factor (setting) that may differ between the two studies, and is ignored when their cells are matched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Across {
     pub factor: String,
-    /// Its values in the first study.
+    /// The factor's values in the first study.
     pub a: BTreeSet<String>,
-    /// Its values in the second.
+    /// The factor's values in the second study.
     pub b: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Comparison {
-    /// The chance that any difference is called real although there is none.
+    /// Family-wise error rate: the probability of at least one false positive.
     pub error_rate: f64,
-    /// Samples on both sides with which each of so many differences could be told.
+    /// Samples needed on each side to reach significance with this many comparisons.
     pub min_samples: usize,
-    /// What cells may differ in, with the values that each study has: several in one study are pooled.
+    /// Factors ignored when matching cells, with each study's values. Several values within one study are
+    /// pooled.
     pub across: Vec<Across>,
-    /// Every quantity of every cell that both have.
+    /// One comparison for each measured quantity of each cell that is in both studies.
     pub differences: Vec<Difference>,
     /// Cells that only the first study has.
     pub only_a: Vec<String>,
@@ -75,12 +79,12 @@ pub struct Comparison {
 /// Samples by quantity.
 type Samples = BTreeMap<&'static str, Vec<u64>>;
 
-/// Cells match if they agree in every factor but those in `across`. Across backends, options that only some of them
-/// have do not count either.
+/// Compares the cells that agree in every factor except those in `across`. If `across` includes the backend,
+/// backend-specific options are ignored too.
 #[must_use]
 pub fn compare(a: &Study, b: &Study, across: &[String]) -> Comparison {
     let (a, b) = (samples(a), samples(b));
-    let mut across: Vec<String> = across.iter().map(|factor| factor.replace('-', "_")).collect();
+    let mut across: Vec<String> = across.iter().map(|name| crate::cell::factor(name)).collect();
     if across.iter().any(|factor| factor == "backend") {
         let cells = || a.iter().chain(&b).map(|(cell, _)| cell);
         let names: BTreeSet<&String> = cells().flat_map(|cell| cell.0.keys()).collect();
@@ -164,7 +168,7 @@ const QUANTITIES: [&str; 13] = [
     "latency_p99_ns",
 ];
 
-/// What every trial and every election has to compare, with its settings.
+/// Returns the settings and comparable values of every trial and election.
 fn samples(study: &Study) -> Vec<(Cell, Vec<(&'static str, u64)>)> {
     let experiments = study.experiments.iter().chain(&study.key_value);
     let trials = experiments.flat_map(|experiment| &experiment.trials);
@@ -174,7 +178,7 @@ fn samples(study: &Study) -> Vec<(Cell, Vec<(&'static str, u64)>)> {
     of_trials.chain(of_elections).collect()
 }
 
-/// The samples of each cell, by its settings in words without those in `across`.
+/// Groups samples by their cell's label, ignoring the factors in `across`.
 fn by_words(samples: Vec<(Cell, Vec<(&'static str, u64)>)>, across: &[String]) -> BTreeMap<String, Samples> {
     let mut cells: BTreeMap<String, Samples> = BTreeMap::new();
     for (cell, values) in samples {
@@ -193,7 +197,8 @@ fn words(cell: &Cell, across: &[String]) -> String {
     factors.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-/// One value of a trial for each quantity that it has: what is measured several times within a trial is not independent.
+/// Returns one value per measured quantity of `trial`. Repeated measurements within the trial are reduced to
+/// one value, because they are not independent samples.
 fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
     let rounds = trial.rounds_finished();
     let per_round = |total: u64| total.checked_div(rounds);
@@ -203,11 +208,11 @@ fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
         trial.checkpoints.iter().filter(|row| row.is_acknowledged_state()).filter_map(|row| row.put_ns);
     let planes = trial.plane_bytes().filter(|_| trial.tells_traffic());
     let stage = |pick: fn(&schema::rows::Failover) -> Option<u64>| {
-        median(&trial.take_overs().filter_map(pick).collect::<Vec<u64>>())
+        median(&trial.aggregator_failovers().filter_map(pick).collect::<Vec<u64>>())
     };
-    // Of key-value trials, which have none of the others.
+    // Key-value trials have only these summary metrics.
     let figure = |name| trial.figure(name).filter(|_| trial.valid);
-    // Nodes that did not tell have 0.
+    // Treat 0 as missing: it is recorded for nodes that did not report a value.
     let told = |value: u64| (value > 0).then_some(value);
     let values = [
         ("agreed_ns", stage(|row| row.agreed_ns)),
@@ -238,7 +243,7 @@ mod tests {
     use super::*;
 
     fn study(backend: &str, round_ns: impl Iterator<Item = u64>) -> Study {
-        let own = if backend == "raft" { "voters" } else { "phi" };
+        let own = if backend == "raft" { "voters" } else { "suspicion" };
         let settings = [("backend", backend), ("workers", "9"), (own, "3")];
         let trials = round_ns.map(|round_ns| Trial {
             cell: Cell(settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into()),
@@ -267,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_difference_is_real_with_enough_samples_only() {
+    fn a_difference_is_significant_only_with_enough_samples() {
         let slow = |count: u64| study("raft", (0..count).map(|i| 2000 + i));
         let fast = |count: u64| study("raft", (0..count).map(|i| 1000 + i));
         let found = compare(&slow(9), &fast(9), &[]);
@@ -285,7 +290,10 @@ mod tests {
         assert!(apart.differences.is_empty());
         assert_eq!(
             (apart.only_a, apart.only_b),
-            (vec!["backend=raft workers=9 voters=3".into()], vec!["backend=gossip workers=9 phi=3".into()])
+            (
+                vec!["backend=raft workers=9 voters=3".into()],
+                vec!["backend=gossip workers=9 suspicion=3".into()]
+            )
         );
         let across = compare(&raft, &gossip, &["backend".into()]);
         assert_eq!(of(&across, "round_ns").cell, "workers=9");
@@ -321,8 +329,11 @@ mod tests {
         };
         let (short, long) = (elections(300_000_000, 100..120), elections(600_000_000, 200..220));
         let apart = compare(&short, &long, &[]);
-        assert!(apart.differences.is_empty() && apart.only_a[0].contains("window=150ms-300ms"), "{apart:?}");
-        let across = compare(&short, &long, &["window".into()]);
+        assert!(
+            apart.differences.is_empty() && apart.only_a[0].contains("election_timeout=150ms-300ms"),
+            "{apart:?}"
+        );
+        let across = compare(&short, &long, &["election_timeout".into()]);
         assert_eq!((across.differences.len(), across.differences[0].real), (1, Some(true)));
     }
 }

@@ -1,43 +1,44 @@
-//! What figures are drawn with: scales, axes, legends, marks, as SVG. It knows lengths and classes, not what is measured.
+//! SVG primitives for figures: scales, axes, legends and marks. Independent of what is measured.
 //!
-//! Colours are classes of `figure.css`, so that the same figure is light or dark in a page and light in a file.
+//! Colours are classes in `figure.css`, so a figure follows the page's light or dark theme and is light as a
+//! standalone file.
 
 use maud::{Markup, html};
 
 /// Width of every figure, in the units of its view box (CSS pixels at full size).
 pub const WIDTH: f64 = 760.0;
-/// Around a figure that is a file of its own.
+/// Margin around a standalone figure.
 const MARGIN: f64 = 12.0;
 /// Height of a line of text.
 pub const LINE: f64 = 17.0;
-/// What a letter of the figures' text is wide, on average.
+/// Average width of a character.
 const LETTER: f64 = 6.6;
 
 #[derive(Debug, Clone)]
 pub struct Figure {
-    /// A part of file names.
+    /// Identifier, used in file names.
     pub id: String,
     pub title: String,
-    /// What it shows, in a sentence with numbers.
+    /// The main result, as a sentence with numbers.
     pub says: String,
     /// How it was measured and how it is drawn.
     pub how: String,
-    /// The command that made its data.
+    /// The command that produced the data.
     pub command: String,
-    /// In units of the view box.
+    /// Height of the figure, in the units of the SVG view box.
     pub height: f64,
-    /// What is in the `svg` element.
+    /// Contents of the `svg` element.
     pub body: Markup,
 }
 
 impl Figure {
-    /// The figure as an element of a page.
+    /// Renders the figure for embedding in a page.
     #[must_use]
     pub fn inline(&self) -> Markup {
         self.svg(0.0, &html! {})
     }
 
-    /// The figure as a file of its own, with a margin and light colours.
+    /// Renders the figure as a standalone file, with a margin and light colours.
     #[must_use]
     pub fn file(&self) -> String {
         let head = html! {
@@ -62,7 +63,7 @@ impl Figure {
     }
 }
 
-/// A coordinate or length: at most two decimals.
+/// Formats a coordinate or length with at most two decimals.
 #[must_use]
 pub fn n(value: f64) -> String {
     let text = format!("{value:.2}");
@@ -70,13 +71,13 @@ pub fn n(value: f64) -> String {
     if text == "-0" { "0".to_owned() } else { text.to_owned() }
 }
 
-/// About how wide a text is.
+/// Estimates the width of a text.
 #[must_use]
 pub fn text_width(text: &str) -> f64 {
     text.chars().count() as f64 * LETTER
 }
 
-/// Values to places on the page, along a straight line.
+/// A linear or logarithmic mapping from values to coordinates.
 #[derive(Debug, Clone, Copy)]
 pub struct Scale {
     lo: f64,
@@ -87,7 +88,7 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// From 0 to a round number not below `highest`.
+    /// Creates a linear scale from 0 to a round number that is at least `highest`.
     #[must_use]
     pub fn from_zero(highest: f64, from: f64, to: f64) -> Self {
         let highest = if highest > 0.0 { highest } else { 1.0 };
@@ -95,13 +96,13 @@ impl Scale {
         Self { lo: 0.0, hi: (highest / step - 1e-9).ceil() * step, from, to, log: false }
     }
 
-    /// From `lo` to `hi` exactly.
+    /// Creates a linear scale from exactly `lo` to `hi`.
     #[must_use]
     pub fn between(lo: f64, hi: f64, from: f64, to: f64) -> Self {
         Self { lo, hi: if hi > lo { hi } else { lo + 1.0 }, from, to, log: false }
     }
 
-    /// From `lo` to `hi`, both above 0, each doubling the same length.
+    /// Creates a logarithmic scale from `lo` to `hi`, which must be positive.
     #[must_use]
     pub fn logarithmic(lo: f64, hi: f64, from: f64, to: f64) -> Self {
         Self { log: true, ..Self::between(lo, hi, from, to) }
@@ -117,7 +118,7 @@ impl Scale {
         self.from + share * (self.to - self.from)
     }
 
-    /// Round values for the axis.
+    /// Returns round values for the axis ticks.
     #[must_use]
     pub fn ticks(&self) -> Vec<f64> {
         if self.log {
@@ -132,7 +133,7 @@ impl Scale {
     }
 }
 
-/// A round step of which about `count` make `span`.
+/// Returns a round step that divides `span` into about `count` parts.
 fn step(span: f64, count: f64) -> f64 {
     let raw = span / count;
     let power = 10_f64.powf(raw.log10().floor());
@@ -140,7 +141,7 @@ fn step(span: f64, count: f64) -> f64 {
     digit.unwrap_or(10.0) * power
 }
 
-/// A tick's number: as many decimals as its neighbours need.
+/// Formats a tick value with at most three decimals.
 #[must_use]
 pub fn tick_label(value: f64) -> String {
     let text = format!("{value:.3}");
@@ -169,7 +170,7 @@ impl Area {
     }
 }
 
-/// A text; `anchor` is `start`, `middle` or `end`.
+/// Draws text. `anchor` is `start`, `middle` or `end`.
 #[must_use]
 pub fn text(x: f64, y: f64, anchor: &str, class: &str, words: &str) -> Markup {
     html! { text class=(class) x=(n(x)) y=(n(y)) text-anchor=(anchor) { (words) } }
@@ -180,7 +181,7 @@ pub fn line(from: (f64, f64), to: (f64, f64), class: &str) -> Markup {
     html! { line class=(class) x1=(n(from.0)) y1=(n(from.1)) x2=(n(to.0)) y2=(n(to.1)) {} }
 }
 
-/// A filled box that says `hint` when it is pointed at.
+/// Draws a filled box with `hint` as its tooltip.
 #[must_use]
 pub fn bar(area: Area, class: &str, hint: &str) -> Markup {
     html! {
@@ -196,7 +197,7 @@ pub fn path(points: &[(f64, f64)], class: &str) -> Markup {
     html! { polyline class=(class) points=(points.join(" ")) {} }
 }
 
-/// Horizontal grid lines with their values on the left, and the axis's name above it.
+/// Draws horizontal grid lines, their values on the left, and the axis name on top.
 #[must_use]
 pub fn y_axis(area: Area, scale: &Scale, name: &str) -> Markup {
     html! {
@@ -208,7 +209,7 @@ pub fn y_axis(area: Area, scale: &Scale, name: &str) -> Markup {
     }
 }
 
-/// Vertical grid lines with their values below, and the axis's name.
+/// Draws vertical grid lines, with their values and the axis name below.
 #[must_use]
 pub fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
     html! {
@@ -220,22 +221,22 @@ pub fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
     }
 }
 
-/// How a legend's entry looks.
+/// The symbol of a legend entry.
 #[derive(Debug, Clone)]
 pub enum Key {
-    /// A box of a class.
+    /// A box with this CSS class.
     Box(String),
     /// A line with a dot: classes of the line and of the dot.
     Line(String, String),
 }
 
-/// The marks of the series that has this name in the legend, which hides them when it is clicked on a page.
+/// Groups the marks of a series, so that clicking its legend entry on the page hides them.
 #[must_use]
 pub fn series(name: &str, marks: &Markup) -> Markup {
     html! { g data-series=(name) { title { (name) } (marks) } }
 }
 
-/// Entries in rows from `top` on, and the height that they take.
+/// Draws the legend in rows starting at `top`. Returns it with its height.
 #[must_use]
 pub fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
     let (mut x, mut y, mut places) = (0.0, top, Vec::new());
@@ -266,7 +267,8 @@ pub fn legend(entries: &[(Key, String)], top: f64) -> (Markup, f64) {
     (drawn, height)
 }
 
-/// Places for labels beside `wanted` heights (sorted or not) that are at least a line apart, in the order given.
+/// Moves labels apart vertically so that they do not overlap. Returns one position per entry of `wanted`, in
+/// the same order and close to the wanted position. `wanted` need not be sorted.
 #[must_use]
 pub fn spread(wanted: &[f64], lo: f64, hi: f64) -> Vec<f64> {
     let gap = LINE - 3.0;

@@ -1,4 +1,5 @@
-//! Tables of key-value trials: throughput and latency, a row per cell; and beside another system, where one was measured. Pure.
+//! Throughput and latency tables for key-value trials, one row per cell, compared with etcd if it was
+//! measured. Pure.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +10,9 @@ use super::figures::CONFIDENCE;
 use super::study::{Cell, Experiment, Trial};
 use super::table::Table;
 
-/// Whoever others are compared with.
+/// The system with which the key-value results are compared.
 const PEER: &str = "etcd";
-/// Columns of latency: name and figure.
+/// Latency columns: heading and metric name.
 const LATENCIES: [(&str, &str); 5] = [
     ("mean", "latency_mean_ns"),
     ("p50", "latency_p50_ns"),
@@ -20,7 +21,7 @@ const LATENCIES: [(&str, &str); 5] = [
     ("max", "latency_max_ns"),
 ];
 
-/// Columns of traffic, where packets were counted: name and figure.
+/// Traffic columns, shown if packets were counted: heading and metric name.
 const PORTS: [(&str, &str); 2] =
     [("learning port, MB", "traffic_learning_bytes"), ("replication port, MB", "traffic_replication_bytes")];
 
@@ -33,19 +34,20 @@ pub(super) fn table(experiment: &Experiment) -> Table {
         cells.entry(&trial.cell).or_default().push(trial);
     }
     let peer = cells.iter().find(|(cell, _)| cell.get("backend") == PEER).map(|(_, trials)| writes(trials));
-    // Where nothing else varies, everything is compared with the one cell of the other system.
+    // Show ratios to etcd only if the experiment varies nothing but the store, so that the one etcd row is
+    // comparable with every other row.
     let own = ["backend", "payload", "durability", "peer"];
     let peer = peer.filter(|_| factors.iter().all(|factor| own.contains(&factor.as_str())));
     let mut head: Vec<String> = factors.iter().map(|factor| name(factor)).collect();
     head.extend(["n", "writes/s", "requests/s"].map(str::to_owned));
     head.extend(LATENCIES.map(|(name, _)| name.to_owned()));
-    head.extend(["clients' mean", "clients' sd", "weight, MB"].map(str::to_owned));
+    head.extend(["client mean", "client sd", "data size, MB"].map(str::to_owned));
     let counted = all.iter().any(|trial| trial.figure(PORTS[1].1).is_some_and(|bytes| bytes > 0));
     let ports = if counted { &PORTS[..] } else { &[] };
     head.extend(ports.iter().map(|(name, _)| (*name).to_owned()));
-    // What clients saw of faults, where there were any.
+    // Show the impact on clients if faults were injected.
     let is_faulty = |trial: &&Trial| {
-        // Folders of older versions have another name for it.
+        // Older versions used other names for this metric.
         let injected = ["faults_injected", "faults_struck", "disturbances"]
             .into_iter()
             .filter_map(|name| trial.figure(name));
@@ -55,7 +57,7 @@ pub(super) fn table(experiment: &Experiment) -> Table {
     if faulty {
         head.extend(["longest gap", "available"].map(str::to_owned));
     }
-    head.extend(peer.as_ref().map(|_| format!("writes/s by {PEER}'s")));
+    head.extend(peer.as_ref().map(|_| format!("writes/s relative to {PEER}")));
     let rows = cells.iter().map(|(cell, trials)| {
         let mut row: Vec<String> = factors.iter().map(|factor| value(cell, factor)).collect();
         row.push(trials.iter().filter(|trial| trial.valid).count().to_string());
@@ -76,25 +78,27 @@ pub(super) fn table(experiment: &Experiment) -> Table {
         row
     });
     let left_out = all.iter().filter(|trial| !trial.valid).count();
-    let mut note = "Medians over the trials (95 % bootstrap interval); latencies of all operations from when they were due, medians \
-        of the trials' percentiles, in ms. Clients' mean and sd: average and standard deviation of the clients' mean latencies, in \
-        ms. Weight: all keys and values. n: trials whose every check passed."
+    let mut note = "Medians across trials (95 % bootstrap interval). Latencies are in ms, measured from \
+        each operation's scheduled start; percentiles are computed per trial. Client mean and sd: mean and \
+        standard deviation of the per-client mean latencies, in ms. Data size: all keys and values. n: \
+        trials that passed all checks."
         .to_owned();
     if counted {
-        note += " Ports: all bytes on them, at IP level, those of clients and of the start included.";
+        note += " Ports: all bytes at the IP level, including client traffic and start-up.";
     }
     if faulty {
         note +=
             " Longest gap: the longest time, in ms, in which operations were due and none was acknowledged.";
     }
     if left_out > 0 {
-        note += &format!(" {left_out} trials whose check failed, or which did not complete, are left out.");
+        note += &format!(" {left_out} trials that failed a check or did not complete are excluded.");
     }
     let missed = all.iter().filter(|trial| trial.figure("not_begun").is_some_and(|missed| missed > 0));
     let missed = missed.count();
     if missed > 0 {
         note += &format!(
-            " {missed} trials did not reach their rate: clients still waited when operations were due."
+            " {missed} trials missed the target rate, because clients were still busy when operations were \
+             due."
         );
     }
     Table { title: format!("Key-value load ({})", experiment.name), head, rows: rows.collect(), note }
@@ -108,7 +112,8 @@ fn figure(trials: &[&Trial], name: &str) -> Vec<u64> {
     trials.iter().filter(|trial| trial.valid).filter_map(|trial| trial.figure(name)).collect()
 }
 
-/// Servers are what is asked for; a cell has workers, which are one fewer.
+/// Returns the column heading for a factor. The factor `workers` is headed "servers", because this table
+/// shows the number of nodes (workers + 1).
 fn name(factor: &str) -> String {
     if factor == "workers" { "servers".into() } else { factor.replace('_', " ") }
 }
@@ -134,7 +139,7 @@ fn times(values: &[u64]) -> String {
     estimate(values, CONFIDENCE).map_or("-".into(), |found| format!("{:.2}", found.median as f64 / 1e6))
 }
 
-/// Millionths as percent.
+/// Formats parts per million as a percentage.
 fn shares(values: &[u64]) -> String {
     estimate(values, CONFIDENCE).map_or("-".into(), |found| format!("{:.2} %", found.median as f64 / 1e4))
 }
@@ -164,13 +169,13 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_saw_of_a_fault_is_shown_where_there_was_one() {
+    fn gap_and_availability_are_shown_for_trials_with_faults() {
         let mut faulty = trial("raft", 200, true);
         faulty.cell.0.insert("fault".into(), "kill@aggregator,time:4000ms".into());
         faulty.figures.insert("longest_gap_ns".into(), "1234000000".into());
         faulty.figures.insert("availability_available_ppm".into(), "876500".into());
         let mut disturbed = faulty.clone();
-        // An experiment whose cells all have the same faults has no column of them.
+        // If all cells have the same faults, there is no fault column.
         disturbed.cell.0.remove("fault");
         disturbed.figures.insert("disturbances".into(), "1".into());
         for trial in [faulty, disturbed] {

@@ -1,5 +1,5 @@
-//! Results folders into a [`Study`]: of runs, experiments and elections. Whatever cannot be reported is refused here, by name
-//! and with a remedy. It knows files and columns, not what is made of them.
+//! Loads the results folders of runs, experiments and elections into a [`Study`]. A folder that cannot be
+//! reported is rejected here, with its name and a remedy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use replication::settings::current_name;
 use schema::exit::Usage;
 use schema::files;
 use schema::plan;
@@ -18,10 +19,11 @@ use serde_json::Value;
 
 use super::cell;
 use super::study::{Elections, Experiment, Provenance, Study, Trial};
+use crate::map::{self, Map};
 
-/// Name of what single runs are reported as.
+/// Name of the experiment that groups single runs.
 pub const RUNS: &str = "runs";
-/// How far below a folder results are looked for: `results/fig3/<time>-<host>`.
+/// Search depth for results folders, enough for `results/fig3/<time>-<host>`.
 const DEPTH: u32 = 2;
 
 /// What kind of results a folder holds, as its manifest says.
@@ -30,9 +32,10 @@ enum Kind {
     Run,
     Experiment,
     Election,
+    Map,
 }
 
-/// Why a folder has no results, and what can be done.
+/// Why a folder has no results, and the remedy.
 struct Lacking {
     wrong: &'static str,
     remedy: String,
@@ -46,11 +49,13 @@ struct Folder {
     manifest: Value,
 }
 
-/// Reads `dirs`. Single runs become trials of one experiment; they must be of one program and machine, and cannot be mixed
-/// with experiments. Folders without results, as a killed run leaves them, are left out while there are others.
+/// Reads `dirs`. Single runs become the trials of one experiment; they must come from the same build and
+/// machine, and cannot be mixed with experiments. Folders without results, such as those of killed runs, are
+/// skipped unless there are no others.
 ///
 /// # Errors
-/// [`Usage`] if a folder cannot be reported, alone or beside the others; otherwise what cannot be read.
+/// Returns [`Usage`] if a folder cannot be reported, alone or together with the others. Also fails on I/O
+/// errors.
 pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Study> {
     let dirs: Vec<PathBuf> = dirs.iter().flat_map(|dir| results_in(dir)).collect();
     let mut seen = BTreeSet::new();
@@ -70,15 +75,14 @@ pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Study> {
     }
     let of_kind = |kind| folders.iter().filter(move |folder: &&Folder| folder.kind == kind);
     if let (Some(run), Some(experiment)) = (of_kind(Kind::Run).next(), of_kind(Kind::Experiment).next()) {
-        let wrong =
-            format!("is a single run, but {} is an experiment: they are not mixed", experiment.dir.display());
-        return Err(refuse(&run.dir, wrong, "report them apart"));
+        let wrong = format!("is a single run, but {} is an experiment", experiment.dir.display());
+        return Err(refuse(&run.dir, wrong, "report them separately"));
     }
     let left_out = bare.into_iter().map(|(dir, lacking)| (folder_name(dir), lacking.wrong));
     let mut study = Study { left_out: left_out.collect(), ..Study::default() };
     for folder in of_kind(Kind::Experiment) {
         let mut experiment = folder.experiment()?;
-        // Figures are files, named after their experiment.
+        // Figure files are named after their experiment, so names must be unique.
         let names = || study.experiments.iter().chain(&study.key_value).map(|known| &known.name);
         if names().any(|name| *name == experiment.name) {
             let mut numbered = (2..).map(|number| format!("{} {number}", experiment.name));
@@ -95,13 +99,18 @@ pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Study> {
         study.key_value.extend((!key_value.trials.is_empty()).then_some(key_value));
         study.experiments.extend((!federated.trials.is_empty()).then_some(federated));
     }
+    for folder in of_kind(Kind::Map) {
+        if study.map.replace((folder.map()?, folder.provenance())).is_some() {
+            return Err(refuse(&folder.dir, "is a second map", "report each map by itself"));
+        }
+    }
     for folder in of_kind(Kind::Election) {
         study.elections.push(folder.elections()?);
     }
     Ok(study)
 }
 
-/// Single runs as the trials of one experiment.
+/// Combines single runs into one experiment.
 fn runs(folders: &[&Folder]) -> anyhow::Result<Option<Experiment>> {
     let Some(first) = folders.first() else { return Ok(None) };
     let mut experiment = Experiment { name: RUNS.into(), ..Experiment::default() };
@@ -112,8 +121,8 @@ fn runs(folders: &[&Folder]) -> anyhow::Result<Option<Experiment>> {
             ("host", "/machine/host"),
         ] {
             if folder.manifest.pointer(at) != first.manifest.pointer(at) {
-                let wrong = format!("is of another {what} than {}: mixed", first.dir.display());
-                return Err(refuse(&folder.dir, wrong, "report them apart, or use `harness compare`"));
+                let wrong = format!("comes from a different {what} than {}", first.dir.display());
+                return Err(refuse(&folder.dir, wrong, "report them separately, or use `harness compare`"));
             }
         }
         experiment.provenance.push(folder.provenance());
@@ -127,18 +136,24 @@ impl Folder {
         let text = match files::text(&dir.join("manifest.json")) {
             Ok(text) => text,
             Err(error) if [ErrorKind::NotFound, ErrorKind::NotADirectory].contains(&error.kind()) => {
-                let wrong = "is no results folder (it has no manifest.json), and has none in it";
+                let wrong = "is not a results folder (no manifest.json) and contains none";
                 let remedy =
                     "name a folder made by `harness run`, `harness experiment` or `harness election`"
                         .to_owned();
-                // What is not there at all was not meant.
+                // A path that does not exist is probably a typo, so do not skip it.
                 return if dir.exists() {
                     Ok(Err(Lacking { wrong, remedy }))
                 } else {
                     Err(refuse(dir, wrong, remedy))
                 };
             }
-            Err(error) => return Err(refuse(dir, format!("cannot be read ({error})"), "check it")),
+            Err(error) => {
+                return Err(refuse(
+                    dir,
+                    format!("cannot be read ({error})"),
+                    "check the path and its permissions",
+                ));
+            }
         };
         let manifest: Value = serde_json::from_str(&text).map_err(|error| {
             refuse(dir, format!("has a manifest.json that cannot be read ({error})"), "restore the file")
@@ -146,18 +161,19 @@ impl Folder {
         let layout = manifest.get("layout").and_then(Value::as_u64);
         if layout != Some(u64::from(LAYOUT)) {
             let layout = layout.map_or("an unknown layout".into(), |layout| format!("layout {layout}"));
-            let wrong = format!("is of {layout}, this program reads layout {LAYOUT}");
+            let wrong = format!("uses {layout}, but this program reads layout {LAYOUT}");
             return Err(refuse(dir, wrong, "use the program that made it"));
         }
         let kind = match manifest.get("kind").and_then(Value::as_str) {
             None | Some("run") => Kind::Run,
             Some("experiment") => Kind::Experiment,
             Some("election") => Kind::Election,
+            Some("map") => Kind::Map,
             Some(other) => {
                 return Err(refuse(
                     dir,
-                    format!("is of the unknown kind {other:?}"),
-                    "name a run, an experiment or an election",
+                    format!("has the unknown kind {other:?}"),
+                    "name a run, an experiment, an election or a map",
                 ));
             }
         };
@@ -165,19 +181,22 @@ impl Folder {
         Ok(folder.lacking().map_or(Ok(folder), Err))
     }
 
-    /// Why it has no results, if whoever was to write them was stopped before.
+    /// Returns why the folder has no results, if the controller stopped before writing them.
     fn lacking(&self) -> Option<Lacking> {
         let (there, wrong, remedy) = match self.kind {
             Kind::Run => (
                 self.dir.join("summary.json").exists(),
-                "is of a run that has not ended (it has no summary.json)",
-                "wait for its end, or run it again",
+                "holds an unfinished run (it has no summary.json)",
+                "wait for it to finish, or run it again",
             ),
             Kind::Experiment => (
                 self.has_rows("trials.csv"),
                 "is empty (trials.csv has no trial)",
                 "run the experiment first",
             ),
+            Kind::Map => {
+                (self.has_rows(map::SAMPLES), "is empty (samples.csv has no run)", "run `harness map` first")
+            }
             Kind::Election => (
                 self.has_rows("elections.csv"),
                 "is empty (elections.csv has no election)",
@@ -187,7 +206,8 @@ impl Folder {
         (!there).then(|| Lacking { wrong, remedy: remedy.into() })
     }
 
-    /// Whether a table has more than its header. One that cannot be read is refused by who reads it.
+    /// Returns whether a table has rows after its header. An unreadable table counts as having some, so that
+    /// reading it reports the error.
     fn has_rows(&self, name: &str) -> bool {
         match files::table(&self.dir.join(name)) {
             Ok(text) => text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count() > 1,
@@ -195,9 +215,25 @@ impl Folder {
         }
     }
 
-    /// A text of the manifest; empty if it is not there.
+    /// Returns the manifest string at `pointer`, or an empty string.
     fn text(&self, pointer: &str) -> &str {
         self.manifest.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+    }
+
+    fn map(&self) -> anyhow::Result<Map> {
+        let invalid = |error: &dyn std::fmt::Display| {
+            refuse(&self.dir, format!("is not a valid map ({error})"), "restore its files")
+        };
+        let labels =
+            |name: &str| serde_json::from_value(self.manifest[name].clone()).map_err(|error| invalid(&error));
+        let table = files::table(&self.dir.join(map::SAMPLES)).map_err(|error| invalid(&error))?;
+        let samples: Result<_, _> = csv::Reader::from_reader(&table[..]).deserialize().collect();
+        Ok(Map {
+            about: self.text("/about").into(),
+            settings: labels("settings")?,
+            stores: labels("stores")?,
+            samples: samples.map_err(|error| invalid(&error))?,
+        })
     }
 
     fn provenance(&self) -> Provenance {
@@ -228,15 +264,14 @@ impl Folder {
         }
     }
 
-    /// Where nodes ran and their timers, as far as the manifest says so: of a run by its plan, of an experiment by the options
-    /// that all of its trials have.
+    /// Describes the placement and timers, from a run's plan or an experiment's fixed options.
     fn setting(&self) -> String {
         let mut words = Vec::new();
         let fixed = |option: &str| self.text(&format!("/definition/fixed/{option}"));
         match [self.text("/plan/placement"), fixed("placement")].concat().as_str() {
             "netns" => words.push("a network namespace per node".to_owned()),
             "process" => {
-                words.push("processes at loopback addresses (their traffic is no result)".to_owned());
+                words.push("processes on loopback (traffic is not representative)".to_owned());
             }
             "simulated" => words.push("simulated, in virtual time".to_owned()),
             _ => {}
@@ -244,15 +279,16 @@ impl Folder {
         let timer = |name: &str| self.manifest.pointer(&format!("/timers/{name}")).and_then(Value::as_u64);
         if let (Some(lo), Some(hi)) = (timer("detection_lo_ns"), timer("detection_hi_ns")) {
             let (lo, hi) = (schema::units::exact_ms(lo), schema::units::exact_ms(hi));
-            words.push(format!("suspicion {lo} to {hi} after the last contact"));
+            words.push(format!("election timeout {lo} to {hi}"));
         }
-        for option in ["window", "heartbeat", "rounds", "nodes", "link", "fault"] {
-            if let Some(value) = self.manifest.pointer(&format!("/definition/fixed/{option}")) {
+        for option in ["election-timeout", "heartbeat", "rounds", "nodes", "link", "fault"] {
+            let mut options = self.manifest["definition"]["fixed"].as_object().into_iter().flatten();
+            if let Some((_, value)) = options.find(|(name, _)| current_name(name) == option) {
                 words.push(format!("{option} {}", plain(value)));
             }
         }
         if fixed("engine") == "none" {
-            words.push("updates of the right size without training".to_owned());
+            words.push("synthetic updates without training".to_owned());
         }
         words.join("; ")
     }
@@ -280,7 +316,7 @@ impl Folder {
         let mut trials = vec![trial];
         self.fill(&mut trials, |_| Some(0))?;
         let mut trial = trials.pop().context("a run is one trial")?;
-        // What the runs that it continues have finished is evaluated once more, and counts there.
+        // A resumed run evaluates the last finished round again, but that round belongs to the earlier run.
         let before = self.manifest.get("rounds_before").and_then(Value::as_u64).unwrap_or(0);
         trial.rounds.retain(|row| row.round > before);
         Ok(trial)
@@ -322,12 +358,15 @@ impl Folder {
         Ok(Elections { provenance: self.provenance(), rows })
     }
 
-    /// Gives the rows of every file to the trials they belong to, by the place that `place` says; others do not count.
+    /// Adds the rows of each file to their trials. `place` maps a trial number to an index; rows of other
+    /// trials are ignored.
     fn fill(&self, trials: &mut [Trial], place: impl Fn(u64) -> Option<usize>) -> anyhow::Result<()> {
-        // Trials that could not be run have left none. Otherwise a missing table would read as if nothing had happened.
+        // Reject a folder that lacks these tables, because a missing table would be misread as an empty one.
+        // The exception is an experiment in which no trial completed, which may never have written them.
         let ran = self.kind == Kind::Run || trials.iter().any(Trial::completed);
-        if let Some(name) =
-            ["rounds.csv", "checkpoints.csv"].iter().find(|name| ran && !self.dir.join(name).exists())
+        if let Some(name) = ["rounds.csv", "checkpoints.csv"]
+            .iter()
+            .find(|name| ran && !files::has_table(&self.dir.join(name)))
         {
             return Err(refuse(&self.dir, format!("has no {name}"), "restore the file, or measure again"));
         }
@@ -346,7 +385,7 @@ impl Folder {
         place: impl Fn(u64) -> Option<usize>,
         push: impl Fn(&mut Trial, T),
     ) -> anyhow::Result<()> {
-        if !self.dir.join(name).exists() {
+        if !files::has_table(&self.dir.join(name)) {
             return Ok(());
         }
         for (number, row) in Table::read(&self.dir, name)?.typed()? {
@@ -378,7 +417,7 @@ impl Table {
         Ok(Self { file, columns, rows })
     }
 
-    /// The rows as `T`, each with its trial (1 if the file has no such column).
+    /// Deserializes the rows, each with its trial number (1 if the file has no such column).
     fn typed<T: DeserializeOwned>(&self) -> anyhow::Result<Vec<(u64, T)>> {
         let headers = csv::StringRecord::from(self.columns.clone());
         let trial = self.columns.iter().position(|name| name == "trial");
@@ -401,8 +440,8 @@ fn refuse(dir: &Path, wrong: impl std::fmt::Display, remedy: impl std::fmt::Disp
     Usage(format!("{} {wrong}; {remedy}", dir.display())).into()
 }
 
-/// The results folders in `dir`, at most two levels below it; `dir` itself, if it is one or has none. Single runs are left out where
-/// there are experiments or elections, which they cannot be reported with.
+/// Returns the results folders up to two levels below `dir`, or `dir` itself if it is one or contains none.
+/// Single runs are skipped if there are experiments or elections, because they cannot be reported together.
 #[must_use]
 pub fn results_in(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
@@ -429,14 +468,14 @@ fn collect(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The last two parts of a path, which name an experiment and a run of it wherever the folder is.
+/// Returns the last two path components, which identify the experiment and the run wherever the folder is.
 fn folder_name(dir: impl AsRef<Path>) -> String {
     let parts: Vec<String> =
         dir.as_ref().components().map(|part| part.as_os_str().to_string_lossy().into_owned()).collect();
     parts[parts.len().saturating_sub(2)..].join("/")
 }
 
-/// A JSON value without the marks of JSON.
+/// Formats a JSON value without quotes and brackets.
 fn plain(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -445,7 +484,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// Which machine ran a part of merged results, and how many trials.
+/// Describes which machine ran a part of merged results, and how many trials.
 fn ran(part: &Value) -> String {
     let text = |path: &str| part.pointer(path).and_then(Value::as_str).unwrap_or_default();
     let cores = part.pointer("/machine/cpu_cores").and_then(Value::as_u64).unwrap_or(0);

@@ -1,4 +1,4 @@
-//! The report as Markdown: the tables, and links to the figures; and the part of it that a README carries.
+//! Renders the report as Markdown, and the section that is spliced into a README.
 
 use super::Report;
 use super::answer::{Answer, overview};
@@ -9,6 +9,22 @@ pub(super) fn report(report: &Report) -> String {
     let mut text = format!("# {}\n\n{}\n", report.title, report.lead);
     for warning in &report.warnings {
         text += &format!("\n**{warning}**\n");
+    }
+    if let Some((map, source)) = &report.map {
+        text += &format!(
+            "\n{}\n`{}`, {}: `{}`. {}; {}.\n",
+            map.markdown(),
+            source.folder,
+            source.started_utc,
+            source.command,
+            source.program,
+            source.machine
+        );
+    }
+    if !report.pages.is_empty() {
+        let links: Vec<String> =
+            report.pages.iter().map(|(name, _)| format!("[{name}]({name}/report.md)")).collect();
+        text += &format!("\nExperiments: {}.\n", links.join(", "));
     }
     if !report.answers.is_empty() {
         text += "\n## Answer\n";
@@ -44,7 +60,7 @@ pub(super) fn report(report: &Report) -> String {
     text
 }
 
-/// What each experiment answers, with its figure if that is in a folder beside the text.
+/// Renders each experiment's findings. `with_figures` adds links to the files in `figures/`.
 #[must_use]
 pub(super) fn answers(answers: &[(String, Answer)], with_figures: bool) -> String {
     let mut text = String::new();

@@ -1,11 +1,11 @@
-//! `harness describe`: recorded results as a data package (datapackage.org, version 1), the form in which archives and programs of
-//! others take data: each file with its size and checksum, each table with its columns.
+//! `harness describe`: describes recorded results as a data package (datapackage.org, version 1) for archives
+//! and other tools. Lists each file with its size and checksum, and each table with its columns.
 //!
-//! What columns mean is read from docs/RESULTS.md, so that it is written once.
+//! Column descriptions are taken from docs/RESULTS.md, so that they are maintained in one place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 
 use anyhow::Context as _;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
-/// Name of the description in the folder that it describes.
+/// Name of the file that `harness describe` writes into the described folder.
 pub const FILE: &str = "datapackage.json";
 const DOCUMENT: &str = include_str!("../../../docs/RESULTS.md");
 /// The first column of tables that hold the rows of many trials.
@@ -28,6 +28,8 @@ struct Resource {
     path: String,
     format: String,
     mediatype: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compression: Option<&'static str>,
     bytes: u64,
     hash: String,
     #[serde(flatten)]
@@ -55,19 +57,19 @@ struct Field {
     description: Option<String>,
 }
 
-/// The description of all files in `dir`. What an earlier one says beside them, such as title and licences, stays.
+/// Returns the description of all files in `dir`. Other fields of an existing description, such as title and
+/// licences, are kept.
 ///
 /// # Errors
-/// [`Usage`] if there is nothing to describe, or if an earlier description makes no sense; otherwise what cannot be read.
+/// Returns [`Usage`] if there are no files or the existing description is invalid. Also fails on I/O errors.
 pub fn describe(dir: &Path) -> anyhow::Result<String> {
     let refuse = |wrong: &str, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
     if !dir.is_dir() {
-        return Err(refuse("is no folder", "name a folder with recorded results").into());
+        return Err(refuse("not a folder", "name a folder with recorded results").into());
     }
     let mut package: Map<String, Value> = match files::text(&dir.join(FILE)) {
-        Ok(text) => serde_json::from_str(&text).map_err(|error| {
-            refuse(&format!("its {FILE} makes no sense ({error})"), "correct or remove it")
-        })?,
+        Ok(text) => serde_json::from_str(&text)
+            .map_err(|error| refuse(&format!("its {FILE} is invalid ({error})"), "correct or remove it"))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => Map::new(),
         Err(error) => return Err(error).with_context(|| format!("cannot read {FILE}")),
     };
@@ -88,19 +90,19 @@ pub fn describe(dir: &Path) -> anyhow::Result<String> {
     package.entry("name").or_insert_with(|| plain(&folder).into());
     package.remove("resources");
     let about = serde_json::to_string_pretty(&package)?;
-    // A line for each file, so that differences can be read.
+    // One line per file keeps diffs readable.
     let about = about.trim_end_matches("\n}");
     Ok(format!("{about},\n  \"resources\": [\n    {}\n  ]\n}}\n", resources.join(",\n    ")))
 }
 
-/// Paths of all files below `folder` of `dir`, in order. Hidden ones and links are left out.
+/// Collects the paths of all files below `folder` in `dir`, sorted. Skips hidden files and symlinks.
 fn list(dir: &Path, folder: &str, paths: &mut Vec<String>) -> anyhow::Result<()> {
     let failed = || format!("cannot read {}", dir.join(folder).display());
     let entries = fs::read_dir(dir.join(folder)).with_context(failed)?;
     let mut entries: Vec<fs::DirEntry> = entries.collect::<Result<_, _>>().with_context(failed)?;
     entries.sort_by_key(fs::DirEntry::file_name);
     for entry in entries {
-        let name = entry.file_name().into_string().ok().context("a file's name is no text")?;
+        let name = entry.file_name().into_string().ok().context("a file name is not valid UTF-8")?;
         let kind = entry.file_type().with_context(failed)?;
         let path = format!("{folder}{name}");
         if name.starts_with('.') || path == FILE {
@@ -117,9 +119,17 @@ fn list(dir: &Path, folder: &str, paths: &mut Vec<String>) -> anyhow::Result<()>
 
 fn resource(dir: &Path, path: &str, names: &mut BTreeSet<String>) -> anyhow::Result<Resource> {
     let mut digest = Sha256::new();
-    let bytes = io::copy(&mut File::open(dir.join(path))?, &mut digest)?;
+    let (mut reader, mut bytes) = (BufReader::new(File::open(dir.join(path))?), 0);
+    while let length @ 1.. = reader.fill_buf()?.len() {
+        digest.update(reader.buffer());
+        reader.consume(length);
+        bytes += length as u64;
+    }
     let digest: String = digest.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
-    let file = path.rsplit('/').next().unwrap_or(path);
+    let uncompressed = path.strip_suffix(".gz").filter(|path| path.ends_with(".csv"));
+    let compression = uncompressed.map(|_| "gz");
+    let content = uncompressed.unwrap_or(path);
+    let file = content.rsplit('/').next().unwrap_or(content);
     let format = file.rsplit_once('.').map_or("", |(_, ending)| ending);
     let mediatype = match format {
         "csv" => "text/csv",
@@ -133,12 +143,12 @@ fn resource(dir: &Path, path: &str, names: &mut BTreeSet<String>) -> anyhow::Res
     };
     let table = match format {
         "csv" => {
-            let schema = Schema { fields: fields(file, File::open(dir.join(path))?)? };
+            let schema = Schema { fields: fields(file, files::table(&dir.join(content))?.as_slice())? };
             Some(Table { profile: "tabular-data-resource", encoding: "utf-8", schema })
         }
         _ => None,
     };
-    // No two of a package are the same.
+    // Resource names must be unique within a package.
     let plain = plain(path);
     let (mut name, mut number) = (plain.clone(), 1);
     while !names.insert(name.clone()) {
@@ -146,18 +156,27 @@ fn resource(dir: &Path, path: &str, names: &mut BTreeSet<String>) -> anyhow::Res
         name = format!("{plain}-{number}");
     }
     let hash = format!("sha256:{digest}");
-    Ok(Resource { name, path: path.into(), format: format.into(), mediatype, bytes, hash, table })
+    Ok(Resource {
+        name,
+        path: path.into(),
+        format: format.into(),
+        mediatype,
+        compression,
+        bytes,
+        hash,
+        table,
+    })
 }
 
-/// A name as packages may have it.
+/// Converts `text` to a valid package or resource name.
 fn plain(text: &str) -> String {
     let allowed = |c: char| if c.is_ascii_alphanumeric() || ".-_".contains(c) { c } else { '-' };
     text.chars().map(|c| allowed(c.to_ascii_lowercase())).collect()
 }
 
-/// The columns of the table `file`: what their values are, and what docs/RESULTS.md says of them.
+/// Returns the columns of the table `file`, with inferred types and descriptions from docs/RESULTS.md.
 fn fields(file: &str, table: impl io::Read) -> anyhow::Result<Vec<Field>> {
-    // A run that was killed may have left half of its last row.
+    // A killed run may have left a truncated last row.
     let mut reader = csv::ReaderBuilder::new().flexible(true).from_reader(table);
     let headers = reader.headers()?.clone();
     let mut kinds = vec![Kinds::default(); headers.len()];
@@ -179,7 +198,7 @@ fn fields(file: &str, table: impl io::Read) -> anyhow::Result<Vec<Field>> {
     Ok(headers.iter().zip(kinds).map(field).collect())
 }
 
-/// What the values of a column can be, by those seen.
+/// The types that a column can still have, given the values seen so far.
 #[derive(Debug, Clone, Copy, Default)]
 struct Kinds {
     seen: bool,
@@ -195,7 +214,8 @@ impl Kinds {
         }
         self.seen = true;
         let digits = value.strip_prefix('-').unwrap_or(value);
-        // A digest may have digits alone, and begin with a zero.
+        // Long digit strings and those with a leading zero are not integers: a hex digest can happen to
+        // contain only digits.
         let is_integer = digits.bytes().all(|byte| byte.is_ascii_digit())
             && digits.len() < 21
             && (digits == "0" || !digits.starts_with('0'));
@@ -206,7 +226,7 @@ impl Kinds {
         self.no_boolean |= !["true", "false"].contains(&value);
     }
 
-    /// The most exact name that fits all.
+    /// Returns the most specific type that fits all values.
     const fn name(self) -> &'static str {
         match self {
             Self { seen: false, .. } => "any",
@@ -218,7 +238,7 @@ impl Kinds {
     }
 }
 
-/// What docs/RESULTS.md says of the columns of a table, by their names.
+/// Returns a table's column descriptions from docs/RESULTS.md, by column name.
 fn meanings(file: &str) -> BTreeMap<&'static str, &'static str> {
     // A row of trials.csv ends with the fields of a run's summary.
     let trials = &["Experiments", "summary.json", "summary.json of key-value runs"][..];
@@ -237,7 +257,7 @@ fn meanings(file: &str) -> BTreeMap<&'static str, &'static str> {
     sections.iter().flat_map(of).collect()
 }
 
-/// The meaning of a column; that of `traffic_valid` is said with `traffic`.
+/// Returns a column's description, falling back to its prefixes: `traffic_valid` uses that of `traffic`.
 fn meaning(meanings: &BTreeMap<&str, &str>, column: &str) -> Option<String> {
     let ends = column.rmatch_indices('_').map(|(end, _)| end);
     let names = std::iter::once(column.len()).chain(ends).map(|end| &column[..end]);
@@ -252,17 +272,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_what_their_values_are_and_what_the_document_says() {
+    fn columns_get_inferred_types_and_documented_descriptions() {
         let table = "trial,round,loss,digest,reason,traffic_valid\n1,2,0.5,0123,,true\n1,3,1,45,,false\n1,x";
         let fields = fields("rounds.csv", table.as_bytes()).unwrap();
         let kinds: Vec<&str> = fields.iter().map(|field| field.kind).collect();
         assert_eq!(kinds, ["integer", "integer", "number", "string", "any", "boolean"]);
-        assert_eq!(fields[1].description.as_deref(), Some("From 1."));
+        assert_eq!(fields[1].description.as_deref(), Some("Round number, from 1."));
         assert!(fields[0].description.is_some());
     }
 
     #[test]
-    fn a_description_keeps_what_people_wrote_and_nothing_that_is_gone() {
+    fn a_description_keeps_user_fields_and_drops_deleted_files() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         write("A.txt", "abc");
@@ -278,6 +298,6 @@ mod tests {
         let abc = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!((&resources[0]["hash"], &resources[0]["bytes"]), (&abc.into(), &3.into()));
         write(FILE, "{");
-        assert!(describe(dir.path()).unwrap_err().to_string().contains("datapackage.json makes no sense"));
+        assert!(describe(dir.path()).unwrap_err().to_string().contains("datapackage.json is invalid"));
     }
 }

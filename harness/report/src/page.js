@@ -1,4 +1,4 @@
-// An entry of a legend hides its series, and shows it again.
+// Clicking a legend entry toggles its series.
 for (const key of document.querySelectorAll("svg .key")) {
   const name = key.dataset.series;
   const marks = [...key.ownerSVGElement.querySelectorAll("g, rect")]
@@ -10,7 +10,7 @@ for (const key of document.querySelectorAll("svg .key")) {
     key.setAttribute("aria-pressed", !hides);
     for (const mark of marks) mark.classList.toggle("hidden", hides);
   };
-  // What is in a picture is not read out.
+  // Screen readers skip the contents of an image.
   key.ownerSVGElement.setAttribute("role", "group");
   key.setAttribute("role", "button");
   key.setAttribute("tabindex", "0");
@@ -22,7 +22,8 @@ for (const key of document.querySelectorAll("svg .key")) {
     toggle();
   });
 }
-// Saves a figure as the page shows it, at twice its size. The picture is drawn apart from the page, so it takes the styles along.
+// Saves a figure as shown, at twice its size. The image is rendered outside the page, so it needs a copy of
+// the styles.
 for (const button of document.querySelectorAll("button.save")) {
   button.addEventListener("click", async () => {
     const section = button.closest("section");

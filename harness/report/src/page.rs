@@ -1,4 +1,4 @@
-//! The report as one HTML page that needs nothing else: styles, fonts and figures are in it.
+//! Renders the report as a self-contained HTML page, with embedded styles, fonts and figures.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,9 +10,9 @@ use super::draw::Figure;
 use super::study::Provenance;
 use super::table::Table;
 
-/// Text as it is in figures and pages; licence in fonts/OFL.txt.
+/// Font for figures and body text. Its licence is in fonts/OFL.txt.
 const REGULAR: &[u8] = include_bytes!("fonts/Inter-Regular.otf");
-/// The same for headings.
+/// Font for headings.
 const SEMI_BOLD: &[u8] = include_bytes!("fonts/Inter-SemiBold.otf");
 
 #[must_use]
@@ -31,6 +31,10 @@ pub(super) fn page(report: &Report) -> String {
                 header {
                     h1 { (report.title) }
                     @for warning in &report.warnings { p class="warn" { (warning) } }
+                }
+                @if let Some((map, source)) = &report.map {
+                    (map.html())
+                    (provenance(source))
                 }
                 @if let Some(table) = overview(&report.answers) { (summary(&table)) }
                 @for (name, answer) in &report.answers { (answered(name, answer, report.answers.len() > 1)) }
@@ -63,7 +67,7 @@ fn fonts() -> String {
     face(REGULAR, 400) + &face(SEMI_BOLD, 600)
 }
 
-/// The answer comes first: who reads no further knows it.
+/// Renders the findings of one experiment, which go at the top of the page.
 fn answered(name: &str, answer: &Answer, one_of_several: bool) -> Markup {
     html! {
         @if one_of_several { h3 { (name) } }
@@ -78,6 +82,7 @@ fn contents(report: &Report) -> Markup {
     html! {
         nav { ul {
             @if !report.tables.is_empty() { li { a href="#summary" { "Summary" } } }
+            @for (name, _) in &report.pages { li { a href={ (name) "/index.html" } { "Experiment: " (name) } } }
             @for drawn in figures { li { a href={ "#" (drawn.id) } { (drawn.title) } } }
             @if !report.drawn.missing.is_empty() { li { a href="#missing" { "Figures without data" } } }
         } }
@@ -106,7 +111,7 @@ fn provenance(source: &Provenance) -> Markup {
         dl {
             dt { "folder" } dd { code { (source.folder) } }
             dt { "command" } dd { code { (source.command) } }
-            dt { "begun" } dd { (source.started_utc) }
+            dt { "started" } dd { (source.started_utc) }
             dt { "program" } dd { (source.program) }
             dt { "machine" } dd { (source.machine) }
             @if !source.setting.is_empty() { dt { "setting" } dd { (source.setting) } }

@@ -1,4 +1,5 @@
-//! A report's files on disk: all of them or none, in place of an earlier report and of nothing else.
+//! Writes a report's folder atomically: either all files appear or none do. An existing folder is replaced
+//! only if it is empty or holds an earlier report.
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +9,10 @@ use schema::exit::Usage;
 
 use super::File;
 
-/// Writes `files` to the folder `out`, which must not exist, be empty, or hold an earlier report.
+/// Writes `files` to the folder `out`, which must be missing, empty or an earlier report.
 ///
 /// # Errors
-/// [`Usage`] if the folder holds something else; otherwise what cannot be written.
+/// Returns [`Usage`] if the folder contains something else. Also fails on I/O errors.
 pub fn publish(out: &Path, files: &[File]) -> anyhow::Result<()> {
     check(out)?;
     let parent = out.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -31,10 +32,10 @@ pub fn publish(out: &Path, files: &[File]) -> anyhow::Result<()> {
     fs::rename(fresh.keep(), out).with_context(failed)
 }
 
-/// Whether `out` may be written, or replaced.
+/// Checks that `out` may be written or replaced.
 ///
 /// # Errors
-/// [`Usage`] if it holds something that is no report.
+/// Returns [`Usage`] if it contains something other than a report.
 pub fn check(out: &Path) -> anyhow::Result<()> {
     let refuse = |wrong: &str| {
         Err(Usage::option("--out", out.display(), wrong, "name a new folder, or that of an earlier report")
@@ -42,13 +43,15 @@ pub fn check(out: &Path) -> anyhow::Result<()> {
     };
     match fs::read_dir(out) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(_) => refuse("is no folder that can be read"),
+        Err(_) => refuse("not a readable folder"),
         Ok(mut entries) => {
-            let report = out.join("report.md").exists() && out.join("index.html").exists();
+            // A report that is checked into git has no index.html, so accept a figures folder in its place.
+            let report = out.join("report.md").exists()
+                && ["index.html", "figures"].iter().any(|name| out.join(name).exists());
             if report || entries.next().is_none() {
                 Ok(())
             } else {
-                refuse("holds something that is no report")
+                refuse("contains files that are not a report")
             }
         }
     }
@@ -65,6 +68,7 @@ mod tests {
         let file = |name: &str, text: &str| (name.to_owned(), text.as_bytes().to_vec());
         publish(&out, &[file("index.html", "1"), file("report.md", "1"), file("figures/old.svg", "1")])
             .unwrap();
+        fs::remove_file(out.join("index.html")).unwrap();
         publish(&out, &[file("index.html", "2"), file("report.md", "2")]).unwrap();
         assert_eq!(fs::read_to_string(out.join("index.html")).unwrap(), "2");
         assert!(!out.join("figures").exists());

@@ -1,4 +1,5 @@
-//! The published prototype as it was measured again (results/reference/), carried in the program. Its folder's README says how.
+//! Embedded measurements of the paper's published prototype. See the README in results/reference/ for the
+//! method.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +9,7 @@ use serde::Deserialize;
 const TRAFFIC: &str = include_str!("../../../results/reference/raft_flower_traffic.csv");
 const ELECTION: &str = include_str!("../../../results/reference/raft_flower_election.csv");
 
-/// Bytes of one checkpoint's parameters in every run of the reference.
+/// Size in bytes of the model parameters in the embedded measurements of the paper's prototype.
 pub const PARAMETER_BYTES: u64 = 248_024;
 
 /// A row of raft_flower_traffic.csv: one round, bytes at IP level.
@@ -37,31 +38,33 @@ struct ElectionRow {
     resumed_s: Option<f64>,
 }
 
-/// One version of the prototype: bytes of learning and replication of one round, per run, by workers.
+/// The measured traffic of one variant of the paper's prototype: the learning bytes and replication bytes of
+/// one round.
 #[derive(Debug, Clone, Default)]
 pub struct Version {
     pub label: &'static str,
-    /// Which colour it has.
+    /// CSS class for its colour.
     pub class: &'static str,
     /// (learning, replication) bytes of each run, by number of workers.
     pub bytes: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 
-/// The prototype's figures.
+/// The prototype's measurements.
 #[derive(Debug, Clone, Default)]
 pub struct Reference {
     /// Plain Flower, and the prototype in two versions.
     pub versions: Vec<Version>,
-    /// From the kill of the aggregator, in ns, by number of workers before it: all survivors agree, first worker accepted, next
-    /// round done.
+    /// The prototype's recovery times in ns after the aggregator is killed, by number of workers before the
+    /// kill. Each run has three times: until all surviving nodes agree on a new aggregator, until that
+    /// aggregator accepts its first worker, and until the next round is done.
     pub recoveries: BTreeMap<u64, Vec<[Option<u64>; 3]>>,
 }
 
 impl Reference {
-    /// Reads what the program carries.
+    /// Parses the embedded data.
     ///
     /// # Errors
-    /// If the files in the program are damaged, which a test excludes.
+    /// Fails if the embedded files are invalid, which a test rules out.
     pub fn load() -> anyhow::Result<Self> {
         let rows: Vec<TrafficRow> = csv::Reader::from_reader(TRAFFIC.as_bytes())
             .deserialize()

@@ -1,5 +1,5 @@
-//! Safety scored from recorded rows: acknowledged checkpoints lost or superseded, rounds trained twice, two aggregators at the
-//! same time. What the rows cannot tell is unknown, not 0.
+//! Computes safety metrics from recorded rows: lost or superseded acknowledged checkpoints, rounds trained
+//! twice, and time with two aggregators. A metric that the rows cannot determine is unknown, not 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -8,14 +8,14 @@ use schema::rows::{Checkpoint, Node, phase_rank};
 
 use super::study::{AtEnd, Trial};
 
-/// A count over trials, and of how many it could not be told.
+/// A count summed over trials, some of which may lack the data for it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Score {
-    /// The sum over trials that tell.
+    /// The sum over the trials with a known value.
     pub sum: u64,
-    /// Trials that tell.
+    /// Number of trials with a known value.
     pub known: usize,
-    /// Trials that do not.
+    /// Number of trials with an unknown value.
     pub unknown: usize,
 }
 
@@ -27,7 +27,7 @@ impl Score {
         })
     }
 
-    /// In words, the sum said by `show`.
+    /// Formats the score, using `show` for the sum.
     #[must_use]
     pub fn words(&self, show: impl Fn(u64) -> String) -> String {
         match (self.known, self.unknown) {
@@ -41,15 +41,16 @@ impl Score {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Safety {
     pub trials: usize,
-    /// States that were acknowledged.
+    /// Number of acknowledged global checkpoints.
     pub acknowledged: u64,
-    /// Of these, such that no node that was there at the end had them or newer ones.
+    /// Acknowledged checkpoints that are newer than any held by a surviving node.
     pub lost: Score,
-    /// Of these, such that a later epoch had another one acknowledged in their place.
+    /// Acknowledged checkpoints that a later epoch replaced with a different value.
     pub superseded: Score,
     /// Rounds whose training was finished in more than one epoch.
     pub trained_twice: Score,
-    /// Time in which an older aggregator still had writes acknowledged, in ns.
+    /// Total time, in ns, during which a replaced aggregator still got writes acknowledged although a newer
+    /// epoch had started.
     pub two_aggregators_ns: u64,
 }
 
@@ -74,7 +75,8 @@ fn states(trial: &Trial) -> impl Iterator<Item = &Checkpoint> {
     trial.checkpoints.iter().filter(|row| row.is_acknowledged_state())
 }
 
-/// Unknown if some are on no node that said what it has, and one that did not say may have them.
+/// Counts the acknowledged checkpoints that are newer than any checkpoint on a surviving node. Returns `None`
+/// if the count is uncertain, because a node that did not report its final state may have these checkpoints.
 fn lost(trial: &Trial) -> Option<u64> {
     let position = |node: &Node| Some((node.latest_round?, phase_rank(node.latest_phase.as_deref()?)));
     let held = trial.survivors().filter_map(position).max();
@@ -98,7 +100,7 @@ fn superseded(trial: &Trial) -> Option<u64> {
     Some(superseded.sum())
 }
 
-/// Unknown without a single row of a round.
+/// Counts rounds trained in more than one epoch. Returns `None` if no round was recorded.
 fn trained_twice(trial: &Trial) -> Option<u64> {
     if trial.rounds.is_empty() {
         return None;
@@ -108,7 +110,8 @@ fn trained_twice(trial: &Trial) -> Option<u64> {
         epochs.entry(row.round).or_default().insert((row.epoch_counter, row.epoch_node));
     }
     for row in states(trial).filter(|row| row.phase == "aggregate_fit") {
-        // A write that is repeated after a take-over carries the same bytes; other bytes come of other training.
+        // A write repeated after a failover has the same bytes; different bytes mean that the round was
+        // trained again.
         let same = |other: &&Checkpoint| other.position() == row.position() && other.digest == row.digest;
         if states(trial).find(same).is_some_and(|first| first == row) {
             epochs.entry(row.round).or_default().insert((row.epoch_counter, row.epoch_node));
@@ -117,8 +120,9 @@ fn trained_twice(trial: &Trial) -> Option<u64> {
     Some(epochs.values().filter(|epochs| epochs.len() > 1).count() as u64)
 }
 
-/// From each later epoch's first sign to the last write that an older one had acknowledged. One that is cut off and gets nothing
-/// acknowledged aggregates in its own eyes only.
+/// Returns the total time during which two aggregators were active. Each overlap lasts from the start of an
+/// epoch to the last acknowledged write of an older epoch. An old aggregator that is partitioned and gets no
+/// writes acknowledged does not count as active.
 fn two_aggregators_ns(trial: &Trial) -> u64 {
     let began = first_signs(trial);
     let mut spans: BTreeMap<(Epoch, Epoch), u64> = BTreeMap::new();
@@ -132,7 +136,8 @@ fn two_aggregators_ns(trial: &Trial) -> u64 {
     spans.values().sum()
 }
 
-/// When each epoch was first told of: its election after a fault, or its first row.
+/// Returns the start time of each epoch: the time of its election after a fault, or of its first recorded
+/// row.
 fn first_signs(trial: &Trial) -> BTreeMap<Epoch, u64> {
     let elected = trial
         .failovers
@@ -187,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_in_order_scores_nothing() {
+    fn a_clean_trial_has_no_violations() {
         let checkpoints = vec![put(1, (1, 1), "a", 10), put(2, (2, 3), "b", 90)];
         let rounds = vec![Round {
             round: 1,
@@ -205,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_survivor_has_is_lost_and_what_nobody_says_is_unknown() {
+    fn checkpoints_on_no_survivor_are_lost_and_unreported_ones_are_unknown() {
         let checkpoints = vec![put(1, (1, 1), "a", 10), put(2, (1, 1), "b", 20)];
         let mut trial = Trial { checkpoints, ..Trial::default() };
         let unknown = Score { sum: 0, known: 0, unknown: 1 };
@@ -213,7 +218,8 @@ mod tests {
             (vec![node(AsOf::End, Some(1)), node(AsOf::End, None)], known(1)),
             (vec![node(AsOf::End, Some(1)), node(AsOf::Gone, Some(2))], known(1)),
             (vec![node(AsOf::End, None), node(AsOf::Gone, None)], known(2)),
-            // Whoever did not answer at the end has at least what it said before.
+            // A node that did not respond at the end of the run is assumed to still have the checkpoint that
+            // it last reported.
             (vec![node(AsOf::End, Some(1)), node(AsOf::Earlier, Some(2))], known(0)),
             (vec![node(AsOf::End, Some(1)), node(AsOf::Earlier, Some(1))], unknown),
             (vec![], unknown),
@@ -226,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_closed_slowly_is_believed_in_folders_of_older_versions_unless_one_ended_by_itself() {
+    fn old_results_count_a_slow_exit_as_survival_unless_a_node_died_unexpectedly() {
         let row =
             |state: &str, round| Node { state: state.into(), rss_peak_bytes: Some(1), ..node(None, round) };
         let (checkpoints, deaths) = (vec![put(2, (1, 1), "b", 20)], |count: &str| {
@@ -275,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn two_aggregators_are_timed_from_the_later_s_election_to_the_older_s_last_acknowledged_write() {
+    fn aggregator_overlap_runs_from_the_new_election_to_the_last_old_write() {
         let failovers = vec![Failover {
             injected_at_ns: 100,
             to_epoch_counter: 2,

@@ -1,21 +1,21 @@
-//! The part of a README that the report writes: between two marker lines, of which the first names the folders it is made of.
-//! Pure.
+//! Replaces the generated section of a README. The section lies between two marker lines, the first of which
+//! names the source folders. Pure.
 
 use std::path::{Path, PathBuf};
 
 const BEGIN: &str = "<!-- harness report";
-/// Its section has the answers alone.
+/// Start marker of a section that contains only the findings.
 const BEGIN_ANSWERS: &str = "<!-- harness answers";
 const BEGIN_END: &str = " -->";
 const END: &str = "<!-- end of harness report -->";
 
-/// A document cut at its markers.
+/// A document split at its markers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     before: String,
-    /// Whether the section has the answers alone, without the tables.
+    /// Whether the section contains only the findings, without the tables.
     pub answers_only: bool,
-    /// The folders that the section is made of, as they were named; none: the section is empty.
+    /// The source folders named in the marker. Empty if the section is empty.
     pub dirs: Vec<PathBuf>,
     /// What is between the markers.
     pub section: String,
@@ -26,7 +26,7 @@ impl Document {
     /// Finds the markers in `text`.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// Fails if they are missing, malformed or repeated.
     pub fn parse(text: &str) -> Result<Self, String> {
         let wanted = || format!("needs a line `{BEGIN} -->` and, below it, `{END}`");
         let found = [BEGIN, BEGIN_ANSWERS].into_iter().find_map(|begin| Some((begin, text.find(begin)?)));
@@ -37,7 +37,7 @@ impl Document {
         let body = &rest[line.len()..];
         let end = body.find(END).ok_or_else(wanted)?;
         if [BEGIN, BEGIN_ANSWERS].iter().any(|begin| body[end + END.len()..].contains(begin)) {
-            return Err("has more than one section of a report".into());
+            return Err("has more than one report section".into());
         }
         Ok(Self {
             before: text[..start].to_owned(),
@@ -48,10 +48,10 @@ impl Document {
         })
     }
 
-    /// The document with another section.
+    /// Returns the document with its section replaced.
     ///
     /// # Errors
-    /// A folder whose name cannot be in a marker line.
+    /// Fails if a folder name cannot be written in a marker line.
     pub fn with(&self, dirs: &[PathBuf], section: &str) -> Result<String, String> {
         let dirs: String = dirs.iter().map(|dir| named(dir)).collect::<Result<_, _>>()?;
         let begin = if self.answers_only { BEGIN_ANSWERS } else { BEGIN };
@@ -59,12 +59,12 @@ impl Document {
     }
 }
 
-/// A folder after a space, and without a slash at its end, so that it is named in one way.
+/// Formats a folder for the marker line, with a leading space and no trailing slash.
 fn named(dir: &Path) -> Result<String, String> {
     let name = dir.display().to_string();
     let name = Some(name.trim_end_matches('/')).filter(|name| !name.is_empty()).unwrap_or(&name);
     if name.is_empty() || name.contains(char::is_whitespace) || name.contains(BEGIN_END.trim_start()) {
-        return Err(format!("cannot name the folder {name:?}, for its spaces or an arrow in it"));
+        return Err(format!("the folder name {name:?} must not be empty or contain white space or `-->`"));
     }
     Ok(format!(" {name}"))
 }
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_section_is_refused() {
+    fn missing_or_malformed_markers_are_rejected() {
         for text in [
             "",
             "<!-- harness report -->\n",

@@ -1,4 +1,4 @@
-//! What a report is about: recorded trials and elections, in memory. It knows no file and no drawing.
+//! The data of a report: recorded trials and elections in memory, independent of files and figures.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use schema::rows::{
 pub struct Cell(pub BTreeMap<String, String>);
 
 impl Cell {
-    /// A factor's value; empty if it has none.
+    /// Returns a factor's value, or an empty string.
     #[must_use]
     pub fn get(&self, factor: &str) -> &str {
         self.0.get(factor).map_or("", String::as_str)
     }
 
-    /// The store in words: backend, and how bytes travel where any do.
+    /// Returns the store's label: the backend, and the payload if the backend replicates.
     #[must_use]
     pub fn store(&self) -> String {
         let (backend, payload) = (self.get("backend"), self.get("payload"));
@@ -33,14 +33,15 @@ impl Cell {
 
 #[derive(Debug, Clone, Default)]
 pub struct Trial {
-    /// Its number in the experiment, from 1.
+    /// The trial's number in the experiment, starting at 1.
     pub number: u64,
     pub cell: Cell,
-    /// How it ended; `completed` if every round is acknowledged.
+    /// How the trial ended: `completed` if the checkpoints of all rounds were acknowledged.
     pub outcome: String,
-    /// Whether its traffic counts can be trusted (nothing dropped, counts agree).
+    /// Whether the trial's traffic counts can be trusted: the packet capture dropped nothing, and its counts
+    /// agree with the transports' counts.
     pub valid: bool,
-    /// Single figures by name, raw.
+    /// Raw summary metrics, by name.
     pub figures: BTreeMap<String, String>,
     /// rounds.csv.
     pub rounds: Vec<Round>,
@@ -56,20 +57,22 @@ pub struct Trial {
     pub nodes: Vec<Node>,
 }
 
-/// What a node's row says of the end of its run. How its process ended says little: one that closes slowly is killed.
+/// Whether a node was alive at the end of a run, and whether it reported its final state. The process's exit
+/// status does not show this reliably, because a healthy node that shuts down slowly is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AtEnd {
-    /// It was there, and said what it has.
+    /// The node was alive and reported its latest checkpoint.
     Told,
-    /// It was there, and has what it said before, or something newer.
+    /// The node was alive but sent no final report. Its checkpoint is at least as new as the one that it last
+    /// reported.
     Silent,
-    /// Whether it was there is not known.
+    /// The results do not show whether the node was alive.
     Unknown,
-    /// It had died or left.
+    /// The node had died or left the cluster.
     Gone,
 }
 
-/// Bytes of both planes that left their senders, at IP level.
+/// Bytes sent on each plane, at the IP level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlaneBytes {
     /// On the learning port.
@@ -80,7 +83,7 @@ pub struct PlaneBytes {
 }
 
 impl Trial {
-    /// Processor time of all nodes together in a round, where nothing was broken.
+    /// Returns the CPU time of all nodes per round, for completed trials without faults.
     pub(crate) fn job_cpu_ns_per_round(&self) -> Option<u64> {
         let spent: u64 = self.nodes.iter().filter_map(|node| node.job_cpu_ns).sum();
         (spent > 0 && self.completed() && self.faultless()).then(|| spent / self.rounds_finished().max(1))
@@ -96,23 +99,24 @@ impl Trial {
         self.figures.contains_key("writes_per_s")
     }
 
-    /// Whether it did all that it was asked to.
+    /// Returns whether the trial completed successfully.
     #[must_use]
     pub fn completed(&self) -> bool {
         self.outcome == "completed"
     }
 
-    /// What `node`, one of its rows, says of the end.
+    /// Returns the state of `node` at the end of the run.
     #[must_use]
     pub fn at_end(&self, node: &Node) -> AtEnd {
         match node.latest_as_of {
             Some(AsOf::End) => AtEnd::Told,
             Some(AsOf::Earlier) => AtEnd::Silent,
             Some(AsOf::Gone) => AtEnd::Gone,
-            // A folder of an older version. Who ended in order had its last word, if it had any.
+            // Older results lack the `latest_as_of` column, so infer the state. If a node exited cleanly and
+            // its peak memory was recorded, the node must have sent its final status.
             None if node.state == "exit code 0" && node.rss_peak_bytes > Some(0) => AtEnd::Told,
             None if node.state.starts_with("killed") => AtEnd::Gone,
-            // Nobody ended by itself before the others did.
+            // No node died unexpectedly, so this one was alive.
             None if self.figure("unexpected_deaths") == Some(0) => AtEnd::Silent,
             None => AtEnd::Unknown,
         }
@@ -122,13 +126,13 @@ impl Trial {
         self.nodes.iter().filter(|node| matches!(self.at_end(node), AtEnd::Told | AtEnd::Silent))
     }
 
-    /// Whether nothing was broken on purpose.
+    /// Returns whether no fault was injected.
     #[must_use]
     pub fn faultless(&self) -> bool {
         self.cell.get("fault").is_empty()
     }
 
-    /// Rounds that were finished, each counted once.
+    /// Returns the number of distinct finished rounds.
     #[must_use]
     pub fn rounds_finished(&self) -> u64 {
         let rounds: std::collections::BTreeSet<u64> = self.rounds.iter().map(|row| row.round).collect();
@@ -145,7 +149,7 @@ impl Trial {
         self.figure("checkpoint_bytes").or_else(of_rows)
     }
 
-    /// What left the nodes on both planes, whole trial; none if nobody counted.
+    /// Returns the bytes sent on each plane during the whole trial, if they were counted.
     #[must_use]
     pub fn plane_bytes(&self) -> Option<PlaneBytes> {
         let egress: Vec<&CaptureTotal> =
@@ -157,8 +161,8 @@ impl Trial {
         })
     }
 
-    /// What all nodes sent on a plane in a span (`startup` or `job`) with headers, by the transports' own counts; none if they did not
-    /// tell.
+    /// Returns the bytes that all nodes sent on a plane during `span` (`startup` or `job`), including
+    /// headers, according to the transport counters. Returns `None` if there are no counts.
     #[must_use]
     pub fn sent_bytes(&self, span: &str, plane: &str) -> Option<u64> {
         let rows = self
@@ -168,20 +172,22 @@ impl Trial {
         rows.map(|row| row.sent_bytes + HEADER_BYTES * row.sent).reduce(|sum, bytes| sum + bytes)
     }
 
-    /// Whether its traffic is that of a whole job, and was counted well. What is no capture is kept: it is marked as such.
+    /// Returns whether the trial completed and has usable traffic counts. Counts from a packet capture are
+    /// usable only if the trial is marked valid. Counts from the transports are always usable, and the report
+    /// names their source.
     #[must_use]
     pub fn tells_traffic(&self) -> bool {
         let captured = self.captures.iter().any(|row| row.source == Source::Capture);
         self.completed() && !self.captures.is_empty() && (self.valid || !captured)
     }
 
-    /// Fail-overs whose fault was the aggregator's.
-    pub fn take_overs(&self) -> impl Iterator<Item = &Failover> {
+    /// Returns the failovers caused by a fault of the aggregator.
+    pub fn aggregator_failovers(&self) -> impl Iterator<Item = &Failover> {
         self.failovers.iter().filter(|row| row.hit_aggregator)
     }
 }
 
-/// Headers of UDP and IPv4.
+/// Combined size of the UDP and IPv4 headers of a datagram.
 const HEADER_BYTES: u64 = 28;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -194,20 +200,21 @@ pub struct Provenance {
     pub program: String,
     /// Host, kernel, processor.
     pub machine: String,
-    /// Where nodes ran and what they were told of their timers, in words.
+    /// Description of the placement and timers.
     pub setting: String,
-    /// Whether times mean little: a debug build.
+    /// Whether this was a debug build, whose timings are not representative.
     pub debug_build: bool,
 }
 
 /// Trials that were recorded together, and are drawn together.
 #[derive(Debug, Clone, Default)]
 pub struct Experiment {
-    /// A part of file names.
+    /// The experiment's name, which is also used in the file names of its figures.
     pub name: String,
-    /// Where it comes from: one, or one for each single run.
+    /// Where the trials came from: one entry for an experiment's folder, or one entry per run if single runs
+    /// were combined.
     pub provenance: Vec<Provenance>,
-    /// Its trials, ascending.
+    /// The experiment's trials, ordered by trial number.
     pub trials: Vec<Trial>,
 }
 
@@ -218,15 +225,17 @@ pub struct Elections {
     pub rows: Vec<Election>,
 }
 
-/// Everything that a report is about.
+/// All data of a report.
 #[derive(Debug, Clone, Default)]
 pub struct Study {
-    /// Folders without results, and why they have none: `is of a run that has not ended`.
+    /// Skipped folders and the reason, such as `holds an unfinished run`.
     pub left_out: Vec<(String, &'static str)>,
-    /// In the order in which their folders were given.
+    /// The experiments, in the order in which their folders were given.
     pub experiments: Vec<Experiment>,
-    /// The same of the key-value workload.
+    /// Experiments with the key-value workload, in the order in which their folders were given.
     pub key_value: Vec<Experiment>,
-    /// The same of folders of elections.
+    /// Results of `harness election`, in the order in which their folders were given.
     pub elections: Vec<Elections>,
+    /// The results of `harness map`.
+    pub map: Option<(crate::map::Map, Provenance)>,
 }

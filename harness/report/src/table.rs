@@ -1,10 +1,10 @@
-//! What a table is, whatever it is about.
+//! A table of text, independent of the output format.
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
     pub title: String,
     pub head: Vec<String>,
     pub rows: Vec<Vec<String>>,
-    /// How it was counted.
+    /// Explains how the values were computed.
     pub note: String,
 }

@@ -1,4 +1,4 @@
-//! Summary tables: recovery, traffic, safety and elections, each a row per series. Pure: rows in, words out.
+//! Summary tables for recovery, traffic, safety and elections, with one row per series. Pure.
 
 use schema::rows::{Failover, Source};
 use schema::stats::{estimate, median, quantile};
@@ -12,9 +12,9 @@ use super::safety::Safety;
 use super::study::{Elections, Experiment, Study, Trial};
 use super::table::Table;
 
-/// Workers of the reference that tables show.
+/// The number of workers for which the tables include the measurements of the paper's prototype.
 const REFERENCE_WORKERS: u64 = 10;
-/// The same as a table's title says it.
+/// The suffix of a table title for results with `REFERENCE_WORKERS` workers.
 const REFERENCE_AT: &str = ", 10 workers";
 
 #[must_use]
@@ -35,7 +35,7 @@ fn head(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// A median with its interval, or a dash.
+/// Formats a median with its interval, or a dash if there are no values.
 fn interval(values: &[u64]) -> String {
     estimate(values, CONFIDENCE).map_or("-".into(), |found| {
         let (unit, name) = if found.median < 1_000_000_000 { (1e6, "ms") } else { (1e9, "s") };
@@ -46,7 +46,9 @@ fn interval(values: &[u64]) -> String {
     })
 }
 
-/// Each facet of `trials` where differences are largest, and what they all have in common in words: `, 10 workers` or nothing.
+/// Groups `trials` into facets, each restricted to the largest value of the factor that the experiment
+/// varies. Also returns a suffix for the table title, such as `, 10 workers`, if all facets have the same
+/// largest value; otherwise the suffix is empty.
 fn places<'a>(trials: &[&'a Trial]) -> (String, Vec<Largest<'a>>) {
     let mut found = largest(trials);
     let shared = found.first().map(|first| first.at.clone()).unwrap_or_default();
@@ -62,18 +64,18 @@ fn places<'a>(trials: &[&'a Trial]) -> (String, Vec<Largest<'a>>) {
 
 fn recovery(experiment: &Experiment, reference: &Reference) -> Option<Table> {
     let trials: Vec<&Trial> =
-        experiment.trials.iter().filter(|trial| trial.take_overs().next().is_some()).collect();
+        experiment.trials.iter().filter(|trial| trial.aggregator_failovers().next().is_some()).collect();
     let (at, facets) = places(&trials);
     let mut rows = Vec::new();
     for (facet, series) in
         facets.iter().flat_map(|facet| facet.series.iter().map(move |series| (&facet.facet, series)))
     {
-        let fail_overs = || series.trials.iter().flat_map(|trial| trial.take_overs());
+        let failovers = || series.trials.iter().flat_map(|trial| trial.aggregator_failovers());
         let stage =
-            |pick: fn(&Failover) -> Option<u64>| interval(&fail_overs().filter_map(pick).collect::<Vec<_>>());
+            |pick: fn(&Failover) -> Option<u64>| interval(&failovers().filter_map(pick).collect::<Vec<_>>());
         rows.push(vec![
             if facet.is_empty() { series.label.clone() } else { format!("{}, {facet}", series.label) },
-            fail_overs().count().to_string(),
+            failovers().count().to_string(),
             stage(|row| row.agreed_ns),
             stage(|row| row.serving_ns),
             stage(|row| row.resumed_ns),
@@ -89,10 +91,10 @@ fn recovery(experiment: &Experiment, reference: &Reference) -> Option<Table> {
             stage(1),
             stage(2),
         ]);
-        note += " The prototype's last column is the end of its next round.";
+        note += " For the prototype, the last column is the end of its next round.";
     }
     (!rows.is_empty()).then(|| Table {
-        title: format!("Recovery from the aggregator's death ({}{at})", experiment.name),
+        title: format!("Recovery from an aggregator failure ({}{at})", experiment.name),
         head: head(&["backend", "n", "survivors agree", "first worker accepted", "first checkpoint"]),
         rows,
         note,
@@ -116,7 +118,8 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
             rows[place][facets.len() + 1] = median(&start_up).map_or("-".into(), show_bytes);
         }
     }
-    // The reference is of one round; its place is beside our own profile of that name, if there is one.
+    // Add the measurements of the paper's prototype, which cover one round. They go in the column of
+    // `--profile prototype` if the table has such a column, and otherwise in the first column.
     let place = facets.iter().position(|facet| facet.facet.contains("profile prototype")).unwrap_or(0);
     let mut prototype = "";
     if at == REFERENCE_AT
@@ -129,40 +132,45 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
             row[place + 1] = bytes_words(runs, 1);
             rows.push(row);
         }
-        prototype = " The prototype's start-up is in its round.";
+        prototype = " The prototype's values include start-up.";
     }
     let names =
-        facets.iter().map(|facet| if facet.facet.is_empty() { "added a round" } else { &facet.facet });
-    let faults =
-        if trials.iter().all(|trial| trial.faultless()) { "" } else { "; what the faults cost is in it" };
+        facets.iter().map(|facet| if facet.facet.is_empty() { "added per round" } else { &facet.facet });
+    let faults = if trials.iter().all(|trial| trial.faultless()) {
+        ""
+    } else {
+        ", including traffic caused by faults"
+    };
     let of_job = trials.iter().any(|trial| start_up_bytes(trial).is_some());
     let mut head: Vec<String> = ["backend"].into_iter().chain(names).map(str::to_owned).collect();
     let (after, source) = if of_job {
-        (" after the start-up", "By the transports' own counts, with headers")
+        (" after start-up", "Counted by the transports, including headers")
     } else {
         ("", source_words(&trials))
     };
     if of_job && facets.len() == 1 {
-        head.push("start-up and attempts to connect".into());
+        head.push("start-up and connection attempts".into());
     } else {
         rows.iter_mut().for_each(|row| row.truncate(head.len()));
     }
     (!rows.is_empty()).then(|| Table {
-        title: format!("Traffic of replication per round ({}{at})", experiment.name),
+        title: format!("Replication traffic per round ({}{at})", experiment.name),
         head,
         rows,
         note: format!(
-            "Bytes on the replication port{after}, and how many times the learning traffic that is; medians{faults}. {source}.{prototype}"
+            "Median bytes on the replication port{after}{faults}. In parentheses: the ratio to learning \
+             traffic. {source}.{prototype}"
         ),
     })
 }
 
-/// All but what connections carried for the job: the start-up, and attempts to connect, also those to nodes that had died.
+/// Returns the replication bytes outside the job: start-up and connection attempts, including those to dead
+/// nodes.
 fn start_up_bytes(trial: &Trial) -> Option<u64> {
     Some(trial.plane_bytes()?.replication.saturating_sub(trial.sent_bytes("job", "replication")?))
 }
 
-/// What a store costs in processor time, beside no replication where that was measured.
+/// Builds the table of CPU time per store, compared with no replication if that was measured.
 fn processor_time(experiment: &Experiment) -> Option<Table> {
     let trials: Vec<&Trial> =
         experiment.trials.iter().filter(|trial| trial.job_cpu_ns_per_round().is_some()).collect();
@@ -189,11 +197,12 @@ fn processor_time(experiment: &Experiment) -> Option<Table> {
         }
     }
     (!rows.is_empty()).then(|| Table {
-        title: format!("Processor time ({}{at})", experiment.name),
-        head: head(&["backend", "n", "all nodes, a round", "added for a checkpoint"]),
+        title: format!("CPU time ({}{at})", experiment.name),
+        head: head(&["backend", "n", "all nodes, per round", "added per checkpoint"]),
         rows,
-        note: "All nodes together, from when the job began, idling included: median (95 % bootstrap interval). Added: the difference to \
-               the same job without replication, for each acknowledged checkpoint."
+        note: "Total of all nodes since the job started, including idle periods: median (95 % bootstrap \
+            interval). Added: the difference from the same job without replication, per acknowledged \
+            checkpoint."
             .into(),
     })
 }
@@ -202,22 +211,22 @@ fn acknowledged_per_round(trial: &Trial) -> u64 {
     Safety::of(&[trial]).acknowledged / trial.rounds_finished().max(1)
 }
 
-/// Whether the trials are of one round of the paper's model.
+/// Returns whether the trials ran one round of the paper's model.
 fn is_like_the_reference(series: &Series<'_>) -> bool {
     series.trials.iter().all(|trial| {
         trial.cell.get("rounds_planned") == "1" && trial.parameter_bytes() == Some(PARAMETER_BYTES)
     })
 }
 
-/// How bytes were counted.
+/// Describes how bytes were counted.
 fn source_words(trials: &[&Trial]) -> &'static str {
     let sources: std::collections::BTreeSet<Source> =
         trials.iter().filter_map(|trial| trial.plane_bytes()).map(|bytes| bytes.source).collect();
     match sources.into_iter().collect::<Vec<_>>()[..] {
         [Source::Capture] => "Captured packets at IP level",
-        [Source::Transport] => "By the transports' own counts: no packets were captured",
-        [Source::Loopback] => "Captured on loopback: no figures of a network",
-        _ => "Counted in different ways by different trials",
+        [Source::Transport] => "Counted by the transports; no packets were captured",
+        [Source::Loopback] => "Captured on loopback, so not representative of a real network",
+        _ => "The counting method differs between trials",
     }
 }
 
@@ -274,12 +283,21 @@ fn safety(experiment: &Experiment) -> Option<Table> {
     let rows: Vec<Vec<String>> = rows.collect();
     (!rows.is_empty()).then(|| Table {
         title: format!("Safety ({})", experiment.name),
-        head: head(&["backend", "trials completed", "acknowledged", "lost", "superseded", "trained twice", "two aggregators"]),
+        head: head(&[
+            "backend",
+            "trials completed",
+            "acknowledged",
+            "lost",
+            "superseded",
+            "trained twice",
+            "two aggregators",
+        ]),
         rows,
-        note: "Acknowledged: global checkpoints (checkpoints.csv). Lost: newer than what any node had that was there at the end \
-               (nodes.csv). Superseded: a later epoch had another value acknowledged in its place. Trained twice: rounds whose training \
-               two epochs finished (rounds.csv). Two aggregators: from the later one's first sign to the older one's last acknowledged \
-               write. Unknown: the rows do not tell."
+        note: "Acknowledged: global checkpoints (checkpoints.csv). Lost: newer than any checkpoint on a \
+            surviving node (nodes.csv). Superseded: replaced by a different value in a later epoch. Trained \
+            twice: rounds whose training finished in two epochs (rounds.csv). Two aggregators: time from \
+            the start of the newer epoch to the last acknowledged write of the older one. Unknown: the \
+            recorded data is insufficient."
             .into(),
     })
 }
@@ -305,10 +323,18 @@ fn elections(folders: &[Elections]) -> Option<Table> {
     }
     (!rows.is_empty()).then(|| Table {
         title: "Elections".into(),
-        head: head(&["setting", "n", "survivors agree", "99th percentile", "floor", "median by floor's", "false suspicions"]),
+        head: head(&[
+            "setting",
+            "n",
+            "survivors agree",
+            "99th percentile",
+            "lower bound",
+            "median / lower bound",
+            "false suspicions",
+        ]),
         rows,
-        note: "Time since the fault: median (95 % bootstrap interval). The floor is what the timers and the eligible \
-               survivors of each election allow at best."
+        note: "Time since the fault: median (95 % bootstrap interval). The lower bound is the best time \
+            possible with the timers and eligible survivors of each election."
             .into(),
     })
 }

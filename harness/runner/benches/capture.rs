@@ -1,7 +1,8 @@
-//! What it costs to know a packet: heads parsed and tallied, in memory and from the ring that the kernel fills, against reading that
-//! ring and nothing else; and recording latencies in a histogram.
+//! Benchmarks packet capture: parsing and counting headers in memory and from the kernel's ring buffer,
+//! compared with only reading the ring. Also benchmarks recording latencies in a histogram.
 //!
-//! Packets are sent over loopback to a port of this process. Without CAP_NET_RAW that part is left out, with a message.
+//! Packets are sent over loopback to a port of this process. Without CAP_NET_RAW the ring benchmarks are
+//! skipped with a message.
 
 mod inputs;
 
@@ -15,7 +16,7 @@ use runner::capture::sniff::{BUFFER_BYTES, Sniffer};
 use runner::capture::{CaptureError, Settings, filter};
 use schema::stats::histogram;
 
-/// Packets that are sent before the ring is read; it holds 32,768.
+/// Packets sent before the ring is read. The ring holds 32,768.
 const BURST: u32 = 20_000;
 
 fn in_memory(c: &mut Criterion) {
@@ -32,7 +33,7 @@ fn in_memory(c: &mut Criterion) {
     group.finish();
 }
 
-/// Sends a burst, and waits for nothing: loopback delivers before `send` returns.
+/// Sends bursts of packets. No waiting is needed, because loopback delivers before `send` returns.
 struct Sender {
     from: UdpSocket,
     to: UdpSocket,
@@ -48,7 +49,7 @@ impl Sender {
 
     fn burst(&self) {
         for _ in 0..BURST {
-            // What finds no room at the receiver has been captured all the same.
+            // A packet is captured even if the receiver's buffer is full.
             let _ = self.from.send(&[0; 100]);
         }
     }
@@ -64,7 +65,7 @@ impl Sender {
     }
 }
 
-/// Time to read `bursts` bursts with `next`, which says whether there was a packet.
+/// Measures the time to read `bursts` bursts with `next`, which returns whether there was a packet.
 fn drain(sender: &Sender, bursts: u64, mut next: impl FnMut() -> bool) -> Duration {
     (0..bursts)
         .map(|_| {
@@ -86,7 +87,7 @@ fn from_the_ring(c: &mut Criterion) {
     let settings = sender.settings().expect("bound");
     let mut sniffer = match Sniffer::open(&settings) {
         Ok(sniffer) => sniffer,
-        Err(error @ CaptureError::NotPermitted) => return eprintln!("the ring is left out: {error}"),
+        Err(error @ CaptureError::NotPermitted) => return eprintln!("skipping the ring benchmarks: {error}"),
         Err(error) => panic!("{error}"),
     };
     let mut group = c.benchmark_group("capture");

@@ -1,6 +1,7 @@
-//! Instructions of this crate's hot paths, counted by Callgrind. `scripts/bench-gate` runs them and compares.
+//! Instruction counts of this crate's hot paths, measured with Callgrind. `scripts/bench-gate` runs and
+//! compares them.
 //!
-//! Nothing here depends on time, threads or chance: the same program counts the same.
+//! Nothing here depends on time, threads or randomness, so the counts are reproducible.
 
 #[path = "../../../replication/benches/counted/mod.rs"]
 mod counted;

@@ -1,15 +1,17 @@
-//! The far end of a run on other hosts: `harness agent` on a host starts the node as its child and stands between it and the
+//! `harness agent`: runs on a remote host, starts the node as its child and relays between the node and the
 //! controller.
 //!
 //! ```text
 //!   controller --ssh or launcher-- agent --pipes-- node
 //! ```
 //!
-//! It passes lines on in both directions, sends the node signals when it is told to, answers questions for the time and
-//! captures, all of which also works when the node is stopped or dead. It ends the node when its controller goes away or
-//! falls silent (a link that is cut says nothing), or when the host is shut down in order (SIGTERM), and leaves nothing behind:
-//! nothing is written, save for stores of a run with `--durability disk`, whose folder is removed at the end. It does not know
-//! what the lines between the two say.
+//! The agent forwards lines in both directions, signals the node on request, answers clock probes and
+//! captures packets. All of this also works while the node is stopped or dead. It terminates the node when
+//! the controller disconnects or times out (a cut link produces no error), or when the host shuts down
+//! (SIGTERM).
+//!
+//! The agent leaves no files behind. Only a run with `--durability disk` writes a store, and its folder is
+//! removed at the end.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -37,22 +39,24 @@ use crate::control::codec::{LineReader, LineWriter, MAX_LINE_BYTES};
 use crate::control::{Captured, FromNode, Lifecycle, NodeEvent, Signal, Start, ToNode};
 use crate::meter::usage_of;
 
-/// A controller that says nothing for so long is gone: it asks for the time every other second.
+/// The agent assumes that the controller is gone after this long without a message. A running controller
+/// sends a clock probe every 2 s.
 pub const SILENCE: Duration = Duration::from_secs(20);
-/// How long a node may take to end in order once its controller is gone.
+/// Time the node gets to shut down cleanly after the controller is gone.
 const GRACE: Duration = Duration::from_secs(4);
-/// How long the last lines may take to be written.
+/// How long the agent waits for its last messages to be written to the controller before it exits.
 const FLUSH: Duration = Duration::from_secs(2);
-/// How often the board is looked at.
+/// Interval between readings of the hardware status.
 const LOOK: Duration = Duration::from_secs(5);
-/// Lines that wait for the connection; beyond that the node waits.
+/// Capacity of the queue to the controller, in lines. When it is full, the node blocks.
 const WAITING_LINES: usize = 1024;
-/// Orders that wait for the node to read them; beyond that, orders are dropped.
+/// Capacity of the queue to the node. When it is full, commands are dropped.
 const WAITING_ORDERS: usize = 64;
 
-/// Supervises one node from its start to its end; its exit code, or 128 and the signal that ended it.
-/// Call it on the main thread: the node dies with the thread that started it. Exit when it returns: threads may be
-/// left in reads and writes that never end.
+/// Supervises one node until it exits. Returns its exit code, or 128 plus the signal that killed it.
+///
+/// Call this on the main thread, because the node dies with the thread that started it. Exit the process when
+/// it returns, because other threads may be blocked in I/O forever.
 ///
 /// # Errors
 /// If the node cannot be started.
@@ -77,12 +81,14 @@ pub async fn run(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     };
     let mut reader = LineReader::secret(BufReader::new(stdin));
     let status = supervisor.follow(&mut child, &mut reader).await;
-    // Only whole lines come from a node that was killed.
+    // Only complete lines are forwarded from a killed node.
     let _ = tokio::time::timeout(FLUSH, relay).await;
     supervisor.last_words().await;
     let mut store = supervisor.store.take();
     if supervisor.killed.is_some() && store.is_some() {
-        // The same node may be started again, with what it stored, and that again and again: only one waits for the end of the run.
+        // A killed node may be restarted, under a new agent, and then needs its store. The agent that created
+        // the store folder therefore waits for the end of the run before it removes the folder. Later agents
+        // exit at once and leave the folder in place.
         match store.take_if(|store| !store.made_here) {
             Some(store) => store.leave(),
             None => while supervisor.order(&mut reader).await.is_some() {},
@@ -96,7 +102,7 @@ pub async fn run(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     Ok(code_of(status))
 }
 
-/// SIGTERM, SIGHUP and SIGINT as messages: from now on none of them ends this process.
+/// Turns SIGTERM, SIGHUP and SIGINT into messages, so that they no longer terminate this process.
 fn told_to_end() -> anyhow::Result<mpsc::Receiver<()>> {
     let (told, told_to_end) = mpsc::channel(1);
     for kind in [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()] {
@@ -110,7 +116,7 @@ fn told_to_end() -> anyhow::Result<mpsc::Receiver<()>> {
     Ok(told_to_end)
 }
 
-/// Starts the node, which dies with this thread.
+/// Starts the node as a child process. The kernel kills the child when the calling thread exits.
 fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
     let mut command = Command::new(program);
     command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
@@ -135,30 +141,30 @@ fn code_of(status: Option<ExitStatus>) -> u8 {
 }
 
 struct Supervisor {
-    /// To the node; none once its controller is gone.
+    /// Queue to the node. `None` once the controller is gone.
     orders: Option<mpsc::Sender<ToNode>>,
-    /// To the controller.
+    /// Queue to the controller.
     lines: mpsc::Sender<Vec<u8>>,
     capture: Option<Capture>,
     store: Option<StoreFolder>,
     watch: Watch,
-    /// What is said last of a node that was killed on order.
+    /// The final message to send if the node was killed on request.
     killed: Option<FromNode>,
-    /// When something was last heard of the controller.
+    /// When the last message from the controller arrived.
     heard: Instant,
-    /// Says that this process shall end: the host is shut down.
+    /// Receives a message when this process should exit, for example at host shutdown.
     told_to_end: mpsc::Receiver<()>,
 }
 
 impl Supervisor {
-    /// Does what the controller says until the node has ended.
+    /// Executes the controller's commands until the node exits.
     async fn follow(
         &mut self,
         child: &mut Child,
         reader: &mut LineReader<BufReader<Stdin>>,
     ) -> Option<ExitStatus> {
         let mut look = tokio::time::interval(LOOK);
-        // What the board is asked with may hang.
+        // Runs in a separate task, because the programs that read the hardware status can hang.
         let mut looking: Option<JoinHandle<Board>> = None;
         let mut killed_at = None;
         loop {
@@ -166,14 +172,14 @@ impl Supervisor {
                 biased;
                 status = child.wait() => return status.ok(),
                 () = until(killed_at) => {
-                    tracing::warn!("the node did not end by itself: killed");
+                    tracing::warn!("the node did not exit in time and was killed");
                     let _ = child.start_kill();
                     killed_at = None;
                 }
                 order = self.order(reader), if self.orders.is_some() => match order {
                     Some(order) => self.obey(order, child).await,
                     None => {
-                        // The end of its stream tells the node.
+                        // Closing the node's stdin makes it exit.
                         self.orders = None;
                         killed_at = Some(Instant::now() + GRACE);
                     }
@@ -189,13 +195,14 @@ impl Supervisor {
         }
     }
 
-    /// The next order; none when the controller is gone, or the host is shut down. Cancel safe.
+    /// Returns the next command, or `None` if the controller is gone or the host is shutting down. Cancel
+    /// safe.
     async fn order(&mut self, reader: &mut LineReader<BufReader<Stdin>>) -> Option<ToNode> {
         loop {
             let heard = tokio::select! {
                 biased;
                 Some(()) = self.told_to_end.recv() => {
-                    tracing::warn!("told to end, before the run was over");
+                    tracing::warn!("received a termination signal before the end of the run");
                     return None;
                 }
                 heard = tokio::time::timeout_at(self.heard + SILENCE, reader.next()) => heard,
@@ -203,10 +210,10 @@ impl Supervisor {
             self.heard = if heard.is_ok() { Instant::now() } else { self.heard };
             match heard {
                 Ok(Ok(order)) => return order,
-                Ok(Err(error)) if error.is_skippable() => tracing::warn!("ignored an order: {error}"),
+                Ok(Err(error)) if error.is_skippable() => tracing::warn!("ignored a command: {error}"),
                 Ok(Err(_)) => return None,
                 Err(_) => {
-                    tracing::warn!("nothing was heard of the controller for {SILENCE:?}");
+                    tracing::warn!("no message from the controller for {SILENCE:?}");
                     return None;
                 }
             }
@@ -233,12 +240,12 @@ impl Supervisor {
             _ => {}
         }
         if self.orders.as_ref().is_some_and(|orders| orders.try_send(order).is_err()) {
-            tracing::warn!("the node does not read: an order was dropped");
+            tracing::warn!("dropped a command: the node is not reading its input");
         }
     }
 
     fn signal(&mut self, signal: Signal, child: &mut Child) {
-        // A child that was not reaped keeps its pid, and its status is only asked for in `follow`.
+        // The pid cannot have been reused: the child is only reaped in `follow`.
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let Some(pid) = pid else { return };
         let number = match signal {
@@ -246,7 +253,8 @@ impl Supervisor {
             Signal::Stop => rustix::process::Signal::STOP,
             Signal::Continue => rustix::process::Signal::CONT,
         };
-        // Before it is done: nothing is left to see of a killed process, and what follows from it must not be earlier.
+        // Sample before signalling: a killed process has no usage to read, and the timestamp must precede the
+        // signal's effects.
         let usage = child.id().and_then(usage_of);
         let at_ns = clock::monotonic_ns();
         if kill_process(pid, number).is_err() {
@@ -254,7 +262,8 @@ impl Supervisor {
         }
         let signalled = FromNode::Signalled { signal, at_ns, usage };
         match signal {
-            // Told when everything else was. It dies of the first one.
+            // The kill is reported to the controller later, after all of the node's output. If SIGKILL is
+            // sent more than once, only the first is reported.
             Signal::Kill => {
                 self.killed.get_or_insert(signalled);
             }
@@ -262,10 +271,10 @@ impl Supervisor {
         }
     }
 
-    /// What the node needs before it starts.
+    /// Creates the store folder and starts the capture before the node starts.
     fn prepare(&mut self, start: &mut Start) -> anyhow::Result<()> {
         if let Some(disk) = &mut start.plan.disk {
-            // Of its own, should hosts share a file system.
+            // One folder per node, in case hosts share a file system.
             disk.dir.as_mut_os_string().push(format!("-{}", start.node));
             self.store = Some(StoreFolder::make(disk)?);
         }
@@ -278,8 +287,8 @@ impl Supervisor {
         let ports = [plan.learning_port, plan.replication_port];
         match capture(own, &ports, self.lines.clone()) {
             Ok(capture) => self.capture = Some(capture),
-            Err(error) if plan.capture == CaptureMode::Auto => tracing::warn!("no capture: {error:#}"),
-            Err(error) => return Err(error.context("no capture, which --capture required asks for")),
+            Err(error) if plan.capture == CaptureMode::Auto => tracing::warn!("cannot capture: {error:#}"),
+            Err(error) => return Err(error.context("cannot capture packets (--capture required)")),
         }
         Ok(())
     }
@@ -289,7 +298,7 @@ impl Supervisor {
         self.say(&FromNode::Board { board: Box::new(board), throttled });
     }
 
-    /// What is left to be said once the node has ended.
+    /// Sends the final messages after the node has exited.
     async fn last_words(&mut self) {
         if let Some(capture) = self.capture.take() {
             let finish = tokio::task::spawn_blocking(move || capture.finish());
@@ -300,15 +309,16 @@ impl Supervisor {
             self.tell(board);
         }
         if let Some(killed) = &self.killed {
-            // Whoever reads takes it for the end of the node, so it is not dropped as `say` would.
+            // The controller learns of the node's exit from this line, so wait for room in the queue. `say`
+            // would drop the line if the queue were full.
             let _ = tokio::time::timeout(FLUSH, self.lines.send(line_of(killed))).await;
         }
     }
 
-    /// Says something to the controller, unless too much waits already.
+    /// Sends a message to the controller, or drops it if the queue is full.
     fn say(&self, message: &FromNode) {
         if self.lines.try_send(line_of(message)).is_err() {
-            tracing::warn!("the controller does not read: something was not said");
+            tracing::warn!("dropped a message: the controller is not reading");
         }
     }
 }
@@ -319,7 +329,7 @@ fn line_of(message: &FromNode) -> Vec<u8> {
     line
 }
 
-/// The board that is looked at; not to be asked if none is.
+/// Waits for the pending hardware reading. Call only while one is pending.
 async fn looked(looking: &mut Option<JoinHandle<Board>>) -> Option<Board> {
     looking.as_mut()?.await.ok()
 }
@@ -346,13 +356,13 @@ fn capture(own: Ipv4Addr, ports: &[u16], lines: mpsc::Sender<Vec<u8>>) -> anyhow
     }
     let capture = Capture::start(&settings, move |interval| {
         let captured = Captured { interface: name.clone(), loopback, interval };
-        // Nobody listens any more only when everything is over.
+        // The receiver is only dropped at shutdown.
         let _ = lines.blocking_send(line_of(&FromNode::Capture(Box::new(captured))));
     })?;
     Ok(capture)
 }
 
-/// Orders to the node; a stopped one does not read, which delays nobody else.
+/// Forwards commands to the node. Runs as its own task, because a stopped node does not read.
 async fn pass_orders(mut orders: mpsc::Receiver<ToNode>, node: ChildStdin) {
     let mut writer = LineWriter::new(node);
     while let Some(order) = orders.recv().await {
@@ -362,7 +372,8 @@ async fn pass_orders(mut orders: mpsc::Receiver<ToNode>, node: ChildStdin) {
     }
 }
 
-/// Whole lines of the node. Once nobody takes them they are read all the same, so that the node can end.
+/// Forwards complete lines from the node. Keeps reading after the receiver is gone, so that the node can
+/// exit.
 async fn relay(node: ChildStdout, lines: mpsc::Sender<Vec<u8>>) {
     let mut node = BufReader::new(node);
     loop {
@@ -385,7 +396,7 @@ async fn write(
     let mut broken = false;
     while let Some(line) = lines.recv().await {
         if !broken {
-            // A link that is cut takes nothing more and says nothing.
+            // If the network link to the controller is cut, a write blocks instead of failing.
             let written = async {
                 out.write_all(&line).await?;
                 out.flush().await
@@ -396,10 +407,11 @@ async fn write(
     let _ = done.send(());
 }
 
-/// The folder of a node's store, for the time of a run.
+/// A node's store folder, removed on drop.
 struct StoreFolder {
     dir: PathBuf,
-    /// Not for an earlier life of the node, whose agent is still there.
+    /// Whether this agent created the folder. False after a restart of the node: the node's first agent
+    /// created the folder and is still running.
     made_here: bool,
 }
 
@@ -408,12 +420,12 @@ impl StoreFolder {
         let made_here = match fs::DirBuilder::new().mode(0o700).create(&disk.dir) {
             Ok(()) => true,
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => false,
-            Err(error) => return Err(error).with_context(|| format!("cannot make {}", disk.dir.display())),
+            Err(error) => return Err(error).with_context(|| format!("cannot create {}", disk.dir.display())),
         };
         Ok(Self { dir: disk.dir.clone(), made_here })
     }
 
-    /// Leaves it to whoever made it.
+    /// Leaves the removal to the agent that created the folder.
     fn leave(self) {
         std::mem::forget(self);
     }

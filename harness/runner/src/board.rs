@@ -1,5 +1,5 @@
-//! What this machine says of itself while it runs: the board, its clocks and its limits. Reads; changes nothing. What cannot be
-//! learned is not there.
+//! Reads the current hardware status of this machine: model, CPU governor, temperature, throttling and free
+//! resources. Values that are unavailable are omitted.
 
 use std::fs;
 use std::io::Read as _;
@@ -13,20 +13,20 @@ use serde::{Deserialize, Serialize};
 use crate::meter::field_bytes;
 use crate::resources;
 
-/// A board, or any other machine.
+/// Hardware status of a single-board computer or any other machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Board {
     /// Model, as the device tree names it.
     pub model: Option<String>,
-    /// What chooses the frequency of the processor.
+    /// The CPU frequency governor.
     pub governor: Option<String>,
     /// Temperature of the processor in thousandths of a degree Celsius.
     pub temperature_millicelsius: Option<i64>,
-    /// Why a Raspberry Pi throttles or has throttled since it was started, as its firmware's bits; 0: it has not.
+    /// Raspberry Pi firmware flags for current throttling and throttling since boot. 0 means none.
     pub throttled_bits: Option<u64>,
     #[serde(default)]
     pub wifi: Option<Wifi>,
-    /// Whether it has no battery of its own, or a supply that is plugged in.
+    /// Whether the machine has no battery or is plugged in.
     #[serde(default)]
     pub mains_power: bool,
     /// Memory that is free or can be freed, in bytes.
@@ -35,24 +35,26 @@ pub struct Board {
     pub disk_available_bytes: u64,
 }
 
+/// Status of a Wi-Fi link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wifi {
     pub interface: String,
     pub signal_dbm: Option<i64>,
-    /// Rate at which it sends, in bit/s, as `iw` says.
+    /// Transmit rate in bit/s, as reported by `iw`.
     pub sent_bits_per_s: Option<u64>,
 }
 
-/// Where hosts keep stores for the time of a run: on disk, which /tmp need not be.
+/// Where remote hosts keep stores during a run. Unlike /tmp, it is on disk.
 pub const STORES: &str = "/var/tmp";
 
-/// How long a program may take to say something of the board, and how often it is looked whether it has.
+/// Timeout and polling interval for the programs that report hardware status.
 const SAYS_WITHIN: Duration = Duration::from_secs(2);
 const SAYS_INTERVAL: Duration = Duration::from_millis(5);
-/// Most bytes of its words that are kept.
+/// Maximum number of bytes read from the output of a program that reports hardware status.
 const MOST_SAID_BYTES: u64 = 64 * 1024;
 
-/// Bits of `throttled_bits` that speak of now: under-voltage, frequency capped, throttled, temperature limit.
+/// Bits of `throttled_bits` for the current state: under-voltage, frequency capped, throttled, temperature
+/// limit.
 const THROTTLED_NOW: u64 = 0xf;
 
 impl Board {
@@ -90,14 +92,15 @@ impl Board {
         }
     }
 
-    /// Whether it is throttled now, or its power or temperature limits it.
+    /// Returns whether the machine is currently throttled or limited by power or temperature.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
         self.throttled_bits.is_some_and(|bits| bits & THROTTLED_NOW != 0)
     }
 }
 
-/// What the first of these `programs` that there is says, unless it takes long: some hang.
+/// Runs the first of `programs` that exists and returns its output. Uses a timeout, because some of them
+/// hang.
 fn said(programs: &[&str], arguments: &[&str]) -> Option<String> {
     let start = |program: &&str| {
         let mut command = Command::new(program);
@@ -105,7 +108,7 @@ fn said(programs: &[&str], arguments: &[&str]) -> Option<String> {
     };
     let mut child = programs.iter().find_map(start)?;
     let deadline = Instant::now() + SAYS_WITHIN;
-    // Few words fit into the pipe, so that whoever says them ends without being listened to.
+    // The output fits into the pipe, so the program can exit before it is read.
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
@@ -122,30 +125,30 @@ fn said(programs: &[&str], arguments: &[&str]) -> Option<String> {
     status.success().then(|| words.trim().to_owned())
 }
 
-/// The first link of `/proc/net/wireless`.
+/// Parses the first link in `/proc/net/wireless`.
 fn wireless(table: &str) -> Option<Wifi> {
     let line = table.lines().find(|line| line.contains(':') && !line.contains('|'))?;
     let (interface, rest) = line.split_once(':')?;
     let level = rest.split_whitespace().nth(2).map(|level| level.trim_end_matches('.'));
-    // Some drivers give no strength but a quality, which is above 0.
+    // Some drivers report a positive quality value instead of a signal strength.
     let signal_dbm = level.and_then(|level| level.parse().ok()).filter(|level| *level < 0);
     Some(Wifi { interface: interface.trim().into(), signal_dbm, sent_bits_per_s: None })
 }
 
-/// The rate that `iw dev ... link` tells: `tx bitrate: 72.2 MBit/s MCS 7 short GI`.
+/// Parses the rate from the output of `iw dev ... link`: `tx bitrate: 72.2 MBit/s MCS 7 short GI`.
 fn sent_bits_per_s(words: &str) -> Option<u64> {
     let line = words.lines().find_map(|line| line.trim().strip_prefix("tx bitrate:"))?;
     let mbit_per_s: f64 = line.split_whitespace().next()?.parse().ok()?;
     (mbit_per_s >= 0.0).then_some((mbit_per_s * 1e6) as u64)
 }
 
-/// Bits of `throttled_bits` that speak of the time since the start of the board.
+/// Bits of `throttled_bits` for events since boot.
 const THROTTLED_SINCE: u64 = 0xf_0000;
 
-/// Looks at this board now and then, and remembers whether it has throttled since the first look.
+/// Tracks whether the board has throttled since the first reading.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// What had happened before, as the firmware remembers.
+    /// The firmware's since-boot flags at the first reading.
     before: Option<u64>,
     throttled: bool,
 }
@@ -156,9 +159,10 @@ impl Watch {
         Self::default()
     }
 
-    /// Takes note of a look; whether it throttles, or has since the first one.
+    /// Records a reading. Returns whether the board is throttled or has been since the first reading.
     pub fn note(&mut self, board: &Board) -> bool {
-        // What it cannot say now it may say later, with all that was before the run.
+        // Ignore a reading that has no throttling flags. If it became the baseline, a later reading would
+        // count throttling that happened before the run.
         let Some(bits) = board.throttled_bits else { return self.throttled };
         let since = bits & THROTTLED_SINCE;
         let before = *self.before.get_or_insert(since);
@@ -204,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_hangs_is_given_up() {
+    fn a_program_that_hangs_times_out() {
         assert_eq!(said(&["/nonexistent/iw", "echo"], &["hello"]).as_deref(), Some("hello"));
         assert_eq!(said(&["false"], &[]), None);
         let begun = Instant::now();
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_throttles_while_it_is_watched_counts() {
+    fn only_throttling_after_the_first_reading_counts() {
         let board = |bits| Board { throttled_bits: Some(bits), ..Board::default() };
         let mut watch = Watch::new();
         assert!(!watch.note(&board(0x4_0000)), "before the first look");

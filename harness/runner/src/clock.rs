@@ -12,7 +12,7 @@ thread_local! {
     static BEGAN: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Runs `future` while the clocks of this thread show the time of its runtime, from 0 on.
+/// Runs `future` with this thread's clocks set to the runtime's virtual time, starting at 0.
 pub(crate) async fn in_virtual_time<T>(future: impl Future<Output = T>) -> T {
     BEGAN.set(Some(Instant::now()));
     let outcome = future.await;
@@ -20,19 +20,20 @@ pub(crate) async fn in_virtual_time<T>(future: impl Future<Output = T>) -> T {
     outcome
 }
 
-/// The virtual time, on a thread that simulates.
+/// Returns the virtual time if this thread runs a simulation.
 #[must_use]
 pub fn virtual_time() -> Option<Duration> {
     BEGAN.get().map(|began| began.elapsed())
 }
 
-/// CLOCK_MONOTONIC in nanoseconds, which processes of one host share; in a simulation its virtual time.
+/// Returns CLOCK_MONOTONIC in nanoseconds, which all processes of a host share. In a simulation, returns
+/// virtual time.
 #[must_use]
 pub fn monotonic_ns() -> u64 {
     virtual_time().map_or_else(|| nanoseconds(ClockId::Monotonic), units::nanoseconds)
 }
 
-/// Processor time of this process, all threads, in nanoseconds.
+/// Returns the CPU time of all threads of this process, in nanoseconds.
 #[must_use]
 pub fn process_cpu_ns() -> u64 {
     nanoseconds(ClockId::ProcessCPUTime)
@@ -48,37 +49,37 @@ fn nanoseconds(clock: ClockId) -> u64 {
     u64::try_from(now.tv_sec).unwrap_or(0) * 1_000_000_000 + u64::try_from(now.tv_nsec).unwrap_or(0)
 }
 
-/// Time since 1970 in UTC, in nanoseconds.
+/// Returns the Unix time in nanoseconds.
 #[must_use]
 pub fn utc_ns() -> u64 {
     nanoseconds(ClockId::Realtime)
 }
 
-/// A question for the time and its answer.
+/// A clock probe and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Exchange {
-    /// When it was asked, on the asker's clock.
+pub struct ClockSample {
+    /// When the probe was sent, on the local clock.
     pub asked_ns: u64,
-    /// What the other's clock showed in between.
+    /// The time that the remote clock reported.
     pub shown_ns: u64,
-    /// When the answer came, on the asker's clock.
+    /// When the response arrived, on the local clock.
     pub answered_ns: u64,
 }
 
 /// How far another clock is ahead of ours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Offset {
-    /// The other's time less ours.
+    /// Remote time minus local time.
     pub offset_ns: i64,
-    /// It is at most this wrong.
+    /// Maximum error of the offset.
     pub uncertainty_ns: u64,
 }
 
-/// The offset by the exchange that took least: its answer was given at some moment of it.
+/// Estimates the offset from the exchange with the shortest round trip, which bounds the error best.
 #[must_use]
-pub fn offset(exchanges: &[Exchange]) -> Option<Offset> {
-    let span = |exchange: &&Exchange| exchange.answered_ns.saturating_sub(exchange.asked_ns);
-    let best = exchanges.iter().min_by_key(span)?;
+pub fn offset(samples: &[ClockSample]) -> Option<Offset> {
+    let span = |sample: &&ClockSample| sample.answered_ns.saturating_sub(sample.asked_ns);
+    let best = samples.iter().min_by_key(span)?;
     let half = span(&best).div_ceil(2);
     let offset = i128::from(best.shown_ns) - i128::from(best.asked_ns) - i128::from(half);
     let limit = i128::from(i64::MAX);
@@ -86,19 +87,20 @@ pub fn offset(exchanges: &[Exchange]) -> Option<Offset> {
     Some(Offset { offset_ns, uncertainty_ns: half })
 }
 
-/// Now, in UTC; a simulation begins in 1970, so that its files do not depend on when it is run.
+/// Returns the current UTC time. A simulation starts in 1970, so that its output does not depend on when it
+/// runs.
 #[must_use]
 pub fn utc_now() -> OffsetDateTime {
     virtual_time().map_or_else(OffsetDateTime::now_utc, |since| OffsetDateTime::UNIX_EPOCH + since)
 }
 
-/// Now, in UTC, for the names of folders.
+/// Returns the real UTC time, even in a simulation. Used for folder names.
 #[must_use]
 pub fn utc_of_names() -> OffsetDateTime {
     OffsetDateTime::now_utc()
 }
 
-/// For file names: `20261120T161500Z`.
+/// Formats a time for file names: `20261120T161500Z`.
 #[must_use]
 pub fn utc_compact(at: OffsetDateTime) -> String {
     let (date, clock) = (at.date(), at.time());
@@ -113,7 +115,7 @@ pub fn utc_compact(at: OffsetDateTime) -> String {
     )
 }
 
-/// For the manifest: RFC 3339 to the millisecond, `2026-11-20T16:15:00.123Z`.
+/// Formats a time for the manifest, as RFC 3339 with milliseconds: `2026-11-20T16:15:00.123Z`.
 #[must_use]
 pub fn utc_rfc3339(at: OffsetDateTime) -> String {
     let (date, clock) = (at.date(), at.time());
@@ -142,10 +144,10 @@ mod tests {
 
     #[test]
     fn the_offset_is_that_of_the_shortest_exchange() {
-        let exchange = |asked_ns, shown_ns, answered_ns| Exchange { asked_ns, shown_ns, answered_ns };
-        let exchanges = [exchange(0, 1_000_000, 500), exchange(1000, 5050, 1100), exchange(2000, 9000, 2400)];
-        assert_eq!(offset(&exchanges), Some(Offset { offset_ns: 4000, uncertainty_ns: 50 }));
-        let behind = [exchange(1_000_000, 10, 1_000_001)];
+        let sample = |asked_ns, shown_ns, answered_ns| ClockSample { asked_ns, shown_ns, answered_ns };
+        let samples = [sample(0, 1_000_000, 500), sample(1000, 5050, 1100), sample(2000, 9000, 2400)];
+        assert_eq!(offset(&samples), Some(Offset { offset_ns: 4000, uncertainty_ns: 50 }));
+        let behind = [sample(1_000_000, 10, 1_000_001)];
         assert_eq!(offset(&behind), Some(Offset { offset_ns: -999_991, uncertainty_ns: 1 }));
         assert_eq!(offset(&[]), None);
     }

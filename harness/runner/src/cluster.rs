@@ -1,53 +1,56 @@
-//! What the controller knows of the run: a pure function of what it was told. No time, no streams.
+//! The controller's view of the cluster, derived only from node reports. Uses no clock and no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use replication::settings::{Holders, Membership};
+use replication::settings::{Membership, Replicas};
 use replication::suitability::Resources;
 use replication::{CheckpointId, Epoch, NodeId, Slot, StoreEvent};
 use schema::rows::AsOf;
 use workloads::federated::Event;
 
-use crate::control::{Counted, Held, Lifecycle, NodeEvent, Status, UNASKED};
+use crate::control::{Counted, HeldCheckpoint, Lifecycle, NodeEvent, Status, UNASKED};
 use crate::meter::Usage;
 
+/// The state of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Life {
     /// Started, but not ready.
     Starting,
-    /// Has its data and engine.
+    /// Has loaded its data and engine.
     Ready,
-    /// Killed, to be started again.
+    /// Killed, and waiting to be restarted.
     Returning,
     Gone {
         /// Exit code or signal.
         how: String,
-        /// Whether a fault or the end of the run was the reason.
+        /// Whether the exit was caused by an injected fault or by the end of the run.
         expected: bool,
     },
 }
 
+/// The controller's view of one incarnation of a node.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
-    /// Which life it is, from 1: it has another one each time it is started again.
+    /// Incarnation number. Starts at 1 and grows with each restart.
     pub count: u32,
     pub life: Life,
-    /// The last thing heard of it, in words.
+    /// A description of the node's last event.
     pub last: String,
     pub status: Option<Status>,
-    /// What it was seen to use, if it is a member of another system, which has no status.
+    /// Resource usage observed from outside, for members of an external system, which report no status.
     pub seen: Option<Usage>,
-    /// The newest request that it has answered.
+    /// The id of the newest status request that the node has answered.
     pub answered: u64,
     pub as_of: AsOf,
-    /// Why it failed, if it said so.
+    /// The failure that the node reported, if any.
     pub failure: Option<String>,
-    /// What is wrong with its disk.
+    /// The node's current disk problem, if any.
     pub disk: Option<String>,
-    /// What it has to offer, and its score.
+    /// The node's resources, and the score computed from them that rates how suitable the node is as
+    /// aggregator.
     pub resources: Option<(Resources, u32)>,
-    /// What its transports had counted when its part of the job began.
+    /// The node's traffic counters at the moment when it began to work on the job.
     pub begin: Option<Counted>,
 }
 
@@ -72,13 +75,13 @@ impl NodeView {
         matches!(self.life, Life::Starting | Life::Ready)
     }
 
-    /// What it used when that was last known.
+    /// Returns the last known resource usage.
     #[must_use]
     pub fn usage(&self) -> Option<Usage> {
         self.status.as_ref().map(|status| status.usage).or(self.seen)
     }
 
-    /// The node's state as a word or two.
+    /// Returns the node's state in a few words.
     #[must_use]
     pub fn state(&self) -> String {
         match &self.life {
@@ -90,83 +93,86 @@ impl NodeView {
     }
 }
 
+/// Results of a finished round.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct FinishedRound {
     /// Mean test loss.
     pub loss: Option<f64>,
-    /// Share of test examples classified correctly.
+    /// Fraction of test samples classified correctly.
     pub accuracy: Option<f64>,
     pub round_ns: u64,
 }
 
-/// An acknowledged write of a global checkpoint, its parts included where the profile writes them apart.
+/// An acknowledged write of a global checkpoint, including its parts if the profile writes them separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AcknowledgedPut {
-    pub held: Held,
-    /// Size of its parameters.
+    pub held: HeldCheckpoint,
+    /// Size of the model parameters in the checkpoint, in bytes.
     pub bytes: u64,
     pub put_ns: u64,
 }
 
-/// What nodes told of besides their work.
+/// Unusual events that nodes reported.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Incidents {
     pub voters_replaced: u64,
-    /// Pairs that acted as aggregator at the same time: who stays, who yields.
+    /// Cases in which two nodes acted as aggregator at the same time. Each pair holds the epoch of the
+    /// aggregator that stayed and the epoch of the aggregator that stepped down.
     pub rivals: BTreeSet<(Epoch, Epoch)>,
-    /// Answers with bytes that do not match their digest.
+    /// Responses whose bytes did not match their digest.
     pub corrupt_blobs: u64,
-    /// Claims to hold bytes that proved false.
+    /// How often a node claimed to store a blob that it did not have.
     pub false_claims: u64,
     /// Events that nodes dropped, because this process did not read them in time.
     pub events_lost: u64,
 }
 
-/// What is known of the run.
+/// The controller's view of the run.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     nodes: BTreeMap<NodeId, NodeView>,
-    /// Ended lives of nodes that were to be started again, in the order of their ends.
+    /// Past incarnations of restarted nodes, in the order of their exits.
     past: Vec<(NodeId, NodeView)>,
-    /// Nodes that belong to the cluster no more: they have left, or another one came in their place.
+    /// Former members, which have left or were replaced.
     departed: BTreeSet<NodeId>,
-    /// How many nodes there were at the beginning.
-    founders: usize,
-    /// The newest aggregator any node told of.
+    /// The number of initial members.
+    initial_members: usize,
+    /// The newest epoch, and thus aggregator, that any node has reported.
     pub aggregator: Option<Epoch>,
-    /// Every aggregator any node told of.
+    /// All aggregators that any node reported.
     pub epochs: BTreeSet<Epoch>,
     /// The newest round that was started.
     pub round: u64,
-    /// Finished rounds, and the last of an earlier run, which is evaluated once more.
+    /// The finished rounds, by number. If this run resumes an earlier run, the map includes the earlier run's
+    /// last round, because that round is evaluated again.
     pub finished: BTreeMap<u64, FinishedRound>,
-    /// The newest round that an earlier run has finished, which this one continues; 0: none.
+    /// The last round finished by the earlier run that this run resumes, or 0 if this run resumes none.
     pub rounds_before: u64,
-    /// Acknowledged writes of global checkpoints, in the order heard.
+    /// Acknowledged writes of global checkpoints, in the order reported.
     pub puts: Vec<AcknowledgedPut>,
-    /// Acknowledged parts of a global checkpoint that is not complete yet: of which, bytes, `put_ns`.
+    /// Acknowledged parts of an incomplete global checkpoint, as (checkpoint, bytes, `put_ns`).
     parts: Vec<(CheckpointId, u64, u64)>,
     pub completed: bool,
     /// The final checkpoint, if the job keeps any.
-    pub last: Option<Held>,
-    /// Whether a node uses the synthetic set.
+    pub last: Option<HeldCheckpoint>,
+    /// Whether any node uses the synthetic dataset.
     pub synthetic: bool,
-    /// Who votes, in ascending order, as was told last; empty: nobody told.
+    /// The voters as last reported, in ascending order. Empty if none were reported.
     pub voters: Vec<NodeId>,
     pub incidents: Incidents,
-    /// The first request for a status since the run is over.
+    /// The id of the first status request after the end of the run.
     last_request: Option<u64>,
 }
 
 impl Cluster {
-    /// These nodes, all starting.
+    /// Creates a cluster in which all `nodes` are starting.
     #[must_use]
     pub fn new(nodes: &[NodeId]) -> Self {
         Self {
             nodes: nodes.iter().map(|node| (*node, NodeView::beginning(1))).collect(),
             past: Vec::new(),
             departed: BTreeSet::new(),
-            founders: nodes.len(),
+            initial_members: nodes.len(),
             aggregator: None,
             epochs: BTreeSet::new(),
             round: 0,
@@ -183,7 +189,8 @@ impl Cluster {
         }
     }
 
-    /// Takes note that the run is over. What nodes hold from now on they say unasked, or when `request` or a later one asks.
+    /// Marks the run as over. From now on, a node's status counts as its final status if the node sent it
+    /// unasked, or in response to the status request with id `request` or a later request.
     pub fn over(&mut self, request: u64) {
         self.last_request = Some(request);
         for view in self.nodes.values_mut().filter(|view| view.runs()) {
@@ -196,12 +203,12 @@ impl Cluster {
         self.last_request.is_some()
     }
 
-    /// Every node, in ascending order.
+    /// Returns all nodes, in ascending order.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeView)> {
         self.nodes.iter().map(|(node, view)| (*node, view))
     }
 
-    /// Every life of every node, by node and life.
+    /// Returns all incarnations of all nodes, sorted by node and incarnation.
     #[must_use]
     pub fn lives(&self) -> Vec<(NodeId, &NodeView)> {
         let past = self.past.iter().map(|(node, view)| (*node, view));
@@ -210,34 +217,34 @@ impl Cluster {
         lives
     }
 
-    /// How many nodes were started, each counted once.
+    /// Returns the number of distinct nodes that were started.
     #[must_use]
     pub fn size(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Nodes that run now, in ascending order.
+    /// Returns the running nodes, in ascending order.
     #[must_use]
     pub fn running(&self) -> Vec<NodeId> {
         let running = self.nodes.iter().filter(|(_, view)| view.runs());
         running.map(|(node, _)| *node).collect()
     }
 
-    /// Nodes that are to be started again, in ascending order.
+    /// Returns the nodes that are waiting to be restarted, in ascending order.
     #[must_use]
     pub fn returning(&self) -> Vec<NodeId> {
         let returning = self.nodes.iter().filter(|(_, view)| view.life == Life::Returning);
         returning.map(|(node, _)| *node).collect()
     }
 
-    /// Nodes that are not gone for good, in ascending order.
+    /// Returns the nodes that are running or will be restarted, in ascending order.
     #[must_use]
     pub fn alive(&self) -> Vec<NodeId> {
         let alive = self.nodes.iter().filter(|(_, view)| !matches!(view.life, Life::Gone { .. }));
         alive.map(|(node, _)| *node).collect()
     }
 
-    /// Who belongs to the cluster, who of them lives, and who votes.
+    /// Returns the members, the live members and the voters.
     #[must_use]
     pub fn membership(&self) -> Membership {
         let member = |node: &NodeId| !self.departed.contains(node);
@@ -247,11 +254,11 @@ impl Cluster {
             members,
             alive: of(self.alive()),
             voters: of(self.voters.clone()),
-            founders: self.founders,
+            initial_members: self.initial_members,
         }
     }
 
-    /// Rounds that this run has finished itself.
+    /// Returns the rounds finished in this run, without those of an earlier run that this run resumes.
     #[must_use]
     pub fn own_rounds(&self) -> Vec<FinishedRound> {
         self.finished.range(self.rounds_before + 1..).map(|(_, round)| *round).collect()
@@ -261,7 +268,7 @@ impl Cluster {
         self.nodes.insert(node, NodeView::beginning(1));
     }
 
-    /// Takes note that a node belongs to the cluster no more.
+    /// Records that a node is no longer a member.
     pub fn departed(&mut self, node: NodeId) {
         self.departed.insert(node);
     }
@@ -271,40 +278,40 @@ impl Cluster {
         self.departed.contains(&node)
     }
 
-    /// Living nodes that are not ready.
+    /// Returns the nodes that have started but are not ready.
     #[must_use]
     pub fn starting(&self) -> Vec<NodeId> {
         let starting = self.nodes.iter().filter(|(_, view)| view.life == Life::Starting);
         starting.map(|(node, _)| *node).collect()
     }
 
-    /// Nodes that are gone although no fault affected them, and what is known of each.
+    /// Returns the nodes that exited without an injected fault.
     #[must_use]
     pub fn unexpectedly_gone(&self) -> Vec<(NodeId, &NodeView)> {
         self.nodes().filter(|(_, view)| matches!(view.life, Life::Gone { expected: false, .. })).collect()
     }
 
-    /// Why `node` ended, if it said so itself.
+    /// Returns the failure that `node` reported, if any.
     #[must_use]
     pub fn failure_of(&self, node: NodeId) -> Option<&str> {
         self.nodes.get(&node)?.failure.as_deref()
     }
 
-    /// The newest acknowledged global checkpoint that was heard of.
+    /// Returns the newest global checkpoint that was reported as acknowledged.
     #[must_use]
     pub fn acknowledged(&self) -> Option<AcknowledgedPut> {
         self.puts.iter().max_by_key(|put| (put.held.id.round, put.held.id.phase, put.held.id.epoch)).copied()
     }
 
-    /// Living nodes that still have to tell of holding the final checkpoint, if so many are expected to; and any that tell
-    /// of another one by the same name.
+    /// Returns the live nodes that are `expected` to hold the final checkpoint but have not reported it, and
+    /// any that report a different digest for it.
     #[must_use]
-    pub fn lagging(&self, expected: &Holders) -> Vec<NodeId> {
+    pub fn lagging(&self, expected: &Replicas) -> Vec<NodeId> {
         let alive = self.alive();
         if !self.completed {
             return alive;
         }
-        // Where the job keeps nothing there is nothing to wait for.
+        // A job without checkpoints leaves nothing to wait for.
         let Some(completed) = self.last else { return Vec::new() };
         let holds = |node: &NodeId| self.latest_of(*node) == Some(completed);
         let differs = |node: &NodeId| {
@@ -314,16 +321,16 @@ impl Cluster {
         let living = alive.len();
         let missing: Vec<NodeId> = alive.into_iter().filter(|node| !holds(node)).collect();
         let awaited = |node: &NodeId| match expected {
-            Holders::Nodes(nodes) => nodes.binary_search(node).is_ok(),
-            Holders::AnyOf(count) => living - missing.len() < *count,
+            Replicas::Nodes(nodes) => nodes.binary_search(node).is_ok(),
+            Replicas::AnyOf(count) => living - missing.len() < *count,
         };
         missing.iter().copied().filter(|node| awaited(node) || differs(node)).collect()
     }
 
-    /// What living nodes hold, by checkpoint; the newest first. Nodes that did not tell are left out.
+    /// Groups live nodes by their latest checkpoint, newest first. Omits nodes that reported none.
     #[must_use]
-    pub fn holdings(&self) -> Vec<(Held, Vec<NodeId>)> {
-        let mut holdings: Vec<(Held, Vec<NodeId>)> = Vec::new();
+    pub fn holdings(&self) -> Vec<(HeldCheckpoint, Vec<NodeId>)> {
+        let mut holdings: Vec<(HeldCheckpoint, Vec<NodeId>)> = Vec::new();
         for node in self.alive() {
             let Some(held) = self.latest_of(node) else { continue };
             match holdings.iter_mut().find(|(other, _)| *other == held) {
@@ -335,7 +342,7 @@ impl Cluster {
         holdings
     }
 
-    fn latest_of(&self, node: NodeId) -> Option<Held> {
+    fn latest_of(&self, node: NodeId) -> Option<HeldCheckpoint> {
         self.nodes.get(&node)?.status.as_ref()?.latest
     }
 
@@ -351,14 +358,15 @@ impl Cluster {
         }
     }
 
-    /// Takes note of what a node was seen to use.
+    /// Records a node's resource usage as observed from outside.
     pub fn uses(&mut self, node: NodeId, usage: Usage) {
         if let Some(view) = self.nodes.get_mut(&node) {
             view.seen = Some(usage);
         }
     }
 
-    /// Whether a node has answered `request`, or a later one, or does not run any more.
+    /// Returns whether `node` has answered the status request with id `request` or a later request. Also
+    /// returns true if the node is no longer running.
     #[must_use]
     pub fn has_answered(&self, node: NodeId, request: u64) -> bool {
         self.nodes.get(&node).is_none_or(|view| view.answered >= request || !view.runs())
@@ -370,7 +378,7 @@ impl Cluster {
         }
     }
 
-    /// Takes note of the end of a node that is to be started again.
+    /// Records the exit of a node that will be restarted.
     pub fn away(&mut self, node: NodeId, how: String) {
         if let Some(view) = self.nodes.get_mut(&node) {
             let next = NodeView { life: Life::Returning, ..NodeView::beginning(view.count + 1) };
@@ -380,7 +388,7 @@ impl Cluster {
         }
     }
 
-    /// Takes note that a node was started again; returns which of its lives this is.
+    /// Records that a node was restarted. Returns its incarnation number.
     pub fn returned(&mut self, node: NodeId) -> u32 {
         self.nodes.get_mut(&node).map_or(1, |view| {
             view.life = Life::Starting;
@@ -403,7 +411,8 @@ impl Cluster {
                 }
                 NodeEvent::Node(Lifecycle::JobBegun { counted }) => {
                     view.begin = Some(Counted::clone(counted));
-                    // A service says nothing else when it is ready; a job begins after that.
+                    // Nodes of a key-value service send no `Ready` event, so this event marks them as ready.
+                    // Nodes of a federated job have already sent `Ready`.
                     if view.life == Life::Starting {
                         view.life = Life::Ready;
                     }
@@ -430,7 +439,7 @@ impl Cluster {
                 self.incidents.voters_replaced += u64::from(lost.is_some() && joined.is_some());
             }
             StoreEvent::RivalAggregators { stays, yields } => {
-                // Several nodes may learn of the same two.
+                // Several nodes may report the same pair.
                 self.incidents.rivals.insert((*stays, *yields));
             }
             StoreEvent::CorruptBlob { .. } => self.incidents.corrupt_blobs += 1,
@@ -447,7 +456,9 @@ impl Cluster {
             }
             Event::RoundFinished { round, loss, accuracy, round_ns, fit_workers, .. } => {
                 let finished = FinishedRound { loss, accuracy, round_ns };
-                // Who takes a round over after its averaging only evaluates it: the whole round is the better figure.
+                // If a failover happens after a round's results were averaged, the new aggregator only
+                // evaluates that round and reports no training workers. Such a report must not replace a
+                // report of the full round.
                 if fit_workers > 0 || !self.finished.contains_key(&round) {
                     self.finished.insert(round, finished);
                 }
@@ -456,7 +467,7 @@ impl Cluster {
                 self.parts.push((CheckpointId { slot: Slot::Global, ..id }, bytes, put_ns));
             }
             Event::CheckpointPut { id, digest, bytes, put_ns, .. } if id.slot.is_state() => {
-                let mut put = AcknowledgedPut { held: Held { id, digest }, bytes, put_ns };
+                let mut put = AcknowledgedPut { held: HeldCheckpoint { id, digest }, bytes, put_ns };
                 for (_, bytes, put_ns) in self.parts.drain(..).filter(|(of, ..)| *of == id) {
                     put.bytes += bytes;
                     put.put_ns += put_ns;
@@ -473,12 +484,12 @@ impl Cluster {
         self.aggregator = self.aggregator.max(Some(epoch));
     }
 
-    /// Every node's state, a line each.
+    /// Describes the state of every node, one per line.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = String::new();
         for (node, view) in &self.nodes {
-            let _ = write!(text, "\n  node {node}: {}, last heard: {}", view.state(), view.last);
+            let _ = write!(text, "\n  node {node}: {}, last event: {}", view.state(), view.last);
             if let Some(held) = self.latest_of(*node) {
                 let _ = write!(text, ", has {}", held.id);
             }
@@ -490,18 +501,96 @@ impl Cluster {
     }
 }
 
-/// An event as its JSON says it: name first. Long ones are cut.
+/// Describes an event in plain words, for error messages. Truncates long descriptions.
 fn in_words(event: &NodeEvent) -> String {
     const LONGEST: usize = 160;
     let text = match event {
-        NodeEvent::Federated(event) => format!("{event:?}"),
-        NodeEvent::Store(event) => format!("{event:?}"),
-        NodeEvent::Node(event) => format!("{event:?}"),
+        NodeEvent::Federated(event) => describe_job_event(event),
+        NodeEvent::Store(event) => describe_store_event(event),
+        NodeEvent::Node(event) => describe_lifecycle(event),
     };
     text.chars().take(LONGEST).collect()
 }
 
-/// Nodes for people: `nodes 1, 2, 5`, `node 3`, `no node`.
+fn describe_job_event(event: &Event) -> String {
+    match event {
+        Event::Ready { .. } => "ready".into(),
+        Event::Restored { from: Some(id), .. } => format!("resumed from checkpoint {id}"),
+        Event::Restored { from: None, .. } => "started without a checkpoint".into(),
+        Event::Serving { worker, .. } => format!("accepted worker {worker}"),
+        Event::WaitingForWorkers { present, needed, .. } => {
+            format!("waiting for workers ({present} of {needed})")
+        }
+        Event::RoundStarted { round, .. } => format!("started round {round}"),
+        Event::FitStarted { round, .. } => format!("started training in round {round}"),
+        Event::FitFinished { round, .. } => format!("finished training in round {round}"),
+        Event::UpdateRecovered { round, .. } => format!("recovered its update for round {round}"),
+        Event::WorkDropped { round, .. } => format!("dropped its work on round {round}"),
+        Event::WorkerFailed { round, worker, reason, .. } => {
+            format!("no result from worker {worker} in round {round}: {reason}")
+        }
+        Event::CheckpointPut { id, .. } => format!("wrote checkpoint {id}"),
+        Event::CheckpointFailed { id, reason, .. } => {
+            format!("checkpoint {id} was not acknowledged: {reason}")
+        }
+        Event::RoundFinished { round, .. } => format!("finished round {round}"),
+        Event::TransferringLeadership { to, .. } => format!("transferring leadership to node {to}"),
+        Event::LeadershipTransferFailed { to, reason, .. } => {
+            format!("leadership transfer to node {to} failed: {reason}")
+        }
+        Event::Deposed { epoch, .. } => format!("lost leadership of epoch {epoch}"),
+        Event::JobFailed { reason, .. } => format!("the job failed: {reason}"),
+        Event::Completed { .. } => "completed the job".into(),
+        _ => "a job event (see events.jsonl)".into(),
+    }
+}
+
+fn describe_store_event(event: &StoreEvent) -> String {
+    match event {
+        StoreEvent::Suspected { epoch: Some(epoch), .. } => format!("suspected node {}", epoch.node),
+        StoreEvent::Suspected { epoch: None, .. } => "timed out waiting for an aggregator".into(),
+        StoreEvent::AggregatorChanged { epoch: Some(epoch) } => {
+            format!("node {} became the aggregator (epoch {epoch})", epoch.node)
+        }
+        StoreEvent::AggregatorChanged { epoch: None } => "no aggregator is known".into(),
+        StoreEvent::Applied { id, .. } => format!("applied checkpoint {id}"),
+        StoreEvent::SnapshotInstalled { .. } => "installed a snapshot".into(),
+        StoreEvent::CorruptBlob { from, .. } => format!("received corrupt data from node {from}"),
+        StoreEvent::FalseClaim { from, .. } => format!("node {from} falsely claimed to hold a replica"),
+        StoreEvent::RivalAggregators { stays, yields } => {
+            format!("saw two aggregators (epochs {stays} and {yields})")
+        }
+        StoreEvent::VotersChanged { voters, .. } => format!("the voters changed to {}", list(voters)),
+        StoreEvent::Admission { state } => state.to_string(),
+        StoreEvent::Disk { trouble: Some(_) } => "reported a disk problem".into(),
+        StoreEvent::Disk { trouble: None } => "its disk accepts writes again".into(),
+        StoreEvent::Refused { from, reason } => format!("rejected a message from node {from}: {reason}"),
+        _ => "a store event (see events.jsonl)".into(),
+    }
+}
+
+fn describe_lifecycle(event: &Lifecycle) -> String {
+    match event {
+        Lifecycle::Listening { .. } => "opened its ports".into(),
+        Lifecycle::Resources { .. } => "reported its resources".into(),
+        Lifecycle::JobBegun { .. } => "started its part of the job".into(),
+        Lifecycle::Answering { .. } => "started answering requests".into(),
+        Lifecycle::Connected { peers } => format!("connected to {peers} peers"),
+        Lifecycle::Written { round, failure: None } => format!("wrote the checkpoint of round {round}"),
+        Lifecycle::Written { round, failure: Some(reason) } => {
+            format!("could not write the checkpoint of round {round}: {reason}")
+        }
+        Lifecycle::Transferring => "transferring data".into(),
+        Lifecycle::NodeWanted => "asked to add a node".into(),
+        Lifecycle::Left => "left the cluster".into(),
+        Lifecycle::LeaveFailed { reason } => format!("could not leave the cluster: {reason}"),
+        Lifecycle::Failed { reason } => format!("failed: {reason}"),
+        Lifecycle::EventsLost { count } => format!("dropped {count} events"),
+        Lifecycle::Finished => "finished".into(),
+    }
+}
+
+/// Formats a list of nodes: `nodes 1, 2, 5`, `node 3`, `no node`.
 #[must_use]
 pub fn list(nodes: &[NodeId]) -> String {
     let ids = nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
@@ -518,18 +607,18 @@ mod tests {
 
     use super::*;
 
-    fn held(round: u64, counter: u64) -> Held {
+    fn held(round: u64, counter: u64) -> HeldCheckpoint {
         let epoch = Epoch { counter, node: NodeId(1) };
         let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
-        Held { id, digest: Digest::of(&round.to_le_bytes()) }
+        HeldCheckpoint { id, digest: Digest::of(&round.to_le_bytes()) }
     }
 
-    fn status(latest: Held) -> Status {
+    fn status(latest: HeldCheckpoint) -> Status {
         Status { latest: Some(latest), ..Status::default() }
     }
 
     #[test]
-    fn the_living_are_those_that_are_not_gone() {
+    fn nodes_that_are_gone_are_not_alive() {
         let nodes: Vec<NodeId> = (1..=4).map(NodeId).collect();
         let mut cluster = Cluster::new(&nodes);
         cluster.gone(NodeId(1), "killed".into(), true);
@@ -543,7 +632,7 @@ mod tests {
     fn the_run_has_converged_when_every_living_node_has_the_final_checkpoint() {
         let mut cluster = Cluster::new(&[NodeId(1), NodeId(2), NodeId(3)]);
         cluster.status(NodeId(1), status(held(5, 1)));
-        let all = Holders::Nodes(cluster.alive());
+        let all = Replicas::Nodes(cluster.alive());
         assert_eq!(cluster.lagging(&all).len(), 3, "not completed");
         let last = held(5, 1);
         let completed =
@@ -552,14 +641,14 @@ mod tests {
         cluster.status(NodeId(2), status(held(4, 1)));
         assert_eq!(cluster.lagging(&all), [NodeId(2), NodeId(3)]);
         assert_eq!(
-            cluster.lagging(&Holders::Nodes(vec![NodeId(1), NodeId(2)])),
+            cluster.lagging(&Replicas::Nodes(vec![NodeId(1), NodeId(2)])),
             [NodeId(2)],
             "node 3 holds nothing"
         );
-        assert!(cluster.lagging(&Holders::AnyOf(1)).is_empty());
-        assert_eq!(cluster.lagging(&Holders::AnyOf(2)), [NodeId(2), NodeId(3)]);
-        cluster.status(NodeId(2), status(Held { digest: Digest::of(b"other"), ..held(5, 1) }));
-        assert_eq!(cluster.lagging(&Holders::AnyOf(1)), [NodeId(2)], "another value by the same name");
+        assert!(cluster.lagging(&Replicas::AnyOf(1)).is_empty());
+        assert_eq!(cluster.lagging(&Replicas::AnyOf(2)), [NodeId(2), NodeId(3)]);
+        cluster.status(NodeId(2), status(HeldCheckpoint { digest: Digest::of(b"other"), ..held(5, 1) }));
+        assert_eq!(cluster.lagging(&Replicas::AnyOf(1)), [NodeId(2)], "another value by the same name");
         cluster.status(NodeId(2), status(held(4, 1)));
         assert_eq!(cluster.holdings(), [(held(5, 1), vec![NodeId(1)]), (held(4, 1), vec![NodeId(2)])]);
         cluster.gone(NodeId(3), "killed".into(), true);
@@ -569,10 +658,10 @@ mod tests {
     }
 
     #[test]
-    fn a_round_that_an_earlier_run_has_finished_counts_there() {
+    fn rounds_of_a_resumed_run_are_not_counted_again() {
         let mut cluster = Cluster::new(&[NodeId(1)]);
         cluster.rounds_before = 4;
-        // The fourth is evaluated once more.
+        // Round 4 was finished by the earlier run. The resumed run evaluates it again, without training.
         for (round, fit_workers) in [(4, 0), (5, 2), (6, 2)] {
             let finished = Event::RoundFinished {
                 epoch: held(round, 2).id.epoch,
@@ -595,13 +684,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_started_again_has_another_life_and_has_shown_nothing_in_it() {
+    fn a_restarted_node_is_a_new_incarnation_without_a_status() {
         let mut cluster = Cluster::new(&[NodeId(1), NodeId(2)]);
         cluster.status(NodeId(1), status(held(5, 1)));
         cluster.away(NodeId(1), "killed".into());
         let alive = (cluster.alive(), cluster.running(), cluster.returning());
         assert_eq!(alive, (vec![NodeId(1), NodeId(2)], vec![NodeId(2)], vec![NodeId(1)]));
-        assert_eq!(cluster.holdings(), [], "what it had was in its old life");
+        assert_eq!(cluster.holdings(), [], "the checkpoint belonged to the previous incarnation");
         assert_eq!(cluster.returned(NodeId(1)), 2);
         assert_eq!(cluster.starting(), [NodeId(1), NodeId(2)]);
         let lives: Vec<_> =
@@ -613,7 +702,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stores_tell_is_counted_once() {
+    fn store_incidents_are_counted_once() {
         let mut cluster = Cluster::new(&[NodeId(1), NodeId(2), NodeId(3)]);
         let mut tell = |node, event| cluster.observe(NodeId(node), &NodeEvent::Store(event));
         let epoch = |counter, node| Epoch { counter, node: NodeId(node) };

@@ -1,5 +1,5 @@
-//! CIFAR-10 on disk, for `harness data`: download, check, unpack. What a batch file means is known to
-//! `workloads::federated` alone; its functions are reached through [`status`], [`check`] and [`synthesize`].
+//! Downloads, checks and unpacks CIFAR-10 for `harness data`. Only `workloads::federated` knows the batch
+//! file format; [`status`], [`check`] and [`synthesize`] wrap its functions.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek as _, Write as _};
@@ -16,25 +16,25 @@ pub use workloads::federated::{ARCHIVE_SHA256 as OFFICIAL_SHA256, ARCHIVE_URL as
 
 /// Folder of the batch files, inside the archive and on disk.
 pub const BATCHES_DIR: &str = "cifar-10-batches-bin";
-/// Largest archive that is downloaded, in bytes. The official one has 170 MB.
+/// Maximum size of a downloaded archive, in bytes. The official one is 170 MB.
 pub const MAX_ARCHIVE_BYTES: u64 = 512 * 1024 * 1024;
-/// Most bytes that are unpacked. The official archive holds 184 MB.
+/// Maximum unpacked size, in bytes. The official archive unpacks to 184 MB.
 pub const MAX_UNPACKED_BYTES: u64 = 1024 * 1024 * 1024;
 
-/// Seed of the synthetic set on disk.
+/// Seed of the synthetic dataset on disk.
 const SYNTHETIC_SEED: u64 = 0;
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// What of CIFAR-10 is at `path`, a folder or an archive.
+/// Reports which CIFAR-10 files are at `path`, a folder or an archive.
 ///
 /// # Errors
-/// If there is nothing that could be it.
+/// If `path` contains no CIFAR-10 data.
 pub fn status(path: &Path) -> Result<Status, Usage> {
     federated::status(path).map_err(|error| Usage(format!("{error}; name a folder or archive with CIFAR-10")))
 }
 
-/// Checks that a run can use the data at `path`: every file complete, every label a class, and if it has the images of one
-/// shard only, that this is what each of `pieces` is. Reads the labels only.
+/// Checks that a run can use the data at `path`: every file is complete and every label is valid. If the data
+/// is a single shard, it must match each of `pieces`. Reads only the labels.
 ///
 /// # Errors
 /// One line that names the first problem and a remedy.
@@ -56,10 +56,10 @@ pub fn check(path: &Path, pieces: &[ShardId]) -> Result<(), Usage> {
     Ok(())
 }
 
-/// Writes the synthetic set in CIFAR-10's layout; returns the folder of the batch files.
+/// Writes the synthetic dataset in the CIFAR-10 layout. Returns the folder of the batch files.
 ///
 /// # Errors
-/// If it is there already, or cannot be written.
+/// If the dataset already exists or cannot be written.
 pub fn synthesize(dir: &Path) -> anyhow::Result<PathBuf> {
     match federated::write_synthetic(dir, SYNTHETIC_SEED, false) {
         Err(DataError::Exists { file }) => {
@@ -73,17 +73,19 @@ pub fn synthesize(dir: &Path) -> anyhow::Result<PathBuf> {
     }
 }
 
+/// An archive to download.
 #[derive(Debug, Clone)]
 pub struct Download {
     pub url: String,
-    /// Its SHA-256, 64 hexadecimal digits.
+    /// The expected SHA-256 of the archive, as 64 hexadecimal digits.
     pub sha256: String,
     pub max_bytes: u64,
 }
 
-/// Downloads and unpacks into `dir`; returns the folder of the batch files. `progress` is told the bytes so far and the
-/// total, if the server names it. The archive has no name on disk while it is downloaded, so nothing is left behind
-/// even if the process is killed.
+/// Downloads the archive and unpacks it into `dir`. Returns the folder of the batch files.
+///
+/// `progress` receives the bytes so far and the total, if the server reports it. The download goes to an
+/// unnamed file, so nothing is left behind even if the process is killed.
 ///
 /// # Errors
 /// Bad input, a failed download, a wrong checksum, or an archive without batch files.
@@ -99,7 +101,7 @@ pub fn fetch(
         .map_err(|error| Usage(format!("{}: {error}; name a folder that can be written", dir.display())))?;
     let outcome = fetch_into(download, dir, &target, progress);
     if outcome.is_err() && created {
-        // Only if empty: what else is in there is not ours.
+        // Removes the folder only if it is empty, to preserve other files.
         let _ = fs::remove_dir(dir);
     }
     outcome.map(|()| target)
@@ -138,18 +140,16 @@ fn check_download(download: &Download) -> Result<(), Usage> {
     Ok(())
 }
 
-/// The folder that will hold the batch files, which must not exist.
+/// Returns the folder for the batch files, which must not exist yet.
 fn free_target(dir: &Path) -> Result<PathBuf, Usage> {
     let target = dir.join(BATCHES_DIR);
     match fs::symlink_metadata(&target) {
-        Ok(_) => {
-            Err(Usage(format!("{} is there already; remove it or name another folder", target.display())))
-        }
+        Ok(_) => Err(Usage(format!("{} already exists; remove it or name another folder", target.display()))),
         Err(_) => Ok(target),
     }
 }
 
-/// Lets `fill` write into a temporary folder, which gets its final name only if that succeeds.
+/// Lets `fill` write into a temporary folder, and renames that to `target` on success.
 fn install(dir: &Path, target: &Path, fill: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let writing = || format!("cannot write to {}", dir.display());
     fs::create_dir_all(dir).with_context(writing)?;
@@ -157,7 +157,7 @@ fn install(dir: &Path, target: &Path, fill: impl FnOnce(&Path) -> anyhow::Result
     let folder = temporary.path().join(BATCHES_DIR);
     fs::create_dir(&folder).with_context(writing)?;
     fill(&folder)?;
-    fs::rename(&folder, target).with_context(|| format!("cannot name {}", target.display()))
+    fs::rename(&folder, target).with_context(|| format!("cannot create {}", target.display()))
 }
 
 /// Streams the archive into `file`; returns its SHA-256 in hexadecimal.
@@ -168,7 +168,7 @@ fn stream(
 ) -> anyhow::Result<String> {
     let failed = || {
         format!(
-            "cannot download {} (without a network: bring the archive from elsewhere, and run with --data ARCHIVE)",
+            "cannot download {} (if offline, copy the archive here and run with --data ARCHIVE)",
             download.url
         )
     };
@@ -191,7 +191,7 @@ fn stream(
             bail!("{} is larger than the limit of {} bytes", download.url, download.max_bytes);
         }
         hash.update(&chunk[..read]);
-        file.write_all(&chunk[..read]).context("cannot keep what was downloaded")?;
+        file.write_all(&chunk[..read]).context("cannot save the download")?;
     }
     if let Some(total) = total.filter(|total| *total != done) {
         bail!("{} ended after {done} of {total} bytes; try again", download.url);
@@ -214,7 +214,8 @@ fn agent(url: &str) -> ureq::Agent {
 /// Unpacks the batch files of `archive` (.tar.gz) into the empty `folder`; everything else in it is ignored.
 ///
 /// # Errors
-/// If it is no archive, has no batch file, or unpacks to over [`MAX_UNPACKED_BYTES`]; what was unpacked until then stays.
+/// If the archive is invalid, has no batch file, or unpacks to over [`MAX_UNPACKED_BYTES`]. Files unpacked so
+/// far remain.
 pub fn unpack(archive: impl Read, folder: &Path) -> anyhow::Result<()> {
     let unreadable = "the archive has the right checksum, but cannot be unpacked";
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(io::BufReader::new(archive)));
@@ -300,7 +301,7 @@ mod tests {
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1, "only files right below the folder");
         assert_eq!(fs::read_dir(&into).unwrap().count(), 1, "nothing temporary is left");
         let again = fetch_from("http://127.0.0.1:1/".into(), sha256(&body), &into).unwrap_err();
-        assert!(again.to_string().contains("is there already") && again.is::<Usage>());
+        assert!(again.to_string().contains("already exists") && again.is::<Usage>());
     }
 
     #[test]
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_that_is_none_is_an_error() {
+    fn an_invalid_archive_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         for body in [&b"no archive"[..], b""] {
             let error = format!("{:#}", fetch_from(ok(body), sha256(body), dir.path()).unwrap_err());
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_input_is_usage() {
+    fn bad_input_is_a_usage_error() {
         let dir = tempfile::tempdir().unwrap();
         for (url, sha256) in [("ftp://x/", "0".repeat(64)), ("http://127.0.0.1:1/", "12".into())] {
             assert!(fetch_from(url.into(), sha256, dir.path()).unwrap_err().is::<Usage>());
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn status_tells_missing_from_truncated() {
+    fn status_distinguishes_missing_and_truncated_files() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("test_batch.bin"), b"short").unwrap();
         let status = status(dir.path()).unwrap();

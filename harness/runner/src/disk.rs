@@ -1,8 +1,8 @@
-//! The folder of a run's stores: a file per node, and `cluster.json`, which says whose they are.
+//! The store folder of a run: one file per node, and `cluster.json`, which identifies the cluster.
 //!
-//! A controller locks the folder before it looks into it and for as long as it runs, so that two runs never share the files;
-//! each node locks its own file besides. All files are made before the first node starts: one that is missing later was lost.
-//! What is in the nodes' files is not known here.
+//! A controller locks the folder before reading it and holds the lock until it exits, so two runs never share
+//! the files. Each node also locks its own file. All files are created before the first node starts, so a
+//! file that is missing later has been lost.
 
 use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher as _, RandomState};
@@ -19,40 +19,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::board;
 
-/// The file that says whose stores a folder holds.
+/// The file that identifies the cluster that a folder's stores belong to.
 pub const CLUSTER_FILE: &str = "cluster.json";
-/// The folder of a run's stores in that of its results, unless another one is named.
+/// The default store folder, inside the results folder.
 pub const STORE: &str = "store";
-/// Version of its layout.
+/// Version of the folder layout.
 const LAYOUT: u32 = 1;
-/// The remedy for most of what can be wrong with a folder.
+/// The remedy for most folder errors.
 const OTHER_FOLDER: &str = "name another folder";
 
 /// Contents of `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Label {
     layout: u32,
-    /// A name that no other cluster has.
+    /// A unique cluster name.
     pub cluster: String,
     pub backend: String,
     pub nodes: u64,
-    /// Whether nodes joined or left: then no other run can tell from the files who belongs to the cluster.
+    /// Whether nodes have joined or left the cluster. If so, a later run cannot reuse the folder, because the
+    /// store files do not show which nodes are members.
     #[serde(default)]
     pub members_change: bool,
-    /// Whether every founder's store was made. Before that no node has begun, and none of them can have been lost.
+    /// Whether the store files of all initial members have been created. No node starts before that, so while
+    /// this is false, a missing file does not mean that data was lost.
     #[serde(default = "yes")]
     pub stores_made: bool,
-    /// The cluster of whose survivor it was made, and the survivor.
+    /// Set if this cluster was recovered from a surviving node of another cluster: the name of that cluster
+    /// and the id of that node.
     pub recovered_from: Option<(String, u64)>,
 }
 
-/// Those who did not say so made the stores.
+/// The default of `stores_made` when reading a `cluster.json` that lacks the field. Such a file belongs to a
+/// cluster whose stores exist.
 const fn yes() -> bool {
     true
 }
 
 impl Label {
-    /// Of a cluster with a new name, whose stores are not made yet.
+    /// Creates the contents of `cluster.json` for a new cluster, with a new unique name and no stores yet.
     #[must_use]
     pub fn new(backend: &str, nodes: u64) -> Self {
         let cluster = format!("{:016x}", RandomState::new().hash_one("cluster"));
@@ -67,10 +71,10 @@ impl Label {
         }
     }
 
-    /// The label of the stores in `dir`; none if there is none.
+    /// Reads `cluster.json` in `dir`. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// A label that cannot be read, or is of another version.
+    /// If the label cannot be read or has another layout version.
     pub fn read(dir: &Path) -> Result<Option<Self>, Usage> {
         let refuse = |wrong: String| Usage::option("--store", dir.display(), wrong, OTHER_FOLDER);
         let text = match files::bytes(&dir.join(CLUSTER_FILE)) {
@@ -79,8 +83,8 @@ impl Label {
             Err(error) => return Err(refuse(format!("{CLUSTER_FILE} cannot be read ({error})"))),
         };
         let mut label: Self = serde_json::from_slice(&text)
-            .map_err(|error| refuse(format!("{CLUSTER_FILE} makes no sense ({error})")))?;
-        // Older ones have the name as a field of a plan has it.
+            .map_err(|error| refuse(format!("{CLUSTER_FILE} is invalid ({error})")))?;
+        // Older labels spell the backend with underscores.
         label.backend = label.backend.replace('_', "-");
         if label.layout != LAYOUT {
             return Err(refuse(format!("{CLUSTER_FILE} has layout {}, not {LAYOUT}", label.layout)));
@@ -88,7 +92,7 @@ impl Label {
         Ok(Some(label))
     }
 
-    /// Writes it to `dir`, whole or not at all.
+    /// Writes this value to `cluster.json` in `dir`, atomically.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -101,28 +105,29 @@ impl Label {
     }
 }
 
-/// A folder of stores that no other controller uses.
+/// A store folder, locked against other controllers.
 #[derive(Debug)]
 pub struct Folder {
     disk: DiskStore,
-    /// Held, never read.
-    #[allow(dead_code, reason = "a lock is of use while it is there")]
+    /// The open folder, kept only so that the lock on it is held.
+    #[allow(dead_code, reason = "held only to keep the folder locked")]
     lock: File,
 }
 
 impl Folder {
-    /// Opens `dir` for a run of `plan`, or makes it. `members_change`: nodes join or leave in it.
+    /// Opens or creates `dir` for a run of `plan`. Set `members_change` if nodes join or leave during the
+    /// run.
     ///
     /// # Errors
-    /// As [`check`], or if it cannot be made.
+    /// As [`check`], or if the folder cannot be created.
     pub fn open(dir: &Path, plan: &Plan, members_change: bool) -> anyhow::Result<Self> {
-        let failed = || format!("cannot make the folder of the stores, {}", dir.display());
+        let failed = || format!("cannot create the store folder {}", dir.display());
         fs::create_dir_all(dir).with_context(failed)?;
         let lock = lock(dir)?;
         let label = match judge(dir, plan, members_change)? {
             Some(label) => label,
             None => {
-                let mut label = Label::new(plan.backend.name(), plan.founders);
+                let mut label = Label::new(plan.backend.name(), plan.initial_members);
                 label.members_change = members_change;
                 label.write(dir).with_context(failed)?;
                 label
@@ -132,22 +137,22 @@ impl Folder {
         Ok(Self { disk: DiskStore { dir, cluster: label.cluster }, lock })
     }
 
-    /// Makes the stores of `plan` that were never made: to be called before the first node starts.
+    /// Creates the stores of `plan`, unless that was done before. Call it before the first node starts.
     ///
     /// # Errors
-    /// If one cannot be made.
+    /// If a store cannot be created.
     pub fn make_stores(&self, plan: &Plan) -> anyhow::Result<()> {
         let unfinished = Label::read(&self.disk.dir)?.filter(|label| !label.stores_made);
         let Some(mut label) = unfinished else { return Ok(()) };
-        for node in plan.founders() {
+        for node in plan.initial_members() {
             Storage::make(self.disk.file(node))
-                .with_context(|| format!("cannot make the store of node {node}"))?;
+                .with_context(|| format!("cannot create the store of node {node}"))?;
         }
         label.stores_made = true;
         label.write(&self.disk.dir).with_context(|| format!("cannot write {CLUSTER_FILE}"))
     }
 
-    /// Notes that nodes join or leave from now on.
+    /// Records in `cluster.json` that nodes have joined or left the cluster.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -160,8 +165,8 @@ impl Folder {
         Ok(())
     }
 
-    /// What the manifest in the folder `results` says of it. Stores among the results are named as seen from there, so that a
-    /// copy of the results has its own.
+    /// Returns the store location to write into the manifest in `results`. Stores in or next to the results
+    /// get a relative path, so that a copy of the results uses its own stores.
     #[must_use]
     pub fn seen_from(&self, results: &Path) -> DiskStore {
         let results = fs::canonicalize(results).unwrap_or_else(|_| results.to_owned());
@@ -171,41 +176,42 @@ impl Folder {
         DiskStore { dir: seen.unwrap_or(dir), cluster }
     }
 
-    /// What nodes are told of it.
+    /// Returns the store location to send to nodes.
     #[must_use]
     pub fn disk(&self) -> &DiskStore {
         &self.disk
     }
 }
 
-/// Opens the folder of the stores of `trial`, by default `store` in the folder of its results, and has its plan name it; none:
-/// they are in memory, simulated, on other hosts, or another system's.
+/// Opens the store folder of `trial`, by default `store` in `results`, and records it in the plan. Returns
+/// `None` if the stores are in memory, simulated, remote or managed by an external system.
 ///
 /// # Errors
 /// As [`Folder::open`].
 pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<Folder>> {
     let Durability::Disk { dir } = &trial.durability else { return Ok(None) };
     if trial.plan.placement == PlacementKind::Simulated {
-        // No folder is created. The names are fixed, so that the results depend on the seed only.
+        // A simulation creates no folder. The folder and cluster names are constants, so that the results
+        // depend only on the seed.
         trial.plan.disk = Some(DiskStore { dir: STORE.into(), cluster: "simulated".into() });
         return Ok(None);
     }
     if trial.plan.placement.is_remote() {
-        // Each host makes it, and removes it at the end.
-        let cluster = Label::new(trial.plan.backend.name(), trial.plan.founders).cluster;
+        // Each host creates the folder and removes it at the end.
+        let cluster = Label::new(trial.plan.backend.name(), trial.plan.initial_members).cluster;
         let dir = Path::new(board::STORES).join(format!("harness-{cluster}"));
         trial.plan.disk = Some(DiskStore { dir, cluster });
         return Ok(None);
     }
     let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
     if trial.plan.peer().is_some() {
-        // What is in it is its members' own affair.
+        // The external system manages the folder's contents.
         judge(&dir, &trial.plan, false)?;
-        let failed = || format!("cannot make the folder of the stores, {}", dir.display());
+        let failed = || format!("cannot create the store folder {}", dir.display());
         let made = fs::create_dir_all(&dir).and_then(|()| fs::canonicalize(&dir));
         let disk = DiskStore { dir: made.with_context(failed)?, cluster: String::new() };
-        for node in trial.plan.founders() {
-            // Fails if another run has made it meanwhile.
+        for node in trial.plan.initial_members() {
+            // Fails if another run has created it meanwhile.
             fs::DirBuilder::new().mode(0o700).create(disk.folder(node)).with_context(failed)?;
         }
         trial.plan.disk = Some(disk);
@@ -219,16 +225,16 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
 /// Locks the folder `dir` against other controllers, until the file is dropped.
 ///
 /// # Errors
-/// If another one has it, or there is none.
+/// If another controller holds the lock, or the folder does not exist.
 pub fn lock(dir: &Path) -> Result<File, Usage> {
     let refuse = |wrong: String, remedy: &str| Usage::option("--store", dir.display(), wrong, remedy);
-    // The folder itself: whatever is in it may be replaced.
+    // Lock the folder itself, because the files in it may be replaced.
     let folder =
         File::open(dir).map_err(|error| refuse(format!("it cannot be opened ({error})"), OTHER_FOLDER))?;
     match folder.try_lock() {
         Ok(()) => Ok(folder),
         Err(TryLockError::WouldBlock) => {
-            Err(refuse("a run that has not ended uses it".into(), "end that run, or name another folder"))
+            Err(refuse("it is in use by another run".into(), "stop that run, or name another folder"))
         }
         Err(TryLockError::Error(error)) => {
             Err(refuse(format!("it cannot be locked ({error})"), OTHER_FOLDER))
@@ -236,10 +242,10 @@ pub fn lock(dir: &Path) -> Result<File, Usage> {
     }
 }
 
-/// Checks that a run of `plan` can keep its stores in `dir`. Makes nothing.
+/// Checks that a run of `plan` can keep its stores in `dir`. Creates nothing.
 ///
 /// # Errors
-/// Stores of another cluster, an incomplete set of them, or a folder in use.
+/// If the folder is in use, belongs to another cluster or lacks a store.
 pub fn check(dir: &Path, plan: &Plan, members_change: bool) -> Result<(), Usage> {
     match judge(dir, plan, members_change)? {
         Some(_) => lock(dir).map(drop),
@@ -247,28 +253,29 @@ pub fn check(dir: &Path, plan: &Plan, members_change: bool) -> Result<(), Usage>
     }
 }
 
-/// The label of the stores in `dir`, if a run of `plan` can go on with them; none if there are none.
+/// Checks that a run of `plan` can resume from the stores in `dir`, and returns their label. Returns `None`
+/// if there are no stores.
 fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>, Usage> {
     let refuse = |wrong: String, remedy: &str| Err(Usage::option("--store", dir.display(), wrong, remedy));
-    let nodes = plan.founders();
+    let nodes = plan.initial_members();
     let stores = DiskStore { dir: dir.into(), cluster: String::new() };
     if let Some(peer) = plan.peer() {
         if !nodes.iter().any(|node| stores.folder(*node).exists()) {
             return Ok(None);
         }
-        let wrong = format!("it holds data of {}, with which its members would go on", peer.name());
-        return refuse(wrong, "name a new folder, or leave it out");
+        let wrong = format!("it holds existing {} data, which the members would reuse", peer.name());
+        return refuse(wrong, "name a new folder, or omit the option");
     }
     let missing: Vec<_> = nodes.iter().filter(|node| !stores.file(**node).exists()).collect();
     let Some(label) = Label::read(dir)? else {
         return if missing.len() == nodes.len() {
             Ok(None)
         } else {
-            refuse(format!("it holds stores, but no {CLUSTER_FILE} says whose"), OTHER_FOLDER)
+            refuse(format!("it holds stores, but {CLUSTER_FILE} is missing"), OTHER_FOLDER)
         };
     };
     if label.members_change || members_change {
-        let wrong = "which nodes belong to the cluster cannot be told from it once nodes join or leave";
+        let wrong = "existing stores cannot be reused once nodes join or leave";
         return refuse(wrong.into(), OTHER_FOLDER);
     }
     let (backend, count) = (plan.backend.name(), nodes.len() as u64);
@@ -282,9 +289,9 @@ fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>,
     }
     if let (Some(node), true) = (missing.first(), label.stores_made) {
         let wrong = format!(
-            "the store of node {node} is missing: a node that lost its votes must not come back under its id"
+            "the store of node {node} is missing: a node that lost its votes must not rejoin with the same id"
         );
-        return refuse(wrong, "put the file back, or see `harness recover`");
+        return refuse(wrong, "restore the file, or see `harness recover`");
     }
     Ok(Some(label))
 }
@@ -307,13 +314,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("a/store");
         assert_eq!(check(&dir, &plan(3), false), Ok(()));
-        assert!(!dir.exists(), "looking makes nothing");
+        assert!(!dir.exists(), "checking creates nothing");
         let first = Folder::open(&dir, &plan(3), false).unwrap();
         assert!(
-            Folder::open(&dir, &plan(3), false).unwrap_err().to_string().contains("has not ended uses it")
+            Folder::open(&dir, &plan(3), false).unwrap_err().to_string().contains("in use by another run")
         );
         let cluster = first.disk().cluster.clone();
-        assert!(refused(&dir, &plan(3)).contains("a run that has not ended uses it; end that run"));
+        assert!(refused(&dir, &plan(3)).contains("it is in use by another run; stop that run"));
         drop(first);
         assert_eq!(Folder::open(&dir, &plan(3), false).unwrap().disk().cluster, cluster);
         let other = tempfile::tempdir().unwrap();
@@ -321,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_whose_nodes_came_and_went_is_of_no_use_to_another_run() {
+    fn a_folder_cannot_be_reused_after_a_membership_change() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::open(dir.path(), &plan(3), false).unwrap();
         folder.members_change().unwrap();
@@ -331,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_that_begin_at_once_in_a_new_folder_one_gets_in() {
+    fn only_one_of_two_concurrent_runs_gets_a_new_folder() {
         for _ in 0..50 {
             let dir = tempfile::tempdir().unwrap();
             let dir = dir.path().join("store");
@@ -344,11 +351,11 @@ mod tests {
     }
 
     #[test]
-    fn stores_that_were_never_made_are_none_that_were_lost() {
+    fn stores_that_were_never_created_do_not_count_as_lost() {
         let dir = tempfile::tempdir().unwrap();
         let folder = Folder::open(dir.path(), &plan(3), false).unwrap();
         let cluster = folder.disk().cluster.clone();
-        // Its controller was killed when it had made the first.
+        // Simulates a controller that was killed after creating the first store.
         Storage::make(folder.disk().file(NodeId(1))).unwrap();
         drop(folder);
         assert_eq!(check(dir.path(), &plan(3), false), Ok(()));
@@ -363,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_among_the_results_are_named_as_seen_from_there() {
+    fn stores_near_the_results_get_a_relative_path() {
         let all = tempfile::tempdir().unwrap();
         let all = all.path();
         let seen = |store: &Path| {
@@ -377,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn another_system_begins_without_data() {
+    fn an_external_system_starts_without_data() {
         let dir = tempfile::tempdir().unwrap();
         let kv = KvPlan { peer: Some(Peer::Etcd), ..schema::example::service() };
         let mut trial = schema::example::trial(Plan { workload: WorkloadPlan::Service(kv), ..plan(3) });
@@ -385,9 +392,9 @@ mod tests {
         assert!(open_stores(&mut trial, dir.path()).unwrap().is_none(), "it makes its files itself");
         let disk = trial.plan.disk.clone().unwrap();
         assert!(disk.dir.ends_with(STORE) && disk.dir.is_absolute(), "{disk:?}");
-        assert!(trial.plan.founders().into_iter().all(|node| disk.folder(node).is_dir()));
+        assert!(trial.plan.initial_members().into_iter().all(|node| disk.folder(node).is_dir()));
         let message = refused(&disk.dir, &trial.plan);
-        assert!(message.contains("it holds data of etcd, with which"), "{message}");
+        assert!(message.contains("it holds existing etcd data"), "{message}");
         assert!(open_stores(&mut trial, dir.path()).is_err());
     }
 
@@ -411,15 +418,15 @@ mod tests {
         }
         assert_eq!(check(dir, &plan3, false), Ok(()));
         let changing = check(dir, &plan3, true).unwrap_err().to_string();
-        assert!(changing.contains("cannot be told from it once nodes join or leave"), "{changing}");
+        assert!(changing.contains("cannot be reused once nodes join or leave"), "{changing}");
         assert!(refused(dir, &plan(4)).contains("stores of 3 nodes, not of 4; use --nodes 3"));
         let mut subset = plan(3);
         subset.backend.scheme =
             replication::Scheme::RaftSubset(replication::raft::Subset { voters: 3, voter_grace_ns: 1 });
         assert!(refused(dir, &subset).contains("stores of raft, not of raft-subset"));
         fs::write(dir.join(CLUSTER_FILE), "{}").unwrap();
-        assert!(refused(dir, &plan3).contains("cluster.json makes no sense"));
+        assert!(refused(dir, &plan3).contains("cluster.json is invalid"));
         fs::remove_file(dir.join(CLUSTER_FILE)).unwrap();
-        assert!(refused(dir, &plan3).contains("no cluster.json says whose"));
+        assert!(refused(dir, &plan3).contains("cluster.json is missing"));
     }
 }

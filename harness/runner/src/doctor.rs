@@ -1,6 +1,6 @@
-//! Checks hosts before nodes run on them: what would keep a run from working, and what to do about it.
+//! Checks hosts before a run, and reports problems with their remedies.
 //!
-//! Asks every host at once; what is not in order follows from the answers alone ([`findings`]).
+//! All hosts are probed concurrently. [`findings`] derives the problems from the responses alone.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -14,60 +14,64 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use workloads::federated::shard::{ShardId, ShardPlan};
 
 use crate::capability::CAPTURE_SETCAP;
-use crate::clock::{self, Exchange, Offset, offset};
+use crate::clock::{self, ClockSample, Offset, offset};
 use crate::control::codec::LineReader;
 use crate::host_info::{HostInfo, Needs};
 use crate::probe::{Answer, Question};
 use crate::reach::{Reach, Trouble};
 
-/// How long a host may take for everything.
+/// Timeout for all checks of one host.
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// How long its command may take to end after that.
+/// Timeout for the probe command to exit afterwards.
 const END_TIMEOUT: Duration = Duration::from_secs(4);
-/// Exchanges of the time; the shortest counts.
+/// Number of clock probes per host. The clock offset is computed from the probe with the shortest round trip.
 const EXCHANGES: usize = 8;
-/// Below this a node has no room.
+/// Minimum free memory and disk space for a node.
 const MIN_MEMORY_BYTES: u64 = 256 * 1024 * 1024;
 const MIN_DISK_BYTES: u64 = 64 * 1024 * 1024;
-/// A clock that is this far away makes logs of different hosts hard to compare.
+/// Largest accepted difference between a host's wall clock and this machine's. A larger offset makes the logs
+/// of different hosts hard to compare.
 const MAX_UTC_OFFSET_NS: u64 = 1_000_000_000;
 /// Digits of a digest that are shown.
 const SHOWN_DIGITS: usize = 12;
-/// Most bytes of a host's words that are kept.
+/// Maximum number of stderr bytes kept per host.
 const MAX_SAID_BYTES: u64 = 64 * 1024;
 
+/// The result of probing a host.
 #[derive(Debug, Clone)]
 pub struct Checked {
     pub info: HostInfo,
-    /// Its time of day less ours.
+    /// The host's wall clock minus ours.
     pub utc: Offset,
-    /// Its CLOCK_MONOTONIC less ours.
+    /// The host's CLOCK_MONOTONIC minus ours.
     pub monotonic: Offset,
 }
 
+/// A problem with a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Whether a run would fail; otherwise its figures may suffer.
+    /// Whether a run would fail. Otherwise the problem may only distort measurements.
     pub fatal: bool,
     pub trouble: Trouble,
 }
 
+/// What a run requires of every host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Wanted {
     /// UDP ports.
     pub ports: Vec<u16>,
     pub tcp_ports: Vec<u16>,
-    /// Where the data is; none: none is needed.
+    /// Path of the dataset, if one is needed.
     pub data: Option<PathBuf>,
-    /// How the run shares the data out; none: that is not known, or there is none.
+    /// How the run shards the dataset, if known.
     pub cut: Option<ShardPlan>,
     /// Whether the engine is libtorch.
     pub torch: bool,
-    /// Another system that serves in place of this suite's nodes.
+    /// The external system, such as etcd, that runs instead of the harness's own nodes, if any.
     pub peer: Option<Peer>,
 }
 
-/// What each of `hosts` says, in order.
+/// Probes all `hosts` and returns the results in the same order.
 pub async fn check_all(hosts: &[Host], reach: &Reach, wanted: &Wanted) -> Vec<Result<Checked, Trouble>> {
     let mut tasks = Vec::new();
     for (host, place) in hosts.iter().zip(1..) {
@@ -83,13 +87,13 @@ pub async fn check_all(hosts: &[Host], reach: &Reach, wanted: &Wanted) -> Vec<Re
     }
     let mut checked = Vec::new();
     for (host, task) in tasks {
-        let lost = |_| Err(reach.trouble(host, None, "the check was given up"));
+        let lost = |_| Err(reach.trouble(host, None, "the check was aborted"));
         checked.push(task.await.unwrap_or_else(lost));
     }
     checked
 }
 
-/// What is not in order, host by host: what each says of itself, and where it differs from the others.
+/// Returns the problems of each host, including differences from the other hosts.
 #[must_use]
 pub fn findings(hosts: &[Host], checked: &[Result<Checked, Trouble>], wanted: &Wanted) -> Vec<Vec<Finding>> {
     let of = |(host, checked): (&Host, &Result<Checked, Trouble>)| match checked {
@@ -108,7 +112,7 @@ pub fn findings(hosts: &[Host], checked: &[Result<Checked, Trouble>], wanted: &W
     all
 }
 
-/// Hosts of one architecture whose programs are not the same build.
+/// Finds hosts whose binary differs from that of the first host with the same architecture.
 fn compare(hosts: &[(&Host, Option<&HostInfo>)]) -> Vec<Option<Finding>> {
     let differs = |(at, (_, info)): (usize, &(&Host, Option<&HostInfo>))| {
         let info = (*info)?;
@@ -120,8 +124,7 @@ fn compare(hosts: &[(&Host, Option<&HostInfo>)]) -> Vec<Option<Finding>> {
         let build = |info: &HostInfo| (info.program_bytes, info.program_digest);
         (build(other) != build(info)).then(|| {
             let (ours, theirs) = (build_of(info), build_of(other));
-            let wrong =
-                format!("its program is another build than that of {} ({ours}, not {theirs})", first.name);
+            let wrong = format!("its binary differs from the one on {} ({ours}, not {theirs})", first.name);
             let remedy = "copy the same binary to all hosts of an architecture".into();
             Finding { fatal: true, trouble: Trouble { wrong, remedy } }
         })
@@ -129,7 +132,7 @@ fn compare(hosts: &[(&Host, Option<&HostInfo>)]) -> Vec<Option<Finding>> {
     hosts.iter().enumerate().map(differs).collect()
 }
 
-/// What tells a build from others, in words.
+/// Describes a build by its size and digest.
 fn build_of(info: &HostInfo) -> String {
     let digest = info.program_digest.map_or_else(|| "unknown".into(), |digest| digest.to_string());
     format!("{} B, BLAKE3 {}", info.program_bytes, digest.get(..SHOWN_DIGITS).unwrap_or(&digest))
@@ -145,11 +148,11 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Troub
     let mut child = spawned.map_err(|error| reach.missing(program, &error))?;
     match tokio::time::timeout(TIMEOUT, ask(&mut child, needs)).await {
         Ok(Some(checked)) => {
-            // It ends with its standard input. A launcher that is killed may leave it there.
+            // The probe exits when its stdin closes. Killing the launcher could leave it running.
             let _ = tokio::time::timeout(END_TIMEOUT, child.wait()).await;
             return Ok(checked);
         }
-        // What ended by itself has an exit code that tells why.
+        // The command exited by itself, and its exit code gives the reason.
         Ok(None) => {}
         Err(_) => {
             let _ = child.start_kill();
@@ -166,7 +169,7 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Troub
     Err(reach.trouble(&host, code, &said))
 }
 
-/// The answers to all questions; none if the stream ended before.
+/// Sends all probes. Returns `None` if the stream ends early.
 async fn ask(child: &mut Child, needs: Needs) -> Option<Checked> {
     let mut stdin = child.stdin.take()?;
     let mut lines = LineReader::new(BufReader::new(child.stdout.take()?));
@@ -176,8 +179,8 @@ async fn ask(child: &mut Child, needs: Needs) -> Option<Checked> {
         let answer = question(&mut stdin, &mut lines, &Question::Clocks).await?;
         let answered = (clock::monotonic_ns(), clock::utc_ns());
         let Answer::Clocks { monotonic_ns, utc_ns } = answer else { return None };
-        monotonic.push(Exchange { asked_ns: asked.0, shown_ns: monotonic_ns, answered_ns: answered.0 });
-        utc.push(Exchange { asked_ns: asked.1, shown_ns: utc_ns, answered_ns: answered.1 });
+        monotonic.push(ClockSample { asked_ns: asked.0, shown_ns: monotonic_ns, answered_ns: answered.0 });
+        utc.push(ClockSample { asked_ns: asked.1, shown_ns: utc_ns, answered_ns: answered.1 });
     }
     let Answer::HostInfo(info) = question(&mut stdin, &mut lines, &Question::HostInfo(needs)).await? else {
         return None;
@@ -201,7 +204,7 @@ fn judge(host: &Host, checked: &Checked, wanted: &Wanted) -> Vec<Finding> {
     fatal.chain(doubts(host, checked).into_iter().map(finding(false))).collect()
 }
 
-/// What keeps a node from running there, and what to do about it.
+/// Returns the problems that prevent a node from running on the host, with their remedies.
 fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let ours = (env!("CARGO_PKG_VERSION"), crate::control::VERSION);
@@ -226,16 +229,16 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, Str
     {
         for (port, reason) in refused {
             let wrong = format!("{protocol} port {port} cannot be used ({reason})");
-            found.push((wrong, format!("see who has it: ss -{letter}lpn sport = :{port}")));
+            found.push((wrong, format!("find the process that uses it: ss -{letter}lpn sport = :{port}")));
         }
     }
     if let Some(refused) = &info.data_refused {
-        found.push((refused.clone(), "copy its data there, or leave --data out".into()));
+        found.push((refused.clone(), "copy the data to the host, or omit --data".into()));
     }
     if wanted.torch && !info.has_torch {
         let remedy =
             "build with --features torch (scripts/cross-build aarch64-torch), or use --engine builtin";
-        found.push(("its program has no engine torch".into(), remedy.into()));
+        found.push(("its binary lacks the torch engine".into(), remedy.into()));
     }
     if let Some(peer) = wanted.peer.filter(|_| !info.has_peer) {
         found.push((format!("no program {} is on its PATH", peer.name()), peer.remedy().into()));
@@ -252,7 +255,7 @@ fn hindrances(host: &Host, info: &HostInfo, wanted: &Wanted) -> Vec<(String, Str
     found
 }
 
-/// What makes its figures doubtful, and what to do about it.
+/// Returns the problems that may distort measurements on the host, with their remedies.
 fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     let Checked { info, utc, .. } = checked;
     let mut found = Vec::new();
@@ -263,7 +266,7 @@ fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
     if let (Some(interface), false) = (&info.interface, info.offloads.is_empty()) {
         let on = &info.offloads;
         let off: Vec<_> = on.iter().map(|name| format!("{name} off")).collect();
-        let wrong = format!("{} of {interface} is on: packets are captured joined", on.join(", "));
+        let wrong = format!("{} of {interface} is on: captures will see merged packets", on.join(", "));
         found.push((wrong, format!("sudo ethtool -K {interface} {}", off.join(" "))));
     }
     let away_ns = utc.offset_ns.unsigned_abs();
@@ -272,10 +275,10 @@ fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
         found.push((format!("its clock is {} {side}", show_ns(away_ns)), "run chrony on it".into()));
     }
     if info.board.is_throttled() {
-        found.push(("it is throttled now".into(), "give it a better supply or cooling".into()));
+        found.push(("it is throttled now".into(), "improve its power supply or cooling".into()));
     }
     if let Some(governor) = info.board.governor.as_ref().filter(|governor| *governor != "performance") {
-        let remedy = "set the governor performance, or its figures depend on its load".into();
+        let remedy = "set it to performance, so that results do not depend on load".into();
         found.push((format!("its governor is {governor}"), remedy));
     }
     found
@@ -284,7 +287,7 @@ fn doubts(host: &Host, checked: &Checked) -> Vec<(String, String)> {
 #[cfg(test)]
 mod tests {
     use replication::Digest;
-    use schema::inventory;
+    use schema::example;
 
     use super::*;
     use crate::board::Board;
@@ -312,7 +315,7 @@ mod tests {
 
     fn wrong(change: impl FnOnce(&mut Checked)) -> Vec<(bool, String)> {
         let text = "pi1 ansible_host=10.0.0.1 harness_interface=wlan0";
-        let host = inventory::parse(text, false, None).unwrap().remove(0);
+        let host = example::host(text);
         let mut checked = checked();
         change(&mut checked);
         let wanted = Wanted { torch: true, peer: Some(Peer::Etcd), ..Wanted::default() };
@@ -321,12 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn a_host_in_order_has_no_findings() {
+    fn a_healthy_host_has_no_findings() {
         assert_eq!(wrong(|_| {}), []);
     }
 
     #[test]
-    fn what_keeps_a_run_from_working_is_told_from_what_spoils_it() {
+    fn fatal_findings_are_distinguished_from_warnings() {
         let one = |change: fn(&mut Checked)| {
             let findings = wrong(change);
             assert_eq!(findings.len(), 1, "{findings:?}");
@@ -362,11 +365,11 @@ mod tests {
             one(|it| it.info.board.governor = Some("ondemand".into())),
             warning("its governor is ondemand")
         );
-        assert_eq!(one(|it| it.info.has_torch = false), fatal("its program has no engine torch"));
+        assert_eq!(one(|it| it.info.has_torch = false), fatal("its binary lacks the torch engine"));
         assert_eq!(one(|it| it.info.has_peer = false), fatal("no program etcd is on its PATH"));
         assert_eq!(
             one(|it| it.info.offloads = vec!["tso".into(), "gro".into()]),
-            warning("tso, gro of wlan0 is on: packets are captured joined")
+            warning("tso, gro of wlan0 is on: captures will see merged packets")
         );
         assert_eq!(one(|it| it.info.board.throttled_bits = Some(1)), warning("it is throttled now"));
         let (fatal, text) = one(|it| it.utc.offset_ns = -3_600_000_000_000);
@@ -375,7 +378,7 @@ mod tests {
 
     #[test]
     fn hosts_of_one_architecture_have_the_same_build() {
-        let hosts = inventory::parse("10.0.0.[1:4]", false, None).unwrap();
+        let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"].map(example::host);
         let info = |architecture: &str, program: u64| {
             let digest = Digest::of(&program.to_le_bytes());
             let mut info = HostInfo { program_bytes: 5, program_digest: Some(digest), ..HostInfo::default() };
@@ -387,10 +390,7 @@ mod tests {
         let found = compare(&pairs);
         let wrong: Vec<_> = found.iter().flatten().map(|finding| finding.trouble.wrong.as_str()).collect();
         let [wrong] = wrong[..] else { panic!("{wrong:?}") };
-        assert!(
-            wrong.starts_with("its program is another build than that of 10.0.0.1 (5 B, BLAKE3 "),
-            "{wrong}"
-        );
+        assert!(wrong.starts_with("its binary differs from the one on 10.0.0.1 (5 B, BLAKE3 "), "{wrong}");
         assert!(found[3].is_some());
     }
 }

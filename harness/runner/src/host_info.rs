@@ -1,4 +1,5 @@
-//! What a host has of what a node needs of it. Reads, and binds ports to try them; changes nothing.
+//! Checks whether this host meets a node's requirements. Changes nothing, but briefly binds ports to test
+//! them.
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::path::PathBuf;
@@ -14,52 +15,55 @@ use crate::capability::{self, NET_RAW};
 use crate::machine::Machine;
 use crate::{capture, control, data, offload};
 
+/// A node's requirements on its host.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Needs {
     pub address: Ipv4Addr,
-    /// UDP ports it binds there.
+    /// UDP ports that the node binds.
     pub ports: Vec<u16>,
-    /// TCP ports it listens at there.
+    /// TCP ports that the node listens on.
     #[serde(default)]
     pub tcp_ports: Vec<u16>,
-    /// Where its data is; none: it needs none.
+    /// Path of the dataset, if the node needs one.
     #[serde(default)]
     pub data: Option<PathBuf>,
-    /// Whose images it needs of the data.
+    /// The shard of the dataset that the node needs.
     #[serde(default)]
     pub piece: Option<ShardId>,
-    /// Another system, whose program it starts.
+    /// The external system whose program the node starts.
     #[serde(default)]
     pub peer: Option<Peer>,
 }
 
+/// What a host reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostInfo {
     pub version: String,
     /// Version of the control protocol.
     pub protocol: u32,
     pub machine: Machine,
-    /// What changes while it runs.
+    /// The current hardware status.
     pub board: Board,
     pub interfaces: Vec<String>,
-    /// The one that has the node's address.
+    /// The interface that has the node's address.
     pub interface: Option<String>,
-    /// UDP ports that cannot be bound, each with the system's reason.
+    /// UDP ports that cannot be bound, each with the OS error.
     pub refused_ports: Vec<(u16, String)>,
-    /// The same of TCP.
+    /// TCP ports that cannot be bound, each with the OS error.
     #[serde(default)]
     pub refused_tcp_ports: Vec<(u16, String)>,
-    /// Which offloads of that interface are on: packets are then captured joined.
+    /// The offloads that are enabled on the interface with the node's address. With offloads on, a capture
+    /// sees merged packets instead of the packets on the wire.
     #[serde(default)]
     pub offloads: Vec<String>,
     #[serde(default)]
     pub program_bytes: u64,
-    /// BLAKE3 of the program's file, which tells builds apart.
+    /// BLAKE3 digest of the binary, which identifies the build.
     #[serde(default)]
     pub program_digest: Option<Digest>,
     #[serde(default)]
     pub has_torch: bool,
-    /// Whether the program of the other system is there that was asked for.
+    /// Whether the requested external system is installed.
     #[serde(default)]
     pub has_peer: bool,
     #[serde(default)]
@@ -71,13 +75,13 @@ pub struct HostInfo {
 /// This program's own file.
 const PROGRAM: &str = "/proc/self/exe";
 
-/// Names of the offloads of `interface` that are on.
+/// Returns the names of the offloads enabled on `interface`.
 fn offloads(interface: &str) -> Vec<String> {
     let state = offload::state(interface).unwrap_or_default();
     state.into_iter().filter(|(_, on)| *on).map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Those of `ports` that `bind` does not get at `address`, each with the system's reason; without an address none.
+/// Returns the `ports` that cannot be bound at `address`, each with the OS error. Empty without an address.
 fn refused<T>(
     address: Option<Ipv4Addr>,
     ports: &[u16],
@@ -88,7 +92,7 @@ fn refused<T>(
 }
 
 impl HostInfo {
-    /// What this machine has of `needs`.
+    /// Checks this machine against `needs`.
     #[must_use]
     pub fn of(needs: &Needs) -> Self {
         let interfaces = capture::interfaces();
@@ -96,11 +100,12 @@ impl HostInfo {
             interface.ips.iter().any(|network| network.ip() == IpAddr::from(needs.address))
         };
         let own = interfaces.iter().find(has);
-        // On loopback nothing is as on a wire.
+        // Offloads do not matter on loopback, where captures are never exact.
         let on_wire = own.filter(|interface| !interface.is_loopback());
         let offloads = on_wire.map(|interface| offloads(&interface.name)).unwrap_or_default();
         let interface = own.map(|interface| interface.name.clone());
-        // Without the address every port would be refused for the same reason.
+        // Test the ports only if the host has the node's address. Otherwise every bind would fail, all for
+        // the same reason.
         let address = interface.is_some().then_some(needs.address);
         Self {
             version: env!("CARGO_PKG_VERSION").into(),
@@ -131,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_without_the_address_or_with_a_taken_port_says_so() {
+    fn a_missing_address_or_a_port_in_use_is_reported() {
         let taken = UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();
         let listening = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! Credentials of a run's nodes. The harness only carries them: it does not know what is in them.
+//! Credentials of a run's nodes. The harness treats them as opaque values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,10 +7,11 @@ use replication::NodeId;
 use replication::transport::identity as transport;
 use serde::{Deserialize, Serialize};
 
-/// Names the run in its certificates. Every run has an authority of its own, so it need not be unique.
+/// The run's name in its certificates. It need not be unique, because every run has its own certificate
+/// authority.
 const RUN_NAME: &str = "run";
 
-/// One node's credentials, private key included, as an opaque value. Never logged: its `Debug` says nothing.
+/// One node's credentials, including the private key, as an opaque value. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Identity(pub serde_json::Value);
@@ -22,10 +23,10 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// The credentials, for the transport.
+    /// Decodes the credentials for the transport.
     ///
     /// # Errors
-    /// If they are not what [`issue`] made.
+    /// If they were not created by [`issue`].
     pub fn decode(&self) -> anyhow::Result<transport::Identity> {
         // The value holds the private key: an error must not show it.
         serde_json::from_value(self.0.clone())
@@ -33,13 +34,14 @@ impl Identity {
     }
 }
 
-/// Makes the credentials of one run: a certificate authority that is forgotten at once, and one identity per node.
+/// Creates the credentials of a run: one identity per node, from a certificate authority that is then
+/// discarded.
 pub type Issue = fn(&[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>>;
 
 /// Issues the identities of a run.
 ///
 /// # Errors
-/// If a certificate cannot be made.
+/// If a certificate cannot be created.
 pub fn issue(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
     let authority = transport::Authority::new(RUN_NAME)?;
     let public_keys = authority.public_keys(nodes)?;
@@ -50,10 +52,10 @@ pub fn issue(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
     nodes.iter().map(encode).collect()
 }
 
-/// For nodes that nobody else can reach.
+/// Returns empty identities, for simulated nodes, which are unreachable from outside.
 ///
 /// # Errors
-/// None.
+/// Never fails.
 pub fn none(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
     Ok(nodes.iter().map(|node| (*node, Identity(serde_json::Value::Null))).collect())
 }
@@ -69,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn every_node_gets_one() {
+    fn every_node_gets_an_identity() {
         let nodes = [NodeId(1), NodeId(2)];
         assert_eq!(issue(&nodes).unwrap().keys().copied().collect::<Vec<_>>(), nodes);
     }

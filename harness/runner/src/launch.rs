@@ -1,4 +1,4 @@
-//! From a trial to its nodes, where its plan has them.
+//! Sets up the placement and the controller for a trial.
 
 use anyhow::{Context as _, bail};
 use schema::exit::Usage;
@@ -17,10 +17,11 @@ use crate::progress::Progress;
 use crate::reach::{Reach, Trouble};
 use crate::run::{Controller, Setup, Stop};
 
-/// The nodes of a trial where its plan has them, not started yet: `processes` on this machine, or other hosts.
+/// Prepares the controller of a trial without starting its nodes. They will run as `processes` on this
+/// machine or on remote hosts, as the plan specifies.
 ///
 /// # Errors
-/// If they cannot be there, or the results folder cannot be made.
+/// If the placement cannot be set up or the results folder cannot be created.
 pub(crate) async fn prepare(
     setup: Setup,
     processes: Processes,
@@ -37,7 +38,7 @@ pub(crate) async fn prepare(
     Controller::prepare(setup, placement, progress, stops)
 }
 
-/// The hosts of a trial, after everything that is wrong with one of them was named.
+/// Checks the hosts of a trial, reports all their problems, and returns them as a placement.
 async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     let inventory = trial.inventory.as_ref().context("the trial has no hosts")?;
     let plan = &trial.plan;

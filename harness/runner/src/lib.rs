@@ -1,16 +1,16 @@
-//! Runs a plan: places its nodes, follows and breaks them, and records what happened.
+//! Runs a plan: starts its nodes, monitors them, injects faults and records the results.
 //!
 //! ```text
-//!   workload                     what runs over the store: federated, kv (key-value store, leaderboard, etcd), elections
-//!   run, launch                  the controller, and the trait `Workload`; from a trial to its nodes
-//!   place, agent, reach, doctor  where nodes run: processes, network namespaces, other hosts
-//!   record, progress             the results folder; what a person sees of a run
-//!   node, metrics, capture       what every node has; what it shows; its packets
+//!   workload                     what runs on the store: federated, kv (also leaderboard, etcd), elections
+//!   run, launch                  the controller and the `Workload` trait; setting up a trial
+//!   place, agent, reach, doctor  where nodes run: processes, network namespaces, remote hosts
+//!   record, progress             the results folder; terminal output
+//!   node, metrics, capture       code shared by all nodes; their metrics; packet capture
 //!   simulation                   all nodes in this process, over a simulated network, in virtual time
 //!   control                      JSON lines between controller and node, over stdin and stdout
 //! ```
 //!
-//! It deliberately does not know how a checkpoint is replicated or what a round computes: it sees events.
+//! The runner only sees events. It does not know how a checkpoint is replicated or what a round computes.
 
 pub mod agent;
 

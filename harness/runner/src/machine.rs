@@ -1,4 +1,4 @@
-//! The machine and the program behind a result.
+//! Describes the machine and the program that produced a result.
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +23,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// What cannot be learned is empty or 0.
+    /// Describes this machine. Unavailable values are empty or 0.
     #[must_use]
     pub fn this() -> Self {
         let uname = rustix::system::uname();
@@ -39,14 +39,14 @@ impl Machine {
     }
 }
 
-/// A host name as part of a file name.
+/// Sanitizes a host name for use in a file name.
 fn file_name(host: &str) -> String {
     let name: String =
         host.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '-' }).collect();
     if name.is_empty() { "host".into() } else { name }
 }
 
-/// x86 says "model name"; ARM boards say "Model" or only "Hardware".
+/// Finds the CPU model. The key is "model name" on x86, and "Model" or only "Hardware" on ARM boards.
 fn cpu_model(cpuinfo: &str) -> String {
     let value = |name: &str| {
         let pairs = cpuinfo.lines().filter_map(|line| line.split_once(':'));
@@ -59,10 +59,11 @@ fn cpu_model(cpuinfo: &str) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub version: String,
-    /// Compiler that is installed where the run was made (`rustc --version`); none if there is no compiler.
+    /// Output of `rustc --version` on the machine of the run, if a compiler is installed.
     pub rustc: Option<String>,
     pub debug_build: bool,
-    /// Commit of the working tree around the program's file or, failing that, the current folder; none outside of one.
+    /// Commit of the git working tree that contains the binary or, failing that, the current folder. `None`
+    /// outside a working tree.
     pub git_revision: Option<String>,
     /// Whether that working tree had changes that are not committed.
     pub git_dirty: Option<bool>,
@@ -87,7 +88,7 @@ impl Program {
     }
 }
 
-/// What a command says, if it can be run and succeeds.
+/// Runs a command and returns its output if it succeeds.
 fn said(command: &mut Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).stderr(Stdio::null()).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())

@@ -1,8 +1,8 @@
-//! What this process uses of its machine. Knows nothing of the job.
+//! Measures the memory and CPU usage of processes.
 
 use std::fs;
 
-use replication::work::{self, Spent};
+use replication::work::{self, WorkTime};
 use serde::{Deserialize, Serialize};
 
 use crate::clock;
@@ -17,14 +17,15 @@ pub struct Usage {
     pub rss_peak_bytes: u64,
     /// Processor time so far, all threads, in nanoseconds.
     pub cpu_ns: u64,
-    /// What of it went into hashing, encoding and decoding.
-    pub work: Spent,
+    /// The part of the CPU time that was spent on hashing, encoding and decoding.
+    pub work: WorkTime,
 }
 
-/// Usage of this process, its work since it was `before`; memory is 0 where `/proc` does not tell, and everything in a simulation,
-/// whose nodes share a process.
+/// Returns the memory and CPU usage of this process. The time for hashing, encoding and decoding is counted
+/// from the earlier reading `before`. Memory is 0 if `/proc` does not report it. In a simulation all values
+/// are 0, because the nodes share one process.
 #[must_use]
-pub fn usage(before: Spent) -> Usage {
+pub fn usage(before: WorkTime) -> Usage {
     if clock::virtual_time().is_some() {
         return Usage::default();
     }
@@ -32,39 +33,39 @@ pub fn usage(before: Spent) -> Usage {
     Usage { cpu_ns, work: since(before, work::spent()), ..memory("self") }
 }
 
-/// Usage of another process, whose work is not known; none if it has ended.
+/// Returns the usage of another process, without the work breakdown, or `None` if it has exited.
 #[must_use]
 pub(crate) fn usage_of(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let usage = Usage { cpu_ns: spent_ns(&stat)?, ..memory(&pid.to_string()) };
-    // One that was not waited for yet is still in `/proc`, without memory.
+    // A zombie process is still in `/proc`, but has no memory.
     Some(usage).filter(|usage| usage.rss_bytes > 0)
 }
 
-/// Memory of a process by its name in `/proc`.
+/// Reads the memory usage of a process, given its name in `/proc`.
 fn memory(process: &str) -> Usage {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let (rss_bytes, rss_peak_bytes) = (field_bytes(&status, "VmRSS:"), field_bytes(&status, "VmHWM:"));
     Usage { rss_bytes, rss_peak_bytes, ..Usage::default() }
 }
 
-/// Processor time by `/proc/PID/stat`: its fields 14 and 15, in user mode and in the kernel, of all threads.
+/// Parses the CPU time of all threads from `/proc/PID/stat`: fields 14 (user mode) and 15 (kernel mode).
 fn spent_ns(stat: &str) -> Option<u64> {
-    // The second field is the program's name in brackets, in which anything may be.
+    // The second field is the program name in parentheses, which may contain any character.
     let (_, from_third) = stat.rsplit_once(") ")?;
     let mut ticks = from_third.split(' ').skip(11).map_while(|field| field.parse::<u64>().ok());
     Some((ticks.next()? + ticks.next()?) * TICK_NS)
 }
 
-fn since(before: Spent, now: Spent) -> Spent {
-    Spent {
+fn since(before: WorkTime, now: WorkTime) -> WorkTime {
+    WorkTime {
         hash_ns: now.hash_ns.saturating_sub(before.hash_ns),
         encode_ns: now.encode_ns.saturating_sub(before.encode_ns),
         decode_ns: now.decode_ns.saturating_sub(before.decode_ns),
     }
 }
 
-/// A `Name:  123 kB` line of a `/proc` file, in bytes; 0 if it is not there.
+/// Parses a `Name:  123 kB` line of a `/proc` file into bytes. Returns 0 if the line is missing.
 pub(crate) fn field_bytes(text: &str, name: &str) -> u64 {
     let value = text.lines().find_map(|line| line.strip_prefix(name)).unwrap_or("");
     value.split_whitespace().next().and_then(|number| number.parse::<u64>().ok()).unwrap_or(0) * 1024
@@ -75,14 +76,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_uses_something() {
-        let usage = usage(Spent::default());
+    fn this_process_has_nonzero_usage() {
+        let usage = usage(WorkTime::default());
         assert!(usage.rss_bytes > 100_000 && usage.rss_peak_bytes >= usage.rss_bytes, "{usage:?}");
         assert!(usage.cpu_ns > 0);
     }
 
     #[test]
-    fn another_process_is_seen_to_use_something_until_it_has_ended() {
+    fn another_process_has_usage_until_it_exits() {
         let usage = usage_of(std::process::id()).unwrap();
         assert!(usage.rss_bytes > 100_000 && usage.rss_peak_bytes >= usage.rss_bytes, "{usage:?}");
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 3 0 250 50 9 9 20 0 8 0 100";
@@ -94,10 +95,10 @@ mod tests {
     }
 
     #[test]
-    fn work_counts_from_where_it_was_before() {
-        let before = Spent { hash_ns: 5, encode_ns: 1, decode_ns: 9 };
-        let now = Spent { hash_ns: 7, encode_ns: 1, decode_ns: 10 };
-        assert_eq!(since(before, now), Spent { hash_ns: 2, encode_ns: 0, decode_ns: 1 });
+    fn work_is_counted_from_the_baseline() {
+        let before = WorkTime { hash_ns: 5, encode_ns: 1, decode_ns: 9 };
+        let now = WorkTime { hash_ns: 7, encode_ns: 1, decode_ns: 10 };
+        assert_eq!(since(before, now), WorkTime { hash_ns: 2, encode_ns: 0, decode_ns: 1 });
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Segmentation offloads, MTU and header of an interface: with offloads a capture sees one packet of 64 KB where the wire
-//! carries 45, and misses 44 headers.
+//! Segmentation offloads, MTU and link-layer header size of an interface. With offloads on, a capture sees
+//! one 64 KB packet where the wire carries 45, and so misses 44 headers.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -19,7 +19,7 @@ struct Value {
     data: u32,
 }
 
-/// Which offloads of an interface are on, as ethtool names them.
+/// Returns the state of each offload of an interface, by its ethtool name.
 ///
 /// # Errors
 /// If there is no such interface.
@@ -30,7 +30,7 @@ pub fn state(interface: &str) -> io::Result<Vec<(&'static str, bool)>> {
         .collect()
 }
 
-/// Switches them all on or off.
+/// Switches all offloads on or off.
 ///
 /// # Errors
 /// If there is no such interface, or without CAP_NET_ADMIN.
@@ -41,7 +41,7 @@ pub fn switch(interface: &str, on: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Largest packet of `interface` in bytes, IP header included.
+/// Returns the MTU of `interface` in bytes, including the IP header.
 ///
 /// # Errors
 /// If there is no such interface.
@@ -53,7 +53,8 @@ pub fn mtu_bytes(interface: &str) -> io::Result<u64> {
     Ok(u64::try_from(mtu).unwrap_or(0))
 }
 
-/// Bytes that `interface` counts of each packet beside the packet itself: Ethernet's header. Loopback and tunnels count none.
+/// Returns the link-layer bytes per packet that the counters of `interface` include: 14 for Ethernet, 0 for
+/// loopback and tunnels.
 ///
 /// # Errors
 /// If there is no such interface.
@@ -72,7 +73,7 @@ fn ethtool(interface: &str, mut value: Value) -> io::Result<u32> {
     Ok(value.data)
 }
 
-/// A question about `interface`.
+/// Builds an ioctl request for `interface`.
 fn request(interface: &str) -> io::Result<libc::ifreq> {
     // SAFETY: all zeroes is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
@@ -87,7 +88,8 @@ fn request(interface: &str) -> io::Result<libc::ifreq> {
 
 fn ask(question: libc::c_ulong, request: &mut libc::ifreq) -> io::Result<()> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0")?;
-    // SAFETY: the request names an interface with a final zero; what it points to outlives the call.
+    // SAFETY: the interface name is NUL-terminated, and any data that the request points to outlives the
+    // call.
     let outcome = unsafe { libc::ioctl(socket.as_raw_fd(), question as _, std::ptr::from_mut(request)) };
     if outcome < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -97,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interface_that_is_not_there_is_an_error() {
+    fn a_missing_interface_is_an_error() {
         assert!(state("nothere0").is_err());
         assert!(state("a-name-that-no-interface-can-have").is_err());
         assert_eq!(state("lo").unwrap().len(), 3);

@@ -1,5 +1,5 @@
-//! Questions to a host before a run, over the standard streams of `harness probe`, as JSON lines: what its clocks show, and
-//! what it has of what a node needs. Knows no ssh.
+//! `harness probe`: answers questions about a host before a run, as JSON lines on stdin and stdout. It
+//! reports the host's clocks and whether the host meets a node's requirements.
 
 use std::io::{BufRead, Write};
 
@@ -13,9 +13,10 @@ const MAX_LINE_BYTES: u64 = 64 * 1024;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
 pub enum Question {
-    /// What do your clocks show?
+    /// Requests the current clock values.
     Clocks,
-    /// What do you have of this? Named as older programs know it, so that they can say how old they are.
+    /// Requests a check of these requirements. Keeps its old wire name, so that older binaries can report
+    /// their version.
     #[serde(rename = "facts")]
     HostInfo(Needs),
 }
@@ -36,7 +37,7 @@ pub enum Answer {
 /// Answers until the stream ends.
 ///
 /// # Errors
-/// If the streams cannot be used, or a line is no question.
+/// If a stream fails or a line is not a valid question.
 pub fn serve(mut questions: impl BufRead, mut answers: impl Write) -> std::io::Result<()> {
     let mut line = String::new();
     loop {

@@ -1,6 +1,7 @@
-//! What a person sees of a run: a live line on a terminal, plain lines elsewhere, and a table at the end.
+//! Terminal output of a run: a live progress bar on a terminal, plain lines elsewhere, and a summary at the
+//! end.
 //!
-//! Everything here goes to standard error except the summary. A reader that went away is no error.
+//! Everything except the summary goes to stderr. Write errors are ignored.
 
 use std::fmt;
 use std::io::{IsTerminal as _, Write as _};
@@ -17,24 +18,26 @@ use crate::cluster::{Cluster, list};
 use crate::control::NodeEvent;
 use crate::record::{AnySummary, Outcome, RunSummary, Summary, pretty};
 
-/// Characters on a line of a terminal that nobody has made wider.
+/// Default terminal width, in columns.
 const LINE: usize = 80;
-/// Characters before the values of a summary.
+/// Width of the summary's name column.
 const NAMES: usize = 23;
 
+/// Prints the progress of a run.
 #[derive(Debug)]
 pub struct Progress {
     quiet: bool,
-    /// Whether what happens to single nodes is told.
+    /// Whether to print events of individual nodes.
     details: bool,
     bar: Option<ProgressBar>,
     rounds: u64,
-    /// The checkpoint that was told of last as not acknowledged, and why: what is tried again and again is told once.
+    /// The last reported checkpoint failure and its reason, so that repeated failures are printed once.
     refused: Mutex<Option<(CheckpointId, String)>>,
 }
 
 impl Progress {
-    /// For a run of so many rounds (0: it has none); a live line if standard error is a terminal and `quiet` is not set.
+    /// Creates the output for a run of `rounds` rounds (0 if it has none). Shows a progress bar if stderr is
+    /// a terminal and `quiet` is not set.
     #[must_use]
     pub fn new(rounds: u64, quiet: bool) -> Self {
         let live = !quiet && std::io::stderr().is_terminal();
@@ -47,33 +50,33 @@ impl Progress {
         }
     }
 
-    /// Says nothing.
+    /// Creates an output that prints only warnings.
     #[must_use]
     pub fn silent() -> Self {
         Self { quiet: true, details: false, bar: None, rounds: 0, refused: Mutex::default() }
     }
 
-    /// A line, unless quiet.
+    /// Prints a line, unless quiet.
     pub fn note(&self, text: &str) {
         if !self.quiet {
             self.line(text);
         }
     }
 
-    /// The same without what happens to single nodes.
+    /// Suppresses events of individual nodes.
     #[must_use]
     pub fn without_details(self) -> Self {
         Self { details: false, ..self }
     }
 
-    /// A line of what happens to single nodes.
+    /// Prints a line about an individual node.
     pub fn detail(&self, text: &str) {
         if self.details {
             self.note(text);
         }
     }
 
-    /// A warning, always.
+    /// Prints a warning, even if quiet.
     pub fn warn(&self, text: &str) {
         self.line(&format!("warning: {text}"));
     }
@@ -85,7 +88,7 @@ impl Progress {
         }
     }
 
-    /// Lines that follow from an event of `node`; `cluster` has taken note of it, `before` is the aggregator it knew.
+    /// Prints an event of `node`. `cluster` has already observed it, and `before` is the previous aggregator.
     pub fn event(&self, node: NodeId, event: &NodeEvent, cluster: &Cluster, before: Option<Epoch>) {
         if !self.details {
             return;
@@ -96,7 +99,7 @@ impl Progress {
             self.note(&format!("aggregator: node {} (epoch {epoch})", epoch.node));
         }
         match event {
-            // Taken over after its averaging: the workers only evaluated it, once more or at last.
+            // A new aggregator took over after averaging, so the workers only evaluated the round.
             NodeEvent::Federated(Event::RoundFinished { round, loss, accuracy, fit_workers: 0, .. }) => {
                 let (loss, accuracy) = (show_loss(*loss), show_share(*accuracy));
                 self.note(&format!(
@@ -117,7 +120,7 @@ impl Progress {
                 self.note(&format!("round {round}/{}: {learned}{time}{checkpoint}", self.rounds));
             }
             NodeEvent::Federated(Event::WorkerFailed { round, worker, reason, .. }) => {
-                self.note(&format!("round {round}: no result of worker {worker}: {reason}"));
+                self.note(&format!("round {round}: no result from worker {worker}: {reason}"));
             }
             NodeEvent::Federated(Event::CheckpointFailed { id, reason, .. }) => {
                 let news = Some((*id, reason.clone()));
@@ -130,25 +133,25 @@ impl Progress {
             NodeEvent::Federated(Event::Restored { from: Some(id), .. }) => {
                 self.note(&format!("node {node} continues from {id}"));
             }
-            NodeEvent::Federated(Event::HandingOver { epoch, to }) => {
-                self.note(&format!("node {node} (epoch {epoch}) hands over to node {to}"));
+            NodeEvent::Federated(Event::TransferringLeadership { epoch, to }) => {
+                self.note(&format!("node {node} (epoch {epoch}) transfers leadership to node {to}"));
             }
-            NodeEvent::Federated(Event::HandOverFailed { to, reason, .. }) => {
-                self.note(&format!("node {node} stays, because node {to} did not take over: {reason}"));
+            NodeEvent::Federated(Event::LeadershipTransferFailed { to, reason, .. }) => {
+                self.note(&format!("node {node} could not transfer leadership to node {to}: {reason}"));
             }
             NodeEvent::Store(event) => self.store(node, event),
             _ => {}
         }
     }
 
-    /// The line that follows from what the store of `node` tells of besides its work, if one does.
+    /// Prints a store event of `node` if it is noteworthy.
     pub fn store(&self, node: NodeId, event: &StoreEvent) {
         if let Some(line) = store_line(node, event) {
             self.note(&line);
         }
     }
 
-    /// Brings the live line up to date.
+    /// Updates the progress bar.
     pub fn update(&self, cluster: &Cluster) {
         let Some(bar) = self.bar.as_ref().filter(|_| self.rounds > 0) else { return };
         let last = cluster.finished.values().next_back();
@@ -174,7 +177,7 @@ impl Progress {
         ));
     }
 
-    /// Removes the live line.
+    /// Removes the progress bar.
     pub fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -182,7 +185,7 @@ impl Progress {
     }
 }
 
-/// A line for what a store told of besides its work.
+/// Formats a noteworthy store event. Returns `None` for routine ones.
 fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
     match event {
         StoreEvent::VotersChanged { lost, joined, voters } => {
@@ -203,7 +206,7 @@ fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
         }
         StoreEvent::Admission { state } => Some(format!("node {node}: {state}")),
         StoreEvent::Disk { trouble: Some(trouble) } => Some(format!("node {node}: {trouble}")),
-        StoreEvent::Disk { trouble: None } => Some(format!("node {node}: its disk takes writes again")),
+        StoreEvent::Disk { trouble: None } => Some(format!("node {node}: its disk accepts writes again")),
         StoreEvent::FalseClaim { from, .. } => {
             Some(format!("node {from} did not serve node {node} the bytes that it claims to hold"))
         }
@@ -232,7 +235,7 @@ fn show_share(share: Option<f64>) -> String {
     share.map_or_else(|| "-".into(), |share| format!("{:.1} %", share * 100.0))
 }
 
-/// A line of a summary. A value that is too long for it goes on below its beginning.
+/// Formats a line of the summary. Long values wrap with a hanging indent.
 pub(crate) fn line(name: &str, value: impl fmt::Display) -> String {
     let mut text = format!(" {name:<22}");
     let mut end = NAMES;
@@ -265,7 +268,7 @@ impl AnySummary for Summary {
     }
 }
 
-/// The summary, a line for each figure, and the path of the results.
+/// Formats the summary: one line per figure, then the results path.
 fn summary_text(summary: &Summary) -> String {
     let outcome = match summary.run.outcome {
         Outcome::Running => "running",
@@ -288,14 +291,14 @@ fn summary_text(summary: &Summary) -> String {
                 held.round,
                 held.phase,
                 &held.digest[..16],
-                held.holders.len()
+                held.replicas.len()
             )
         },
     );
     let mut text = String::new();
     let payload = summary.run.payload.map_or_else(String::new, |payload| format!(", {payload}"));
     let backend = format!("{}{payload}", summary.run.backend);
-    let units = |units: Option<f64>| units.map_or_else(|| "-".into(), |units| format!("{units:.2}"));
+    let cost = &summary.cost;
     for (name, value) in [
         ("outcome", outcome.to_owned()),
         ("backend", backend),
@@ -308,8 +311,17 @@ fn summary_text(summary: &Summary) -> String {
             format!("{} of {}", show_known_ns(summary.put_ns_median), size(summary.checkpoint_bytes)),
         ),
         ("round (median)", show_known_ns(summary.round_ns_median)),
-        ("sent per checkpoint", format!("{} S (replication)", units(summary.replication_s_per_checkpoint))),
-        ("sent per round", format!("{} W S (learning)", units(summary.learning_ws_per_round))),
+        (
+            "traffic",
+            format!(
+                "{}, of which replication {}",
+                show_bytes(cost.all_bytes),
+                show_bytes(cost.replication_bytes)
+            ),
+        ),
+        ("  per idle second", show_bytes(cost.idle_bytes_per_s)),
+        ("  per checkpoint", size(cost.bytes_per_checkpoint)),
+        ("  per failure", size(cost.bytes_per_failure)),
         ("aggregators", summary.run.epochs.to_string()),
         ("memory (largest node)", size(summary.run.rss_peak_bytes)),
         (
@@ -321,8 +333,8 @@ fn summary_text(summary: &Summary) -> String {
         text += &line(name, value);
     }
     for (name, changes, median) in [
-        ("hand-overs", summary.hand_overs, summary.hand_over_ns_median),
-        ("take-overs (crash)", summary.take_overs, summary.take_over_ns_median),
+        ("leadership transfers", summary.leadership_transfers, summary.leadership_transfer_ns_median),
+        ("failovers after crash", summary.crash_failovers, summary.crash_failover_ns_median),
     ] {
         if changes > 0 {
             let changes = format!("{changes}, median {} without an aggregator", show_known_ns(median));
@@ -333,15 +345,15 @@ fn summary_text(summary: &Summary) -> String {
     if failovers.count > 0 {
         let reached = STAGES.iter().filter_map(|stage| Some((stage, failovers.median_ns.get(*stage)?)));
         let stages: Vec<String> = reached.map(|(stage, ns)| format!("{stage} {}", show_ns(*ns))).collect();
-        let name = format!("fail-over ({}, median)", failovers.count);
+        let name = format!("failover ({}, median)", failovers.count);
         text += &line(&name, stages.join(", "));
     }
     for (name, count) in [
         ("voters replaced", summary.run.voters_replaced),
         ("false suspicions", summary.run.false_suspicions),
         ("rival aggregators", summary.run.rival_aggregators),
-        ("corrupt answers", summary.run.corrupt_blobs),
-        ("false holders", summary.run.false_claims),
+        ("corrupt responses", summary.run.corrupt_blobs),
+        ("false replica claims", summary.run.false_claims),
     ] {
         if count > 0 {
             text += &line(name, count);
@@ -383,9 +395,9 @@ mod tests {
             accuracy: Some(0.314),
             put_ns_median: Some(31_000_000),
             checkpoint_bytes: Some(248_024),
-            replication_s_per_checkpoint: Some(9.25),
-            hand_overs: 4,
-            hand_over_ns_median: Some(52_000_000),
+            cost: crate::record::Cost { bytes_per_checkpoint: Some(9250), ..Default::default() },
+            leadership_transfers: 4,
+            leadership_transfer_ns_median: Some(52_000_000),
             ..Summary::default()
         };
         let text = summary_text(&summary);
@@ -394,9 +406,9 @@ mod tests {
             "round 5 aggregate_fit",
             "31.4 %",
             "31 ms of 248.0 kB",
-            "9.25 S (replication)",
+            "9.2 kB",
             "voters replaced",
-            "fail-over (2, median)",
+            "failover (2, median)",
             "agreed 1.20 s,\n                        restored 1.20 s,",
             "4, median 52 ms without an aggregator",
             "results: results/run/x\n",
@@ -413,7 +425,7 @@ mod tests {
             epoch_counter: 0,
             epoch_node: 0,
             digest: String::new(),
-            holders: vec![1],
+            replicas: vec![1],
         }
     }
 }

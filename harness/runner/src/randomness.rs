@@ -1,8 +1,9 @@
-//! The randomness of the system, which follows from a seed on a thread that simulates.
+//! Makes system randomness deterministic on a thread that runs a simulation.
 //!
-//! Libraries draw from generators that nobody can seed from outside: chitchat 0.11.2 shuffles what it sends. In the end that generator
-//! asks the C library's `getrandom`. A program that has a function of this name is asked instead, and here it is. Everybody else gets what the
-//! kernel gives; so does ring, which makes keys and asks the kernel itself.
+//! Some libraries use generators that cannot be seeded from outside. For example, chitchat 0.11.2 shuffles
+//! what it sends. These generators ultimately call the C library's `getrandom`, which this module overrides.
+//! Other threads still get randomness from the kernel. So does ring, which generates keys and makes the
+//! system call itself.
 
 use std::cell::RefCell;
 use std::ffi::{c_uint, c_void};
@@ -16,18 +17,18 @@ thread_local! {
     static SEEDED: RefCell<Option<ChaCha8Rng>> = const { RefCell::new(None) };
 }
 
-/// Until it is dropped, the randomness of this thread follows from a seed.
+/// A guard that makes this thread's randomness deterministic until it is dropped.
 pub(crate) struct Seeded(());
 
 impl Seeded {
     /// # Errors
-    /// If this thread cannot have new randomness.
+    /// If this thread's generator cannot be reseeded.
     pub(crate) fn new(seed: u64) -> anyhow::Result<Self> {
-        // It may be new, which takes randomness, too.
+        // Do this first, because initializing the generator consumes randomness.
         let mut of_thread = rand::rng();
         SEEDED.set(Some(ChaCha8Rng::seed_from_u64(seed)));
         let seeded = Self(());
-        of_thread.reseed().context("no randomness")?;
+        of_thread.reseed().context("cannot reseed the random number generator")?;
         Ok(seeded)
     }
 }
@@ -35,7 +36,7 @@ impl Seeded {
 impl Drop for Seeded {
     fn drop(&mut self) {
         SEEDED.set(None);
-        // Nobody shall guess what comes next.
+        // Make later random values unpredictable again.
         rand::rng().reseed().expect("the kernel has randomness");
     }
 }
@@ -55,7 +56,7 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint
         rng.fill_bytes(bytes);
         length as libc::ssize_t
     };
-    // A thread that ends has no seed any more.
+    // The thread-local is unavailable while the thread exits.
     let seeded = SEEDED.try_with(|rng| rng.borrow_mut().as_mut().map(fill)).ok().flatten();
     // SAFETY: the caller's promise is what the system call asks for.
     seeded.unwrap_or_else(|| unsafe {
@@ -75,18 +76,18 @@ mod tests {
     }
 
     #[test]
-    fn what_libraries_draw_follows_from_the_seed_and_from_nothing_without_one() {
+    fn library_randomness_is_deterministic_only_while_seeded() {
         assert_eq!(drawn(Some(5)), drawn(Some(5)));
         assert_ne!(drawn(Some(5)), drawn(Some(6)));
         let afterwards = || {
             drop(Seeded::new(5).unwrap());
             drawn(None)
         };
-        assert_ne!(afterwards(), afterwards(), "what comes after a simulation can be guessed");
+        assert_ne!(afterwards(), afterwards(), "randomness is predictable after a simulation");
     }
 
     #[test]
-    fn a_seed_counts_for_its_thread_alone() {
+    fn a_seed_affects_only_its_thread() {
         let beside = || {
             let _seeded = Seeded::new(5).unwrap();
             std::thread::spawn(|| rand::rng().next_u64()).join().unwrap()

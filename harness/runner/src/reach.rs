@@ -1,9 +1,9 @@
-//! How hosts are reached: the words of the command that starts a program there, and what its failures mean. Pure.
+//! Builds the command that starts a program on a remote host, and interprets its failures.
 //!
-//! That is ssh, or the user's own launcher, whose words go to no shell.
-//!
-//! ssh joins the words of a remote command to one line for the remote shell, so each is quoted here. Everything else (keys,
-//! agents, jump hosts, known hosts) is the user's own configuration; nobody is asked for a password.
+//! The command is either ssh or a user-supplied launcher. Launcher arguments do not pass through a shell. ssh
+//! joins the remote command's arguments into one line for the remote shell, so they are quoted here. Keys,
+//! agents, jump hosts and known hosts come from the user's ssh configuration. ssh never prompts for a
+//! password.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,20 +13,21 @@ use schema::shell;
 
 /// Exit code of ssh itself.
 pub(crate) const SSH_FAILED: i32 = 255;
-/// Exit codes of a remote shell: the program cannot be executed; there is none.
+/// Exit codes of a remote shell if the program is not executable or not found.
 const CANNOT_EXECUTE: i32 = 126;
 const NOT_FOUND: i32 = 127;
 
-/// Seconds until a host that does not answer is given up, before and after the connection was made.
+/// Timeouts for an unresponsive host, while connecting and once connected.
 const CONNECT_TIMEOUT_S: u32 = 10;
 const ALIVE_INTERVAL_S: u32 = 5;
 const ALIVE_COUNT: u32 = 3;
 
+/// How remote hosts are reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
-    /// Over ssh, with this configuration; none: ssh's own.
+    /// Over ssh, with this configuration file or else the default one.
     Ssh(Option<PathBuf>),
-    /// By a command of the user's.
+    /// Through a user-supplied command.
     Launcher(Launcher),
 }
 
@@ -37,7 +38,8 @@ impl Reach {
         inventory.launcher.clone().map_or_else(ssh, Self::Launcher)
     }
 
-    /// The command that runs the program with `words` on `host` and passes its standard streams on.
+    /// Returns the command that runs the program on `host` with the arguments `words` and forwards its
+    /// standard streams.
     #[must_use]
     pub fn command(&self, host: &Host, words: &[&str]) -> Vec<String> {
         match self {
@@ -49,8 +51,8 @@ impl Reach {
         }
     }
 
-    /// As [`command`](Self::command), over a connection of its own: what runs on the host shall end with this command, not with a
-    /// connection of ssh that several share.
+    /// Like [`command`](Self::command), but without ssh connection sharing, so that the remote program exits
+    /// with this command.
     #[must_use]
     pub fn session(&self, host: &Host, words: &[&str]) -> Vec<String> {
         match self {
@@ -61,16 +63,17 @@ impl Reach {
         }
     }
 
-    /// What it means that a command for `host` ended with this exit code (none: by a signal) after these words on standard error.
+    /// Diagnoses a failed command for `host` from its exit code (`None` if killed by a signal) and its
+    /// stderr.
     #[must_use]
     pub fn trouble(&self, host: &Host, code: Option<i32>, said: &str) -> Trouble {
         let said = said.trim();
         match self {
             Self::Ssh(_) => ssh_trouble(host, code, said),
             Self::Launcher(_) => {
-                // The cause may be followed by a line that says that there was one.
+                // Keep all lines, because the last one may be a generic error that follows the cause.
                 let said: Vec<&str> = said.lines().map(str::trim).collect();
-                let said = if said.is_empty() { "it said nothing".into() } else { said.join("; ") };
+                let said = if said.is_empty() { "no error output".into() } else { said.join("; ") };
                 let by_hand = shell::line(&self.command(host, &["--version"]));
                 Trouble {
                     wrong: format!("its program was not started ({said})"),
@@ -80,7 +83,7 @@ impl Reach {
         }
     }
 
-    /// What it means that the command itself cannot be started here.
+    /// Diagnoses a command that cannot be started locally.
     #[must_use]
     pub fn missing(&self, command: &str, cause: &io::Error) -> Trouble {
         let remedy = match self {
@@ -119,6 +122,7 @@ fn ssh(host: &Host, config: Option<&Path>, options: &[&str], words: &[&str]) -> 
     arguments
 }
 
+/// A problem and its remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     pub wrong: String,
@@ -126,7 +130,7 @@ pub struct Trouble {
 }
 
 fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
-    let last = said.lines().next_back().unwrap_or("it said nothing").trim();
+    let last = said.lines().next_back().unwrap_or("no error output").trim();
     let by_hand = {
         let mut words: Vec<String> = vec!["ssh".into()];
         words.extend(host.port.map(|port| format!("-p {port}")));
@@ -138,20 +142,20 @@ fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
     let program = &host.program;
     match code {
         Some(SSH_FAILED) if said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") => means(
-            "its host key is not the one that is known",
-            format!("find out why; if that is in order: ssh-keygen -R {}", host.destination),
+            "its host key has changed",
+            format!("if the change is expected, run: ssh-keygen -R {}", host.destination),
         ),
         Some(SSH_FAILED) if said.contains("Host key verification failed") => {
             means("its host key is not known", format!("connect once by hand and accept it: {by_hand}"))
         }
         Some(SSH_FAILED) if said.contains("Permission denied") => {
-            means("it does not let us in", format!("give it your key: ssh-copy-id {}", &by_hand[4..]))
+            means("ssh authentication failed", format!("install your key: ssh-copy-id {}", &by_hand[4..]))
         }
-        Some(SSH_FAILED) => means("it cannot be reached", format!("see whether it is up: {by_hand}")),
+        Some(SSH_FAILED) => means("it cannot be reached", format!("check that it is up: {by_hand}")),
         Some(CANNOT_EXECUTE) if said.contains("Permission denied") => {
             means(&format!("{program} cannot be executed"), format!("chmod a+x {program}"))
         }
-        // A shell takes a binary that its kernel does not know for a script.
+        // A shell runs a binary of an unknown format as a script.
         Some(code) if code == CANNOT_EXECUTE || said.contains("Syntax error") => means(
             &format!("{program} is for another architecture"),
             "build for it (scripts/cross-build) and copy that binary".into(),
@@ -170,16 +174,12 @@ fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
 
 #[cfg(test)]
 mod tests {
-    use schema::inventory::parse;
+    use schema::example::host;
 
     use super::*;
 
-    fn host(line: &str) -> Host {
-        parse(line, false, None).unwrap().remove(0)
-    }
-
     #[test]
-    fn the_user_s_own_configuration_holds_and_nothing_is_a_shell_s() {
+    fn ssh_uses_the_given_configuration_and_quotes_arguments() {
         let host = host(
             "pi1 ansible_host=10.0.0.1 ansible_user=pi ansible_port=2222 harness_program='/opt/my dir/$(x)'",
         );
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_launcher_is_given_words() {
+    fn a_launcher_gets_unquoted_arguments() {
         let host = host("pi1 ansible_host=10.0.0.1 harness_program='/opt/my dir/$(x)'");
         let reach = Reach::Launcher("srun -w {host} --".parse().unwrap());
         assert_eq!(
@@ -204,20 +204,20 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_told_apart() {
+    fn ssh_failures_are_diagnosed() {
         let host = host("pi1 ansible_host=10.0.0.1 ansible_user=pi ansible_port=2222");
         for (code, said, wrong, remedy) in [
             (255, "Host key verification failed.", "its host key is not known", "ssh -p 2222 pi@10.0.0.1"),
             (
                 255,
                 "@ REMOTE HOST IDENTIFICATION HAS CHANGED! @\nHost key verification failed.",
-                "not the one",
+                "has changed",
                 "ssh-keygen -R 10.0.0.1",
             ),
             (
                 255,
                 "pi@10.0.0.1: Permission denied (publickey).",
-                "let us in",
+                "authentication failed",
                 "ssh-copy-id -p 2222 pi@10.0.0.1",
             ),
             (
@@ -246,7 +246,7 @@ mod tests {
                 "scripts/cross-build",
             ),
             (2, "error: unrecognized subcommand 'probe'", "another version", "copy this one"),
-            (1, "", "its program failed (it said nothing)", "--version"),
+            (1, "", "its program failed (no error output)", "--version"),
         ] {
             let trouble = Reach::Ssh(None).trouble(&host, Some(code), said);
             assert!(trouble.wrong.contains(wrong) && trouble.remedy.contains(remedy), "{said}: {trouble:?}");

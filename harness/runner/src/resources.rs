@@ -1,4 +1,4 @@
-//! What a node has to offer, measured by the node itself. Knows nothing of scores.
+//! Measures the resources of the machine that a node runs on.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -30,8 +30,8 @@ pub fn measure(address: Ipv4Addr) -> Resources {
     }
 }
 
-/// Speed of one core, by the fastest of many pieces. In processor time, so that other nodes on the same cores do not make
-/// it slower.
+/// Measures the hashing speed of one core as the best of many samples. Uses CPU time, so that other nodes on
+/// the same cores do not lower the result.
 fn hashing_mb_per_s() -> u64 {
     let bytes = vec![0x5a_u8; HASHED_BYTES];
     let begun = clock::thread_cpu_ns();
@@ -46,14 +46,15 @@ fn hashing_mb_per_s() -> u64 {
     HASHED_BYTES as u64 * 1000 / fastest_ns
 }
 
-/// The nearest power of two: machines that are alike measure speeds that are a little different, and shall score alike.
+/// Rounds to the nearest power of two, so that identical machines get the same score despite measurement
+/// noise.
 fn rounded(mb_per_s: u64) -> u64 {
     let below = 1_u64 << mb_per_s.max(1).ilog2();
-    // Nearest by ratio: the border is at the square root of two.
+    // Nearest by ratio, so the boundary is at the square root of two.
     if u128::from(mb_per_s).pow(2) >= 2 * u128::from(below).pow(2) { below.saturating_mul(2) } else { below }
 }
 
-/// Speed of the link behind `address`, where the kernel knows it.
+/// Returns the speed of the link that has `address`, if the kernel knows it.
 fn bandwidth(address: Ipv4Addr) -> Option<u64> {
     if address.is_loopback() {
         return None;
@@ -65,9 +66,9 @@ fn bandwidth(address: Ipv4Addr) -> Option<u64> {
     Some(mbit_per_s.saturating_mul(1_000_000)).filter(|speed| *speed > 0)
 }
 
-/// The interface whose own network holds `address`, from `/proc/net/route`: the most specific one.
+/// Finds the interface with the most specific direct route to `address` in `/proc/net/route`.
 fn interface_of(routes: &str, address: Ipv4Addr) -> Option<&str> {
-    // The file shows addresses as the machine's own integers of bytes in network order.
+    // The file prints network-order bytes as native-endian integers.
     let address = u32::from_ne_bytes(address.octets());
     let matching = routes.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -78,7 +79,7 @@ fn interface_of(routes: &str, address: Ipv4Addr) -> Option<&str> {
     matching.max_by_key(|(bits, _)| *bits).map(|(_, interface)| interface)
 }
 
-/// Whether the machine has no battery of its own, or a supply that is plugged in.
+/// Returns whether the machine has no battery or is plugged in.
 pub(crate) fn mains_power(supplies: &Path) -> bool {
     let Ok(found) = fs::read_dir(supplies) else { return true };
     let (mut battery, mut plugged) = (false, false);
@@ -99,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_something_to_offer() {
+    fn this_machine_has_nonzero_resources() {
         let measured = measure(Ipv4Addr::new(127, 0, 0, 11));
         assert!(measured.cpu_mb_per_s > 10 && measured.memory_bytes > 1_000_000, "{measured:?}");
         assert_eq!(measured.bandwidth_bits_per_s, DEFAULT_BANDWIDTH_BITS_PER_S);
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_battery_without_a_plug_is_no_mains_power() {
+    fn an_unplugged_battery_is_not_mains_power() {
         let dir = tempfile::tempdir().unwrap();
         let supply = |name: &str, files: &[(&str, &str)]| {
             let folder = dir.path().join(name);

@@ -1,4 +1,4 @@
-//! The results folder of a run that is to be continued: what it says, and whether it can be.
+//! Reads the results folder of an earlier run and checks whether the run can be resumed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,58 +10,59 @@ use schema::plan::{Durability, PlacementKind, Trial};
 use crate::disk::{self, STORE};
 use crate::record::{Manifest, Outcome, Versions};
 
-/// A run that can be continued.
+/// A run that can be resumed.
 #[derive(Debug)]
 pub struct Earlier {
-    /// Its results folder.
+    /// The results folder of the earlier run.
     pub dir: PathBuf,
-    /// What it was to do, from its stores on.
+    /// The trial of the earlier run, changed to use the existing stores.
     pub trial: Trial,
-    /// The newest round that it, or one that it continued, has finished; 0: none.
+    /// The last round finished by the earlier run or by any run before it, or 0.
     pub rounds: u64,
 }
 
 impl Earlier {
-    /// Reads the results folder `dir`; `store` is where its stores are now, if that was said.
+    /// Reads the results folder `dir`. `store` overrides the location of its stores.
     ///
     /// # Errors
-    /// What keeps it from being continued.
+    /// If the run cannot be resumed.
     pub fn read(dir: &Path, store: Option<&Path>) -> Result<Self, Usage> {
         let refuse = |wrong: String, remedy: &str| Usage::option("--resume", dir.display(), wrong, remedy);
         let another = "name the folder of a run, with its manifest.json";
         let text = files::bytes(&dir.join("manifest.json"))
             .map_err(|error| refuse(format!("not a results folder (manifest.json: {error})"), another))?;
         let damaged =
-            |error: serde_json::Error| refuse(format!("its manifest makes no sense ({error})"), another);
+            |error: serde_json::Error| refuse(format!("its manifest is invalid ({error})"), another);
         let versions: Versions = serde_json::from_slice(&text).map_err(damaged)?;
         versions.check().map_err(|wrong| refuse(wrong, "use the program that wrote it"))?;
         let manifest: Manifest = serde_json::from_slice(&text).map_err(damaged)?;
         if manifest.outcome == Outcome::Completed {
-            return Err(refuse("the run is complete".into(), "begin a new run"));
+            return Err(refuse("the run is complete".into(), "start a new run"));
         }
         let mut trial = manifest.trial;
         if trial.plan.placement.is_remote() {
-            return Err(refuse("hosts keep no files after a run".into(), "begin a new run"));
+            return Err(refuse("hosts keep no files after a run".into(), "start a new run"));
         }
         if trial.plan.is_idle() {
-            return Err(refuse("elections do not continue each other".into(), "begin new ones"));
+            return Err(refuse("election runs cannot be resumed".into(), "start a new run"));
         }
         if let Some(peer) = trial.plan.peer() {
-            return Err(refuse(format!("{} goes on from no earlier run", peer.name()), "begin a new run"));
+            return Err(refuse(format!("runs of {} cannot be resumed", peer.name()), "start a new run"));
         }
         if trial.plan.placement == PlacementKind::Simulated {
-            return Err(refuse("a simulation leaves no stores".into(), "begin a new run"));
+            return Err(refuse("a simulation leaves no stores".into(), "start a new run"));
         }
         if !trial.changes.is_empty() {
-            let wrong = "nodes joined or left in it: which are there now cannot be told".into();
-            return Err(refuse(wrong, "begin a new run"));
+            let wrong = "nodes joined or left during the run, so its membership is unknown".into();
+            return Err(refuse(wrong, "start a new run"));
         }
         let Some(disk) = trial.plan.disk.take() else {
             let wrong = "the run kept its checkpoints in memory only".into();
-            return Err(refuse(wrong, "begin a new run, with --durability disk"));
+            return Err(refuse(wrong, "start a new run, with --durability disk"));
         };
         let dir = fs::canonicalize(dir).unwrap_or_else(|_| dir.into());
-        // A results folder may be a copy, or have been moved: its own stores come first.
+        // Prefer the stores inside this results folder over those at the recorded path, because the folder
+        // may have been copied or moved.
         let named = dir.join(&disk.dir);
         let candidates = store.map_or_else(|| vec![dir.join(STORE), named], |store| vec![store.into()]);
         let store = candidates.iter().find(|store| store.join(disk::CLUSTER_FILE).exists()).cloned();
@@ -70,7 +71,7 @@ impl Earlier {
             refuse(format!("its stores are not in {looked}"), "name their folder with --store")
         })?;
         disk::lock(&store).map_err(|Usage(reason)| {
-            refuse(format!("its stores cannot be used ({reason})"), "end that run first")
+            refuse(format!("its stores cannot be used ({reason})"), "stop that run first")
         })?;
         trial.durability = Durability::Disk { dir: Some(store) };
         trial.check_members().map_err(|wrong| refuse(wrong, another))?;
@@ -79,7 +80,7 @@ impl Earlier {
     }
 }
 
-/// The newest round in rounds.csv. A controller that was killed may have left half of a last row, or none.
+/// Returns the newest round in rounds.csv. A killed controller may have left a partial last row, or no rows.
 fn newest_round(dir: &Path) -> u64 {
     let text = files::table(&dir.join("rounds.csv")).unwrap_or_default();
     let rounds = text.split(|byte| *byte == b'\n').filter_map(|row| {
@@ -98,7 +99,7 @@ mod tests {
     use crate::disk::Folder;
     use crate::record::Timers;
 
-    /// The manifest of a run that was killed, with its stores in `disk`.
+    /// Returns the manifest of a killed run whose stores are in `disk`.
     fn manifest(disk: DiskStore) -> Vec<u8> {
         let trial = Trial {
             plan: Plan { disk: Some(disk), ..plan(3) },
@@ -120,7 +121,7 @@ mod tests {
             Earlier::read(of, None).map(|earlier| earlier.trial.durability).map_err(|error| error.to_string())
         };
         let label = fs::read(first.join(STORE).join(disk::CLUSTER_FILE)).unwrap();
-        // Earlier versions named the folder as it is seen from anywhere.
+        // Earlier versions recorded an absolute path.
         for named in [folder.seen_from(&first), folder.disk().clone()] {
             let text = manifest(named);
             fs::create_dir_all(copy.join(STORE)).unwrap();
@@ -131,7 +132,7 @@ mod tests {
                 in_words(&copy),
                 Ok(Durability::Disk { dir: Some(fs::canonicalize(&copy).unwrap().join(STORE)) })
             );
-            assert!(in_words(&first).unwrap_err().contains("a run that has not ended uses it"));
+            assert!(in_words(&first).unwrap_err().contains("it is in use by another run"));
         }
         fs::create_dir(&without).unwrap();
         fs::write(without.join("manifest.json"), manifest(folder.seen_from(&first))).unwrap();

@@ -1,9 +1,9 @@
-//! Cuts CIFAR-10 into an archive for each node, so that a board is given the images of its own shard and no others.
+//! Splits CIFAR-10 into one archive per node, so that each host receives only the images of its own shard.
 //!
-//! An archive has the official layout and every label, which decide whose an example is; the pixels of other nodes' examples
-//! are zeros, which compress to nothing. A node finds in it exactly what it finds in the whole set. Which examples are whose
-//! follows from the same seed, partition and numbers as in a run, and only for them: a note in the archive says which, so that
-//! no other node and no other run takes zeros for images.
+//! Each archive has the official layout and all labels, because the labels determine the shard assignment.
+//! The pixels of other nodes' samples are zeros, which compress well. A node reads the same samples from its
+//! archive as from the full dataset. The assignment depends on the seed, the partition and the counts. The
+//! archive records these, so that no other node or run mistakes the zeros for images.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,7 +21,7 @@ use workloads::federated::{Examples, PIXELS, Partition, SHARD_FILE, Source, Spli
 
 use crate::data::BATCHES_DIR;
 
-/// Files of the layout, and how many examples each has.
+/// The batch files and the split that each belongs to.
 const FILES: [(&str, Split); 6] = [
     ("data_batch_1.bin", Split::Train),
     ("data_batch_2.bin", Split::Train),
@@ -32,11 +32,11 @@ const FILES: [(&str, Split); 6] = [
 ];
 const FILE_RECORDS: usize = 10_000;
 
-/// Writes an archive into `dir` for each node, from the data at `from`; returns the files. They are called after `hosts`, node i
-/// after the i-th, or `node-N.tar.gz`. The same input gives the same bytes.
+/// Writes one archive per node into `dir`, from the dataset at `from`, and returns their paths. Node i's
+/// archive is named after the i-th of `hosts`, or else `node-N.tar.gz`. The output is deterministic.
 ///
 /// # Errors
-/// Data that cannot be used, too little of it, or a file that cannot be written.
+/// If the dataset is invalid or too small, or a file cannot be written.
 pub fn write(from: &Path, cut: &ShardPlan, hosts: &[Host], dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let refuse = |error: &dyn std::fmt::Display| Usage(format!("--from {}: {error}", from.display()));
     let source = Source::open(from).map_err(|error| refuse(&error))?;
@@ -48,12 +48,12 @@ pub fn write(from: &Path, cut: &ShardPlan, hosts: &[Host], dir: &Path) -> anyhow
     let (train, test) = (train.map_err(|error| refuse(&error))?, test.map_err(|error| refuse(&error))?);
     let nodes = usize::try_from(cut.nodes)?;
     let assign = |partition, pool, per_node| shard::assign(partition, pool, nodes, per_node, cut.seed);
-    // As a node does when it reads its shard.
+    // The same assignment that a node computes when it reads its shard.
     let own_train = assign(cut.partition, Pool::Labels(&train), cut.examples_per_node);
     let own_test = assign(Partition::Iid, Pool::Len(Split::Test.examples()), cut.test_examples_per_node);
     let (own_train, own_test) =
         (own_train.map_err(|error| refuse(&error))?, own_test.map_err(|error| refuse(&error))?);
-    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut files = Vec::new();
     for (number, (own_train, own_test)) in (1..).zip(own_train.iter().zip(&own_test)) {
         let read = |split, indices: &[u32]| anyhow::Ok((indices.to_vec(), source.read(split, indices)?));
@@ -103,7 +103,7 @@ fn append(archive: &mut tar::Builder<impl Write>, name: &str, bytes: &[u8]) -> a
 
 #[cfg(test)]
 mod tests {
-    use schema::inventory;
+    use schema::example;
 
     use super::*;
 
@@ -114,13 +114,13 @@ mod tests {
         let partition = Partition::Dirichlet { alpha: 0.5 };
         let cut =
             ShardPlan { nodes: 2, partition, examples_per_node: 40, test_examples_per_node: 10, seed: 9 };
-        let hosts = inventory::parse("10.0.0.1\n", false, None).unwrap();
+        let hosts = [example::host("10.0.0.1")];
         let files = write(&whole, &cut, &hosts, &dir.path().join("shards")).unwrap();
         let names: Vec<_> = files.iter().map(|file| file.file_name().unwrap()).collect();
         assert_eq!(names, ["10.0.0.1.tar.gz", "node-2.tar.gz"]);
         let (whole, own) = (Source::open(&whole).unwrap(), Source::open(&files[1]).unwrap());
         let labels = whole.labels(Split::Train).unwrap();
-        assert_eq!(own.labels(Split::Train).unwrap(), labels, "so that shards can be told");
+        assert_eq!(own.labels(Split::Train).unwrap(), labels, "all labels are needed to compute the shards");
         let shards = shard::assign(partition, Pool::Labels(&labels), 2, 40, 9).unwrap();
         let read = |source: &Source, indices: &[u32]| source.read(Split::Train, indices).unwrap();
         assert_eq!(read(&own, &shards[1]).pixels(), read(&whole, &shards[1]).pixels());
@@ -133,7 +133,8 @@ mod tests {
         own.check_shard(piece).unwrap();
         for other in [ShardId { place: 1, cut }, ShardId { place: 2, cut: ShardPlan { seed: 8, ..cut } }] {
             let refused = own.check_shard(other).unwrap_err().to_string();
-            let has = "has the images of node 2 of 2 (seed 9, dirichlet:0.5, 40 examples and 10 for tests each) only";
+            let has =
+                "holds the shard of node 2 of 2 (seed 9, dirichlet:0.5, 40 examples and 10 for tests each)";
             assert!(refused.contains(has) && refused.contains(&other.to_string()), "{refused}");
             whole.check_shard(other).unwrap();
         }

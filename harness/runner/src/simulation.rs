@@ -1,15 +1,16 @@
 //! Runs all nodes of a run in this process, over a simulated network, in virtual time.
 //!
 //! ```text
-//!   block_on          one thread, a seeded runtime, a clock that jumps to the next thing that happens, randomness from the seed
-//!   node::simulated   the network between the nodes, and what faults do to it
+//! ```text
+//!   block_on          a seeded single-threaded runtime whose clock jumps to the next timer
+//!   node::simulated   the network between the nodes, and its faults
 //!   place::simulated  nodes as tasks, each with its control streams
 //! ```
 //!
-//! Nodes run the same stores and workloads as anywhere, and their controller is the same. A run is a function of its plan.
+//! The stores, workloads and controller are the same as in a real run. The result depends only on the plan.
 //!
-//! What is not simulated: processors, which take no time, and memory. A stopped node says nothing and hears nothing, but its own
-//! timers go on.
+//! CPU time and memory are not simulated: computation takes no time. A stopped node neither sends nor
+//! receives, but its timers keep running.
 
 use anyhow::Context as _;
 use tokio::runtime::{Builder, RngSeed};
@@ -18,10 +19,10 @@ use tokio::task::LocalSet;
 use crate::clock;
 use crate::randomness::Seeded;
 
-/// Runs `future`, and whatever it starts, in virtual time: a function of `seed`.
+/// Runs `future` and the tasks that it spawns in virtual time. The execution depends only on `seed`.
 ///
 /// # Errors
-/// Those of `future`.
+/// If `future` fails.
 pub fn block_on<T>(seed: u64, future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = Builder::new_current_thread()
         .enable_all()

@@ -8,11 +8,12 @@ use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Train
 use workloads::keyvalue::Freshness;
 use workloads::keyvalue::load::{Keys, Load};
 
+use crate::inventory::Host;
 use crate::link::Link;
 use crate::plan::kv::KvPlan;
 use crate::plan::{CaptureMode, Durability, PlacementKind, Plan, Trial, WorkloadPlan};
 
-/// A small valid plan.
+/// Returns a small valid plan.
 #[must_use]
 pub fn plan(nodes: u64) -> Plan {
     let job = Config {
@@ -26,6 +27,7 @@ pub fn plan(nodes: u64) -> Plan {
         seed: 7,
         profile: Profile::Once,
         min_fit_clients: 1,
+        fraction_train: 1.0,
         round_deadline_ms: 120_000,
         aggregator_trains: false,
         resend: false,
@@ -42,8 +44,8 @@ pub fn plan(nodes: u64) -> Plan {
             payload: Payload::Inline,
             exchange: Exchange::default(),
             compression: Default::default(),
-            window_lo_ns: 1_000_000_000,
-            window_hi_ns: 2_000_000_000,
+            election_timeout_lo_ns: 1_000_000_000,
+            election_timeout_hi_ns: 2_000_000_000,
             heartbeat_ns: 100_000_000,
             fast_failover: false,
             adaptive: false,
@@ -55,19 +57,20 @@ pub fn plan(nodes: u64) -> Plan {
         backend,
         suitability: Vec::new(),
         placement: PlacementKind::Process,
-        founders: members.len() as u64,
+        initial_members: members.len() as u64,
         members,
         spares: 0,
         learning_port: 8080,
         replication_port: 5000,
         link: Link::default(),
+        topology: None,
         capture: CaptureMode::Auto,
         disk: None,
         metrics: None,
     }
 }
 
-/// A key-value store that no client uses.
+/// Returns the settings of a key-value store without clients.
 #[must_use]
 pub fn service() -> KvPlan {
     let load = Load {
@@ -87,20 +90,32 @@ pub fn service() -> KvPlan {
     KvPlan { load, peer: None, board: None, staleness_ns: 0 }
 }
 
-/// A trial of `plan`, in which nothing breaks.
+/// Returns a trial of `plan` without faults.
 #[must_use]
 pub fn trial(plan: Plan) -> Trial {
     let durability = Durability::Memory;
     Trial { plan, durability, faults: Vec::new(), changes: Vec::new(), inventory: None, out: "out".into() }
 }
 
-/// The job of a federated `plan`.
+/// Returns the job of a federated `plan`.
 ///
 /// # Panics
-/// If it is of another workload.
+/// If the plan has another workload.
 pub fn job(plan: &mut Plan) -> &mut Config {
     match &mut plan.workload {
         WorkloadPlan::Federated(job) => job,
         other => panic!("{other:?}"),
     }
+}
+
+/// Builds a host from `NAME KEY=VALUE ...`, with the variables of an inventory.
+///
+/// # Panics
+/// If the line is invalid.
+#[must_use]
+pub fn host(line: &str) -> Host {
+    let words = shlex::split(line).expect("quotes are closed");
+    let variable = |word: &String| word.split_once('=').map(|(key, value)| (key.to_owned(), value.into()));
+    let variables = words[1..].iter().map(variable).collect::<Option<_>>().expect("variables are KEY=VALUE");
+    Host::of(&words[0], &variables).expect("the host is valid")
 }

@@ -1,22 +1,22 @@
-//! How a command ends: exit codes, and the one place that prints an error.
+//! Exit codes, and the printing of errors and warnings.
 
 use std::io::Write as _;
 use std::process::ExitCode;
 
-/// How the program ends, as its caller sees it.
+/// The exit status of the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
-    /// 0: done.
+    /// 0: success.
     Success,
-    /// 1: it was tried and failed.
+    /// 1: the command failed while running.
     Failed,
     /// 2: bad input; nothing was started or written.
     BadInput,
-    /// 3: the run ended, because too few nodes are alive for anything to be acknowledged.
+    /// 3: the run stopped because too few nodes are alive to acknowledge a write.
     NoMajority,
-    /// 130: ended by SIGINT.
+    /// 130: stopped by SIGINT.
     Interrupted,
-    /// 143: ended by SIGTERM.
+    /// 143: stopped by SIGTERM.
     Terminated,
 }
 
@@ -40,13 +40,13 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Bad input: one line that names the option or file, the value, and what would help.
+/// An input error: one line that names the option or file, its value, and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Usage(pub String);
 
 impl Usage {
-    /// An error about `option` with `value` (empty for a flag): what is `wrong`, and the `remedy`.
+    /// Formats an error as `OPTION VALUE: WRONG; REMEDY`. `value` is empty for a flag.
     #[must_use]
     pub fn option(
         option: &str,
@@ -59,6 +59,7 @@ impl Usage {
     }
 }
 
+/// Returns the exit status for the result of a command.
 #[must_use]
 pub fn code_of(outcome: &anyhow::Result<Exit>) -> Exit {
     match outcome {
@@ -68,12 +69,12 @@ pub fn code_of(outcome: &anyhow::Result<Exit>) -> Exit {
     }
 }
 
-/// Prints `error` with its causes on one line of standard error. A closed standard error is no reason to panic.
+/// Prints `error` and its causes as one line on standard error. Does not panic if standard error is closed.
 pub fn print_error(error: &anyhow::Error) {
     let _ = writeln!(std::io::stderr(), "error: {error:#}");
 }
 
-/// Prints a warning as a line of standard error.
+/// Prints a warning on standard error.
 pub fn print_warning(text: &str) {
     let _ = writeln!(std::io::stderr(), "warning: {text}");
 }
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bad_input_is_told_apart_from_failure_under_any_context() {
+    fn a_usage_error_keeps_its_exit_code_under_added_context() {
         let usage: anyhow::Result<Exit> = Err(Usage("--nodes 0".into())).context("while checking");
         assert_eq!(code_of(&usage), Exit::BadInput);
         assert_eq!(code_of(&Err(anyhow::anyhow!("no"))), Exit::Failed);

@@ -1,48 +1,98 @@
-//! Files: those that somebody else wrote are read up to a limit, because a device or a pipe without an end must not fill the
-//! memory; our own are written whole or not at all.
+//! File helpers. Reads have a size limit, so that an endless device or pipe cannot exhaust memory. Writes are
+//! atomic.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use flate2::Compression;
+use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
 
 use crate::units::show_bytes;
 
-/// The longest file of settings: definitions, inventories, manifests, documents.
+/// Size limit for settings files: definitions, inventories, manifests, documents.
 const MOST_BYTES: u64 = 16_000_000;
-/// The longest table: that of a thousand trials of a hundred nodes is well below it.
+/// Size limit for tables. A table of a thousand trials with a hundred nodes is well below it.
 const MOST_TABLE_BYTES: u64 = 1_000_000_000;
 
-/// The whole of a file of settings.
+/// Reads a settings file.
 ///
 /// # Errors
-/// If it cannot be read, or is longer than such a file can be.
+/// If the file cannot be read or exceeds the size limit.
 pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
-    read(path, MOST_BYTES)
+    read(File::open(path)?, MOST_BYTES)
 }
 
-/// The same as text.
+/// Reads a settings file as text.
 ///
 /// # Errors
-/// As [`bytes()`], and if it is no UTF-8.
+/// As [`bytes()`], and if the file is not UTF-8.
 pub fn text(path: &Path) -> io::Result<String> {
     let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
     String::from_utf8(bytes(path)?).map_err(|error| invalid(error.utf8_error()))
 }
 
-/// The whole of a table.
+/// Reads a table. If `path` does not exist, reads its compressed form (`path` with `.gz` appended).
 ///
 /// # Errors
-/// If it cannot be read, or is longer than a table can be.
+/// If the file cannot be read or exceeds the size limit.
 pub fn table(path: &Path) -> io::Result<Vec<u8>> {
-    read(path, MOST_TABLE_BYTES)
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            read(MultiGzDecoder::new(File::open(compressed(path))?), MOST_TABLE_BYTES)
+        }
+        file => read(file?, MOST_TABLE_BYTES),
+    }
 }
 
-fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+/// Returns whether a table exists, plain or compressed.
+#[must_use]
+pub fn has_table(path: &Path) -> bool {
+    path.exists() || compressed(path).exists()
+}
+
+fn compressed(path: &Path) -> PathBuf {
+    path.with_added_extension("gz")
+}
+
+/// Replaces the table `name` in `dir` with `name.gz`. The same table always gives the same bytes.
+///
+/// # Errors
+/// If the table cannot be read or replaced. It stays readable.
+pub fn compress_table(dir: &Path, name: &str) -> anyhow::Result<()> {
+    let path = dir.join(name);
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(&table(&path).with_context(|| format!("cannot read {}", path.display()))?)?;
+    replace(&path, &compressed(&path), &encoder.finish()?)
+}
+
+/// Reverses [`compress_table`], so that rows can be appended. Does nothing if the table is plain or missing.
+///
+/// # Errors
+/// If the table cannot be read or replaced. It stays readable.
+pub fn decompress_table(dir: &Path, name: &str) -> anyhow::Result<()> {
+    let path = dir.join(name);
+    if path.exists() || !compressed(&path).exists() {
+        return Ok(());
+    }
+    let text = table(&path).with_context(|| format!("cannot read {}.gz", path.display()))?;
+    replace(&compressed(&path), &path, &text)
+}
+
+/// Writes `new`, and removes `old` from the same folder once `new` is on disk.
+fn replace(old: &Path, new: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    let (dir, name) = new.parent().zip(new.file_name()).context("the path has no file name")?;
+    write_whole(dir, &name.to_string_lossy(), bytes)?;
+    let remove = || File::open(new)?.sync_all().and_then(|()| fs::remove_file(old));
+    remove().with_context(|| format!("cannot replace {}", old.display()))
+}
+
+fn read(from: impl io::Read, most: u64) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    // One byte more than there may be tells a file that ends at the limit from a longer one.
-    File::open(path)?.take(most + 1).read_to_end(&mut bytes)?;
+    // The extra byte distinguishes a file of exactly the limit from a longer one.
+    from.take(most + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > most {
         let wrong = format!("it is longer than {}", show_bytes(most));
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, wrong));
@@ -50,10 +100,10 @@ fn read(path: &Path, most: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Writes a file of the folder `dir` under a temporary name, and renames it: it is whole or not there.
+/// Writes the file `name` in `dir` atomically, by renaming a temporary file.
 ///
 /// # Errors
-/// If it cannot be written.
+/// If the file cannot be written.
 pub fn write_whole(dir: &Path, name: &str, bytes: &[u8]) -> anyhow::Result<()> {
     let failed = || format!("cannot write {name}");
     let mut file = tempfile::NamedTempFile::new_in(dir).with_context(failed)?;
@@ -69,11 +119,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_without_an_end_is_refused_and_one_that_ends_at_the_limit_is_not() {
+    fn an_endless_file_is_rejected_and_one_at_the_limit_is_accepted() {
         assert_eq!(text(Path::new("/dev/zero")).unwrap_err().to_string(), "it is longer than 16.0 MB");
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), "12345").unwrap();
-        assert_eq!(read(file.path(), 5).unwrap(), b"12345");
-        assert!(read(file.path(), 4).is_err());
+        assert_eq!(read(&b"12345"[..], 5).unwrap(), b"12345");
+        assert!(read(&b"12345"[..], 4).is_err());
+    }
+
+    #[test]
+    fn a_table_is_read_in_either_form_and_a_truncated_one_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let (plain, packed) = (dir.path().join("a.csv"), dir.path().join("a.csv.gz"));
+        assert!(!has_table(&plain));
+        assert_eq!(table(&plain).unwrap_err().kind(), io::ErrorKind::NotFound);
+        fs::write(&plain, "a\n1\n").unwrap();
+        compress_table(dir.path(), "a.csv").unwrap();
+        assert!(has_table(&plain) && !plain.exists());
+        assert_eq!(table(&plain).unwrap(), b"a\n1\n");
+        let bytes = fs::read(&packed).unwrap();
+        decompress_table(dir.path(), "a.csv").unwrap();
+        assert!(fs::read(&plain).unwrap() == b"a\n1\n" && !packed.exists());
+        fs::write(&packed, &bytes[..bytes.len() - 1]).unwrap();
+        assert!(table(&plain).is_ok(), "the plain form takes precedence");
+        fs::remove_file(&plain).unwrap();
+        assert!(table(&plain).is_err());
     }
 }

@@ -1,13 +1,13 @@
-//! What runs, reports and the command line share: what people and programs write down, and how it is read.
+//! Data types and file formats shared by the runner, the reports and the command line.
 //!
 //! ```text
-//!   plan, fault, link, inventory   what a run is, as data
+//!   plan, fault, link, inventory   the description of a run
 //!   rows, results                  the tables and summaries of a results folder
-//!   stats                          medians, intervals and histograms of samples
-//!   units, shell, files, exit      quantities and commands in words; files; errors that name the option and the remedy
+//!   stats                          medians, confidence intervals and histograms
+//!   units, shell, files, exit      parsing and formatting, file access, usage errors and exit codes
 //! ```
 //!
-//! It starts nothing and knows no run.
+//! This crate does not start nodes or execute runs.
 
 #[cfg(any(test, feature = "example"))]
 pub mod example;

@@ -1,4 +1,4 @@
-//! What a plan says of a node's resources in place of what the node would measure.
+//! Overrides for the resources that a node measures.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use replication::NodeId;
 use replication::suitability::Resources;
 use serde::{Deserialize, Serialize};
 
-/// What a plan says of a node in place of what the node would measure.
+/// Values that replace a node's measured resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
     pub node: NodeId,
@@ -19,6 +19,7 @@ pub struct Override {
 }
 
 impl Override {
+    /// Returns whether any value is overridden.
     #[must_use]
     pub const fn says_something(&self) -> bool {
         self.cpu_mb_per_s.is_some()
@@ -27,7 +28,7 @@ impl Override {
             || self.mains_power.is_some()
     }
 
-    /// `measured`, except for what the plan says.
+    /// Returns `measured` with the overrides applied.
     #[must_use]
     pub fn apply(&self, measured: Resources) -> Resources {
         Resources {
@@ -59,9 +60,9 @@ impl FromStr for Override {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        const FORM: &str = "write NODE:cpu=MB/s,memory=BYTES,bandwidth=BITS,mains=yes|no, any of them";
+        const FORM: &str = "write NODE:cpu=MB/s,memory=BYTES,bandwidth=BITS,mains=yes|no (any subset)";
         let (node, parts) = text.split_once(':').ok_or(FORM)?;
-        let node = node.parse().map_err(|_| format!("'{node}' is not a node's number; {FORM}"))?;
+        let node = node.parse().map_err(|_| format!("'{node}' is not a node id; {FORM}"))?;
         let mut found = Self {
             node: NodeId(node),
             cpu_mb_per_s: None,
@@ -97,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overrides_are_read_and_written_alike_and_win() {
+    fn overrides_round_trip_and_replace_measurements() {
         for text in ["3:cpu=500", "1:memory=1,mains=no", "7:cpu=1,memory=2,bandwidth=3,mains=yes"] {
             assert_eq!(text.parse::<Override>().unwrap().to_string(), text);
         }

@@ -1,4 +1,5 @@
-//! What all results folders have in common: the version of their layout, and how a summary becomes columns. Pure.
+//! Definitions common to all results folders: the layout version, and the flattening of a summary into
+//! columns. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +7,10 @@ use serde_json::Value;
 
 /// Version of the layout of a results folder.
 pub const LAYOUT: u32 = 1;
-/// The file in it with what was learned.
+/// File name of the trained model in a results folder.
 pub const MODEL: &str = "model.safetensors";
 
-/// The figures of a summary by name, as columns of a table have them: names of nested fields are joined by `_`.
+/// Flattens a summary into column names and values. Names of nested fields are joined by `_`.
 #[must_use]
 pub fn figures_of(summary: &Value) -> BTreeMap<String, String> {
     let mut figures = BTreeMap::new();
@@ -28,7 +29,7 @@ fn flatten(name: String, value: &Value, into: &mut BTreeMap<String, String>) {
     }
 }
 
-/// A value as CSV has it: nothing for null, a list's values separated by spaces.
+/// Formats a value for CSV: null is empty, and list items are separated by spaces.
 #[must_use]
 pub fn plain(value: &Value) -> String {
     match value {

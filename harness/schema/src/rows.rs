@@ -1,7 +1,8 @@
-//! Rows of the CSV files in a results folder. A row is one type for who writes it and who reads it; its columns and what they
-//! mean are its fields and their documentation, from which docs/RESULTS.md has its tables.
+//! Rows of the CSV files in a results folder. Writers and readers share one type per row. Its fields are the
+//! columns, and the tables in docs/RESULTS.md are generated from their documentation.
 //!
-//! Integers are raw, units are in the names. A column that a newer version has added is unknown in the files of older ones.
+//! Integers are not rounded, and units are part of the names. Files of older versions lack the columns that
+//! were added later.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -10,9 +11,9 @@ use workloads::keyvalue::history::Operation;
 /// A column of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Column {
-    /// Its name.
+    /// Name of the column.
     pub name: &'static str,
-    /// What its values mean.
+    /// Description of its values.
     pub meaning: &'static str,
 }
 
@@ -21,14 +22,14 @@ pub trait Row: Serialize + DeserializeOwned {
     /// The columns, in order.
     const COLUMNS: &'static [Column];
 
-    /// The first line of the file, which a table without rows has, too.
+    /// Returns the header line, which is written even if the table has no rows.
     #[must_use]
     fn header() -> Vec<&'static str> {
         Self::COLUMNS.iter().map(|column| column.name).collect()
     }
 }
 
-/// Declares the type of a row. Each field is a column, and its documentation the column's.
+/// Declares a row type. Each field is a column, described by the field's documentation.
 #[macro_export]
 macro_rules! row {
     ($(#[doc = $about:literal])+ pub struct $name:ident {
@@ -46,12 +47,12 @@ macro_rules! row {
     };
 }
 
-/// The columns of a row whose type is declared elsewhere, in the order of its fields.
+/// Declares the columns of a row type that is defined elsewhere, in the order of its fields.
 macro_rules! columns {
     ($name:ident { $($(#[doc = $meaning:literal])+ $column:ident,)+ }) => {
         impl Row for $name {
             const COLUMNS: &'static [Column] = {
-                // Compiles only with a column for each field.
+                // Fails to compile unless every field has a column.
                 let _ = |$name { $($column: _,)+ }: &$name| {};
                 &[$(Column { name: stringify!($column), meaning: concat!($($meaning),+) },)+]
             };
@@ -59,19 +60,19 @@ macro_rules! columns {
     };
 }
 
-/// Where a packet goes, seen from the interface.
+/// The direction of a packet at an interface.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Direction {
-    /// It leaves.
+    /// Outgoing.
     #[default]
     Egress,
-    /// It comes in.
+    /// Incoming.
     Ingress,
 }
 
 impl Direction {
-    /// As written in result files.
+    /// Returns the name used in result files.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -81,77 +82,80 @@ impl Direction {
     }
 }
 
-/// Who counted bytes.
+/// The source of a byte count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Source {
-    /// The capture, on an interface of the node's own.
+    /// A packet capture on the node's own interface.
     Capture,
-    /// The capture, on the loopback interface: packets of up to 64 KB, no result.
+    /// A packet capture on the loopback interface. Packets are up to 64 KB there, so the counts are not valid
+    /// results.
     Loopback,
-    /// The transport, from its datagrams, with 28 bytes of headers added to each.
+    /// The transport's datagram counters, plus 28 bytes of headers per datagram.
     #[default]
     Transport,
 }
 
-/// Folders of older versions do not say whether their packets were exact.
+/// Default for results of older versions, which have no `exact` column.
 const fn exact_unless_told() -> bool {
     true
 }
 
-/// As of when a node's last status is.
+/// When a node's last status was taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AsOf {
-    /// It had died or left before the run was over.
+    /// The node died or left before the run finished.
     #[default]
     Gone,
-    /// The node was there at the end, and has not told anything since.
+    /// The node was still a member at the end, but reported no final status.
     Earlier,
-    /// The run was over.
+    /// After the run finished.
     End,
 }
 
 row! {
-/// A row of rounds.csv: a round that was finished.
+/// A row of rounds.csv: a completed round.
 pub struct Round {
-    /// From 1.
+    /// Round number, from 1.
     pub round: u64,
-    /// Counter of the epoch in which it was finished.
+    /// Counter of the epoch in which the round was completed.
     pub epoch_counter: u64,
     /// Aggregator of that epoch.
     pub epoch_node: u64,
-    /// Who says so.
+    /// The node that reported the round.
     pub node: u64,
-    /// When.
+    /// Time of completion.
     pub at_ns: u64,
-    /// From the first fit instruction (of the attempt that had enough workers) to the last evaluation, the write to the store
-    /// included. A round that was taken over after its averaging counts from the take-over.
+    /// Time from the first fit instruction (of the attempt that had enough workers) to the last evaluation,
+    /// including the write to the store. If a failover happened after averaging, the time counts from the
+    /// failover.
     pub round_ns: u64,
-    /// From the first fit instruction to the averaged parameters, of the attempt that had enough workers. Empty, like the next
-    /// three, if this node did not see it.
+    /// Time from the first fit instruction to the averaged parameters, in the attempt that had enough
+    /// workers. Empty, like the next three columns, if this node did not observe the training.
     pub fit_ns: Option<u64>,
-    /// Workers whose parameters were averaged.
+    /// Number of workers whose parameters were averaged.
     pub fit_workers: Option<u32>,
-    /// Examples behind the average.
+    /// Number of training samples behind the average.
     pub fit_examples: Option<u64>,
-    /// Mean training loss over these examples, as the workers reported it; empty with `--engine none`, too.
+    /// Mean training loss over these samples, as reported by the workers; also empty with `--engine none`.
     pub train_loss: Option<f64>,
-    /// Workers that evaluated.
+    /// Number of workers that evaluated.
     pub evaluate_workers: u32,
-    /// Their test examples.
+    /// Number of their test samples.
     pub evaluate_examples: u64,
-    /// Mean test loss over these examples; empty if nobody evaluated.
+    /// Mean test loss over these samples; empty if no worker evaluated.
     pub loss: Option<f64>,
-    /// Share of them classified correctly, 0 to 1; empty if nobody evaluated.
+    /// Fraction of these samples classified correctly, 0 to 1; empty if no worker evaluated.
     pub accuracy: Option<f64>,
-    /// Digest of the round's parameters, 64 hexadecimal digits: their BLAKE3, or above 256 KiB that of their list of chunks.
+    /// Digest of the round's parameters, 64 hexadecimal digits: their BLAKE3 hash or, above 256 KiB, the hash
+    /// of their chunk list.
     pub digest: String,
 }
 }
 
 impl Round {
-    /// Whether its training was seen: a round that was only evaluated again was trained before.
+    /// Returns whether the row includes training. A round that was only re-evaluated does not.
     #[must_use]
     pub fn was_trained(&self) -> bool {
         self.fit_workers.is_some_and(|workers| workers > 0)
@@ -159,7 +163,7 @@ impl Round {
 }
 
 row! {
-/// A row of checkpoints.csv: a write to the store that returned.
+/// A row of checkpoints.csv: a write to the store that has returned.
 pub struct Checkpoint {
     /// Round of the checkpoint.
     pub round: u64,
@@ -169,50 +173,53 @@ pub struct Checkpoint {
     pub epoch_node: u64,
     /// `configure_fit`, `aggregate_fit`, `configure_evaluate`.
     pub phase: String,
-    /// `global` (the state the job resumes from), `part` (one tensor or metadata key of it), `worker` (something a worker wrote).
+    /// `global` (the state that the job resumes from), `part` (one tensor or metadata key of that state) or
+    /// `worker` (written by a worker).
     pub slot: String,
-    /// Which worker.
+    /// The worker, for a `worker` slot.
     pub slot_node: Option<u64>,
-    /// Which part.
+    /// The part number, for a `part` slot.
     pub slot_part: Option<u16>,
-    /// Who wrote.
+    /// The node that wrote the checkpoint.
     pub node: u64,
     /// When `put` returned.
     pub at_ns: u64,
     /// `acknowledged`, `failed` (certainly not written), `unknown` (may have been written).
     pub outcome: String,
-    /// Digest of its parameters, 64 hexadecimal digits. Empty, like the next five, unless it was acknowledged.
+    /// Digest of the parameters, 64 hexadecimal digits. Empty, like the next five columns, unless the write
+    /// was acknowledged.
     pub digest: Option<String>,
-    /// Size of its parameters.
+    /// Size of the parameters.
     pub bytes: Option<u64>,
-    /// From the call of `put` to its return.
+    /// Duration of `put`.
     pub put_ns: Option<u64>,
-    /// What was true when it returned: `local_memory`, `local_disk`, `majority_of_N`, `N_holders`.
+    /// The guarantee that held when `put` returned: `local_memory`, `local_disk`, `majority_of_N`,
+    /// `N_holders`.
     pub guarantee: Option<String>,
-    /// How many nodes were known to hold the bytes then; others may hold them, too.
+    /// Number of replicas known at that time; other nodes may also have the bytes.
     pub holders: Option<usize>,
-    /// Which, separated by blanks.
+    /// The ids of these replicas, separated by spaces.
     pub holder_nodes: String,
-    /// Why it was not acknowledged.
+    /// Why the write was not acknowledged.
     pub reason: Option<String>,
 }
 }
 
 impl Checkpoint {
-    /// Whether it is a state from which the job can be resumed, and acknowledged.
+    /// Returns whether this is an acknowledged state that the job can resume from.
     #[must_use]
     pub fn is_acknowledged_state(&self) -> bool {
         self.outcome == "acknowledged" && self.slot == "global"
     }
 
-    /// Position in the job: round, then phase.
+    /// Returns the position in the job: round, then phase.
     #[must_use]
     pub fn position(&self) -> (u64, u8) {
         (self.round, phase_rank(&self.phase))
     }
 }
 
-/// Where a phase is in its round.
+/// Returns the position of a phase within its round.
 #[must_use]
 pub fn phase_rank(phase: &str) -> u8 {
     match phase {
@@ -223,85 +230,90 @@ pub fn phase_rank(phase: &str) -> u8 {
 }
 
 row! {
-/// A row of events.csv: something rare, of a store or about who aggregates.
+/// A row of events.csv: a rare event concerning a store or the choice of aggregator.
 pub struct RareEvent {
-    /// When.
+    /// Time of the event.
     pub at_ns: u64,
-    /// `at_ns` less the manifest's `started_ns`.
+    /// `at_ns` minus the manifest's `started_ns`.
     pub since_start_ns: u64,
-    /// Who says so.
+    /// The node that reported the event.
     pub node: u64,
-    /// `voters_changed` (at the founding, and when one was replaced), `rival_aggregators` (two acted at the same time), `corrupt_blob`
-    /// (a peer served bytes that do not match their digest), `false_claim` (a peer does not serve what it claims to hold), `admission`
-/// (a node waits for its cluster, or is refilled), `disk`
-    /// (the node's disk is full or does not answer, or `well` again), `handing_over` (an aggregator hands over, as `--policy` has it),
-    /// `hand_over_failed` (nobody took over, it goes on).
+    /// `voters_changed` (at bootstrap, and when a voter was replaced), `rival_aggregators` (two acted at the
+    /// same time), `corrupt_blob` (a peer served bytes that do not match their digest), `false_claim` (a peer
+    /// does not serve a blob that it claims to have), `admission` (a node waits for its cluster, or is
+    /// refilled), `disk` (the node's disk is full, unresponsive, or `well` again), `handing_over` (an
+    /// aggregator starts a leadership transfer because of `--policy`), `hand_over_failed` (the transfer
+    /// failed, and the aggregator continues).
     pub event: String,
-    /// `name=value` separated by blanks: `lost`, `joined`, `voters` (joined by `+`); `stays`, `yields` (epochs); `from` (the peer),
-    /// `digest`; `epoch` (that shall end), `to` (who shall take over), `reason` (to the end of the line).
+    /// `name=value` pairs separated by spaces: `lost`, `joined`, `voters` (joined by `+`); `stays`, `yields`
+    /// (epochs); `from` (the peer), `digest`; `epoch` (the one to end), `to` (the target of the transfer),
+    /// `reason` (the rest of the line).
     pub detail: String,
 }
 }
 
 row! {
-/// A row of nodes.csv: how a node ended, and what it used, as far as it last told.
+/// A row of nodes.csv: how a node exited and which resources it used, according to its last status.
 pub struct Node {
     /// The node.
     pub node: u64,
-    /// From 1. A node that a fault restarts has a row for each of its lives, each with what that process counted. The last one
-    /// counts for the run's end.
+    /// Incarnation, from 1. A restarted node has one row per incarnation, with the counters of that process.
+    /// The last row describes the end of the run.
     #[serde(default)]
     pub life: u32,
-    /// How it ended: `exit code 0` for a node that finished in order, `killed (SIGKILL)`, ...
+    /// How the process exited: `exit code 0` for a clean exit, `killed (SIGKILL)`, ...
     pub state: String,
-    /// As of when the next three are: `end`, when the run was over; `earlier`, it was there then and did not answer any more, so it
-    /// has that or something newer; `gone`, it had died or left before, with what it had.
+    /// When the next three columns were recorded. `end`: after the run finished. `earlier`: the node was
+    /// still a member but no longer answered, so it has this checkpoint or a newer one. `gone`: the node died
+    /// or left before the end.
     #[serde(default)]
     pub latest_as_of: Option<AsOf>,
-    /// Round of the newest acknowledged global checkpoint whose bytes it had.
+    /// Round of the newest acknowledged global checkpoint whose bytes the node had.
     pub latest_round: Option<u64>,
-    /// Its phase.
+    /// Phase of that checkpoint.
     pub latest_phase: Option<String>,
-    /// Its digest.
+    /// Digest of that checkpoint.
     pub latest_digest: Option<String>,
-    /// Resident memory then.
+    /// Resident memory at the last status.
     pub rss_bytes: Option<u64>,
-    /// Resident memory at most.
+    /// Peak resident memory.
     pub rss_peak_bytes: Option<u64>,
-    /// Processor time, all threads.
+    /// CPU time of all threads.
     pub cpu_ns: Option<u64>,
-    /// What of it was spent since the node's part of the job began (span `job` of traffic.csv).
+    /// CPU time since the node started its part of the job (span `job` of traffic.csv).
     #[serde(default)]
     pub job_cpu_ns: Option<u64>,
-    /// Time spent on BLAKE3 over checkpoints and updates. Time as it passes: where cores are shared, waiting for one is in it.
+    /// Wall time spent hashing checkpoints and updates with BLAKE3. On shared cores it includes waiting for a
+    /// core.
     pub hash_ns: Option<u64>,
-    /// The same of encoding message heads and parameters.
+    /// Wall time spent encoding message headers and parameters.
     pub encode_ns: Option<u64>,
-    /// The same of decoding them, with the tests of their values.
+    /// Wall time spent decoding and validating them.
     pub decode_ns: Option<u64>,
-    /// UDP payload that it sent on the learning plane, control and bulk connections together.
+    /// UDP payload sent on the learning plane, over control and bulk connections together.
     pub learning_sent_bytes: Option<u64>,
-    /// The same that it received.
+    /// UDP payload received on the learning plane.
     pub learning_received_bytes: Option<u64>,
-    /// Packets that were declared lost there.
+    /// Packets declared lost on the learning plane.
     pub learning_lost_packets: Option<u64>,
-    /// UDP payload that it sent on the replication plane.
+    /// UDP payload sent on the replication plane.
     pub replication_sent_bytes: Option<u64>,
-    /// The same that it received.
+    /// UDP payload received on the replication plane.
     pub replication_received_bytes: Option<u64>,
-    /// Packets that were declared lost there.
+    /// Packets declared lost on the replication plane.
     pub replication_lost_packets: Option<u64>,
-    /// MB of BLAKE3 per second: the fastest of many pieces of 1 MiB on one core, in processor time, rounded to the nearest power of
-    /// two so that equal machines score alike, times the cores. A machine near the border of two powers may still measure either:
-    /// `--suitability` settles it. Values that it gives are in this column and the next four as given.
+    /// MB of BLAKE3 per second: the best of many 1 MiB runs on one core, in CPU time, rounded to the nearest
+    /// power of two (so that identical machines score the same) and multiplied by the number of cores. A
+    /// machine near the boundary between two powers may measure either; use `--suitability` to fix the value.
+    /// Values set with that option appear unchanged in this column and the next four.
     pub cpu_mb_per_s: Option<u64>,
     /// Main memory.
     pub memory_bytes: Option<u64>,
-    /// As the kernel states it for the interface of the node's address; 1 Gbit/s where it does not, loopback included.
+    /// Speed that the kernel reports for the node's interface; 1 Gbit/s if it reports none, as for loopback.
     pub bandwidth_bits_per_s: Option<u64>,
-    /// Whether the machine has no battery of its own, or a supply that is plugged in.
+    /// Whether the machine has no battery, or is plugged in.
     pub mains_power: Option<bool>,
-    /// What the store makes of these, 0 to 1000.
+    /// The suitability score that the store computes from these resources, 0 to 1000.
     pub score: Option<u32>,
 }
 }
@@ -309,30 +321,33 @@ pub struct Node {
 row! {
 /// A row of traffic.csv: what a node sent and received, by class and by connection.
 pub struct Traffic {
-    /// Who counted: `transport`, the node's own transports.
+    /// Source of the counts: `transport` (the node's own counters).
     pub source: String,
     /// The node.
     pub node: u64,
     /// `learning`, `replication`.
     pub plane: String,
-    /// `startup`: until the node's part of the job began (connections, the first election, joining). `job`: from then to its last
-    /// status, which a node that ends in order tells after it has closed its sockets. The part begins, for an aggregator, before its
-    /// first instruction is sent; for a worker, when it has received its first one. A node whose part never began has `startup` only.
+    /// `startup`: until the node started its part of the job (connecting, the first election, joining).
+    /// `job`: from then until its last status, which on a clean exit follows the closing of its sockets. An
+    /// aggregator starts its part just before it sends its first instruction, a worker when it receives its
+    /// first one. A node that never started has only `startup`.
     pub span: String,
-    /// `frames`: messages of ours as encoded, without QUIC, TLS, UDP and IP. `datagrams`: UDP payload, with QUIC's and TLS's share,
-    /// without the headers of UDP and IP (28 bytes each). `stream`: TCP payload of lifelines (`--fast-failover`), TLS included, in no
-    /// other row.
+    /// `frames`: encoded messages, without QUIC, TLS, UDP and IP overhead. `datagrams`: UDP payload,
+    /// including QUIC and TLS overhead but not the UDP and IP headers (28 bytes per datagram). `stream`: TCP
+    /// payload of liveness connections (`--fast-failover`), including TLS; not counted in any other row.
     pub unit: String,
-    /// Of frames: `election`, `heartbeat`, `log`, `digest`, `blob`, `learning_control`, `learning_bulk` (a response counts in the class
-    /// of its request). Of datagrams: the connections, `control` or `bulk`. Of streams: `lifeline`.
+    /// For frames: `election`, `heartbeat`, `log`, `digest`, `blob`, `learning_control`, `learning_bulk` (a
+    /// response counts in the class of its request). For datagrams: the connection, `control` or `bulk`. For
+    /// streams: `lifeline`.
     pub class: String,
-    /// Frames or datagrams that were sent; of streams the lifelines that were made, of this node and of others to it.
+    /// Number of frames or datagrams sent. For streams: liveness connections established, in either
+    /// direction.
     pub sent: u64,
-    /// Their bytes.
+    /// Bytes sent.
     pub sent_bytes: u64,
-    /// The same that were received.
+    /// Number of frames or datagrams received.
     pub received: u64,
-    /// Their bytes.
+    /// Bytes received.
     pub received_bytes: u64,
     /// Packets that were declared lost; empty for frames.
     pub lost_packets: Option<u64>,
@@ -340,71 +355,71 @@ pub struct Traffic {
 }
 
 row! {
-/// A row of clocks.csv: a node's clock beside the controller's.
+/// A row of clocks.csv: the offset of a node's clock from the controller's.
 pub struct Clock {
-    /// Whose clock.
+    /// The node.
     pub node: u64,
-    /// When it was compared.
+    /// Time of the comparison.
     pub at_ns: u64,
-    /// Its CLOCK_MONOTONIC less the controller's.
+    /// The node's CLOCK_MONOTONIC minus the controller's.
     pub offset_ns: i64,
-    /// The offset is at most this wrong: half of the exchange's round trip, and 100 ns for each ms of its age.
+    /// Error bound of the offset: half the round trip of the measurement, plus 100 ns per ms of its age.
     pub uncertainty_ns: u64,
 }
 }
 
-/// Stages of a fail-over in the order in which they follow, as [`Failover::stages_ns`] has them.
+/// The stages of a failover in chronological order, as in [`Failover::stages_ns`].
 pub const STAGES: [&str; 6] = ["suspected", "elected", "agreed", "restored", "serving", "resumed"];
 
 row! {
 /// A row of failovers.csv: a change of aggregator after a fault.
 pub struct Failover {
-    /// As on the command line.
+    /// The fault, as on the command line.
     pub fault: String,
-    /// The nodes that it affected, separated by blanks.
+    /// The affected nodes, separated by spaces.
     #[serde(alias = "struck_nodes")]
     pub fault_nodes: String,
-    /// Right before it was injected on the first of them.
+    /// Time just before the fault was injected into the first of them.
     #[serde(alias = "struck_at_ns")]
     pub injected_at_ns: u64,
-    /// Whether the aggregator then in force was among them.
+    /// Whether the current aggregator was among them.
     #[serde(alias = "struck_aggregator")]
     pub hit_aggregator: bool,
-    /// Counter of the epoch in force when the fault was injected.
+    /// Counter of the epoch in which the fault was injected.
     pub from_epoch_counter: Option<u64>,
-    /// Its aggregator.
+    /// Aggregator of that epoch.
     pub from_epoch_node: Option<u64>,
     /// Counter of the new epoch.
     pub to_epoch_counter: u64,
-    /// Its aggregator.
+    /// Aggregator of the new epoch.
     pub to_epoch_node: u64,
-    /// The first survivor that started an election or held the aggregator for dead. Survivors are nodes that are neither dead, nor
-    /// stopped, nor on the side of a partition that is no majority.
+    /// The first survivor that started an election or declared the aggregator dead. A survivor is a node that
+    /// is not dead, stopped, or on the minority side of a partition.
     pub suspected_by: Option<u64>,
-    /// When it did.
+    /// Time from the fault until that suspicion.
     pub suspected_ns: Option<u64>,
-    /// The new aggregator knows that it is.
+    /// Time from the fault until the new aggregator knew that it was elected.
     pub elected_ns: u64,
-    /// Every survivor knows it; those that ended before they learned of it are left out.
+    /// Time from the fault until every survivor knew the new aggregator, ignoring those that exited first.
     pub agreed_ns: Option<u64>,
-    /// The new aggregator has the parameters to continue from.
+    /// Time from the fault until the new aggregator had the parameters to resume from.
     pub restored_ns: Option<u64>,
-    /// It accepted its first worker.
+    /// Time from the fault until it accepted its first worker.
     pub serving_ns: Option<u64>,
-    /// Its first checkpoint was acknowledged.
+    /// Time from the fault until its first checkpoint was acknowledged.
     pub resumed_ns: Option<u64>,
-    /// How wrong the times above may be: 0 where nodes share the controller's clock, otherwise the worst uncertainty of a survivor's
-    /// clock plus that of an affected node's (see BOARDS.md, clocks).
+    /// Error bound of the times above: 0 if nodes share the controller's clock, otherwise the largest clock
+    /// uncertainty of a survivor plus that of an affected node (see BOARDS.md, clocks).
     #[serde(default)]
     pub uncertainty_ns: u64,
-    /// Whether that is more than 5 % of `agreed_ns` (of `elected_ns`, where that is empty).
+    /// Whether the error bound exceeds 5 % of `agreed_ns` (or of `elected_ns`, if that is empty).
     #[serde(default)]
     pub uncertain: bool,
 }
 }
 
 impl Failover {
-    /// Nanoseconds since the fault, in the order of [`STAGES`].
+    /// Returns the nanoseconds since the fault, in the order of [`STAGES`].
     #[must_use]
     pub fn stages_ns(&self) -> [Option<u64>; STAGES.len()] {
         [
@@ -419,31 +434,33 @@ impl Failover {
 }
 
 row! {
-/// A row of capture.csv: packets of one port and direction that a node captured in a second.
+/// A row of capture.csv: the packets that a node captured in one second, for one port and direction.
 pub struct Capture {
-    /// Who captured.
+    /// The capturing node.
     pub node: u64,
-    /// Where.
+    /// The captured interface.
     pub interface: String,
-    /// Begin of the second, on CLOCK_MONOTONIC.
+    /// Start of the second, on CLOCK_MONOTONIC.
     pub from_ns: u64,
-    /// Its end; the last one is shorter.
+    /// End of the second; the last interval is shorter.
     pub until_ns: u64,
-    /// The learning or the replication port, of UDP or TCP; 0 for everything else (ARP, ICMP). Later fragments belong to the port of
-    /// their datagram's first one.
+    /// The learning or replication port (UDP or TCP); 0 for everything else (ARP, ICMP). All fragments of a
+    /// datagram count for the port in its first fragment.
     pub port: u16,
     /// `egress` or `ingress`.
     pub direction: Direction,
-    /// Each fragment is a packet.
+    /// Number of packets; each fragment counts as one.
     pub packets: u64,
-    /// By the length in the header of IPv4 or IPv6, for other protocols what is behind the Ethernet header.
+    /// Bytes according to the IPv4 or IPv6 header; for other protocols, the Ethernet payload.
     pub bytes: u64,
-    /// Packets that the kernel dropped in this second, of all ports and directions: the same in every row of the second.
+    /// Packets that the kernel dropped in this second, over all ports and directions; repeated in every row
+    /// of that second.
     pub dropped_packets: u64,
-    /// `capture`; `loopback`: packets are up to 64 KB there, so headers are missing and the figures are no result.
+    /// `capture` or `loopback`. Loopback packets are up to 64 KB, so header overhead is missing and the
+    /// counts are not valid results.
     pub source: Source,
-    /// Whether these are the packets of the wire: TSO, GSO and GRO of the interface were off and no packet was longer than its MTU,
-    /// since the capture began. On loopback always false.
+    /// Whether the packets match those on the wire: since the capture started, TSO, GSO and GRO were off and
+    /// no packet exceeded the MTU. Always false on loopback.
     pub exact: bool,
 }
 }
@@ -453,146 +470,155 @@ row! {
 pub struct CaptureTotal {
     /// The node.
     pub node: u64,
-    /// `capture`, `loopback`, or `transport`: nobody captured, and the planes' columns repeat the transport's.
+    /// `capture`, `loopback` or `transport`. With `transport` nothing was captured, and the plane columns
+    /// repeat the transport's counts.
     pub source: Source,
-    /// Where was captured.
+    /// The captured interface.
     pub interface: String,
     /// `egress` or `ingress`.
     pub direction: Direction,
-    /// On the learning port.
+    /// Packets on the learning port.
     pub learning_packets: u64,
     /// Their bytes at IP level.
     pub learning_bytes: u64,
-    /// On the replication port.
+    /// Packets on the replication port.
     pub replication_packets: u64,
     /// Their bytes at IP level.
     pub replication_bytes: u64,
-    /// Everything else on the interface.
+    /// All other packets on the interface.
     pub other_packets: u64,
     /// Their bytes.
     pub other_bytes: u64,
-    /// The interface's own counter since the capture began; to be compared with the sum of the three before.
+    /// The interface's own packet counter since the capture started, for comparison with the sum of the three
+    /// packet counts above.
     pub interface_packets: Option<u64>,
-    /// The same in bytes, less 14 of Ethernet header for each packet.
+    /// The interface's own byte counter, minus 14 bytes of Ethernet header per packet.
     pub interface_bytes: Option<u64>,
-    /// UDP payload that the transport has sent or received, with 28 bytes of headers for each datagram. Received packets that belong
-    /// to no established connection are missing (handshakes that are given up, resets), and in older results sent ones, too.
+    /// UDP payload that the transport sent or received on the learning plane, plus 28 bytes of headers per
+    /// datagram. Excludes received packets outside of an established connection (abandoned handshakes,
+    /// resets); older results also exclude such sent packets.
     pub transport_learning_bytes: Option<u64>,
-    /// The same on the replication plane. Lifelines are in it by their TCP payload, without headers and acknowledgements.
+    /// The same for the replication plane. Liveness connections count with their TCP payload, without headers
+    /// and acknowledgements.
     pub transport_replication_bytes: Option<u64>,
-    /// Packets that the kernel dropped, so that the capture's counts are too low.
+    /// Packets that the kernel dropped, which are missing from the captured counts.
     pub dropped_packets: u64,
-    /// Whether the capture ended in order.
+    /// Whether the capture finished cleanly.
     pub complete: bool,
-    /// As in `capture.csv`, for the whole capture; false if nobody captured.
+    /// As in `capture.csv`, for the whole capture; false if nothing was captured.
     #[serde(default = "exact_unless_told")]
     pub exact: bool,
 }
 }
 
 row! {
-/// A row of elections.csv: an election after the aggregator was broken.
+/// A row of elections.csv: an election after a fault of the aggregator.
 pub struct Election {
-    /// Which backend.
+    /// The backend.
     pub backend: String,
-    /// How many nodes there are.
+    /// Number of nodes.
     pub nodes: u64,
-    /// From 1.
+    /// Trial number, from 1.
     pub trial: u64,
     /// The seed of all trials.
     pub seed: u64,
-    /// Earliest suspicion after the last contact, as asked for.
+    /// Configured lower bound of the election timeout.
     pub window_lo_ns: u64,
-    /// Latest suspicion after the last contact, as asked for.
+    /// Configured upper bound of the election timeout.
     pub window_hi_ns: u64,
-    /// Interval of heartbeats; with gossip that of gossip.
+    /// Heartbeat interval; for gossip, the gossip interval.
     pub heartbeat_ns: u64,
-    /// Whether nodes had lifelines.
+    /// Whether nodes used liveness connections.
     pub fast_failover: bool,
     /// Whether all survivors had the aggregator's last entry.
     pub equal_logs: bool,
     /// `kill`, `stop` or `partition`.
     #[serde(default)]
     pub fault: String,
-    /// The aggregator that it affected.
+    /// The aggregator that the fault affected.
     pub killed_node: u64,
-    /// The one that all survivors follow then.
+    /// The new aggregator that all survivors agreed on.
     pub new_node: u64,
     /// CLOCK_MONOTONIC right before the signal was sent.
     #[serde(alias = "struck_at_ns")]
     pub injected_at_ns: u64,
-    /// How old the last heartbeat of the aggregator was then, on the survivor that suspected first; empty where the backend does not
-    /// say.
+    /// Age of the aggregator's last heartbeat at that time, on the survivor that suspected first; empty if
+    /// the backend does not report it.
     pub heartbeat_age_ns: Option<u64>,
-    /// The least that detection could take (see METHODOLOGY.md).
+    /// Lower bound of the detection time (see METHODOLOGY.md).
     pub floor_ns: u64,
-    /// Survivors whose deadlines the floor is the earliest of.
+    /// Number of survivors considered for the floor, which is the earliest of their deadlines.
     pub eligible: u64,
-    /// Since the fault: the first survivor suspected the aggregator.
+    /// Time from the fault until the first survivor suspected the aggregator.
     pub suspected_ns: Option<u64>,
-    /// Since the fault: the new aggregator knew that it is.
+    /// Time from the fault until the new aggregator knew that it was elected.
     pub elected_ns: u64,
-    /// Since the fault: the last survivor knew it.
+    /// Time from the fault until the last survivor knew the new aggregator.
     pub agreed_ns: u64,
-    /// By how much the epoch's counter grew; more than 1: an election failed.
+    /// Increase of the epoch counter; more than 1 means that an election failed.
     pub terms: u64,
-    /// How often survivors suspected between fault and agreement.
+    /// Number of suspicions by survivors between the fault and the agreement.
     #[serde(default)]
     pub suspicions: u64,
-    /// How often nodes suspected the aggregator before the fault, while it was well.
+    /// Number of suspicions before the fault, while the aggregator was healthy.
     pub false_suspicions: u64,
-    /// From the agreement until the cluster was whole again: the affected node is back, all are connected, a write has arrived.
+    /// Time from the agreement until full recovery: the affected node is back, all nodes are connected, and a
+    /// write has been replicated.
     #[serde(default)]
     pub whole_ns: u64,
 }
 }
 
-// A row of operations.csv is what the clients' log has.
+// A row of operations.csv is an entry of the clients' log.
 columns! { Operation {
-    /// `fill` (before: every entry is written), `load` (what is measured), `verify` (after: every entry is read).
+    /// `fill` (writes every entry before the load), `load` (the measured stage), `verify` (reads every entry
+    /// afterwards).
     stage,
-    /// From 0.
+    /// Client number, from 0.
     client,
-    /// The entry's number, from 0; of a leaderboard the player.
+    /// Entry number, from 0; for a leaderboard, the player.
     key,
     /// `get`, `set`, `delete`; a vote is `set`.
     kind,
-    /// The number of the value that was read or written; empty: none. Of a leaderboard the vote's number.
+    /// Number of the value read or written, empty if there is none; for a leaderboard, the number of the
+    /// vote.
     value,
-    /// When it was due: with `--rate` by the schedule, otherwise `start_ns`.
+    /// When the operation was due: the scheduled time with `--rate`, otherwise `start_ns`.
     intended_ns,
     /// When it was sent.
     start_ns,
     /// When its outcome was known.
     end_ns,
-    /// `ok`, `failed` (certainly not done), `unknown` (also what was under way when the run was ended).
+    /// `ok`, `failed` (certainly not applied), `unknown` (includes operations in flight when the run was
+    /// stopped).
     ended,
-    /// The node asked last; of a leaderboard the one that answered, behind HAProxy; 0: not known.
+    /// The last node contacted; for a leaderboard, the node that answered behind HAProxy; 0 if unknown.
     node,
-    /// Requests sent for it, those for a session included.
+    /// Number of requests sent for the operation, including session requests.
     attempts,
 } }
 
 row! {
-/// A row of clients.csv: what a client saw of the load.
+/// A row of clients.csv: one client's statistics for the load stage.
 pub struct Client {
-    /// From 0.
+    /// Client number, from 0.
     pub client: u32,
-    /// How many it began.
+    /// Number of operations started.
     pub operations: u64,
-    /// Certainly not done.
+    /// Operations that were certainly not applied.
     pub failed: u64,
-    /// Of unknown outcome.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Requests sent for them, those for a session included.
+    /// Number of requests sent, including session requests.
     pub attempts: u64,
-    /// Mean latency of acknowledged operations, from `intended_ns` to `end_ns`; empty, like the next three, without any.
+    /// Mean latency of acknowledged operations, from `intended_ns` to `end_ns`. Empty, like the next three
+    /// columns, if there are none.
     pub mean_ns: Option<u64>,
-    /// Half are below.
+    /// Median latency.
     pub p50_ns: Option<u64>,
-    /// 99 of 100 are below.
+    /// 99th percentile of the latency.
     pub p99_ns: Option<u64>,
-    /// The largest.
+    /// Maximum latency.
     pub max_ns: Option<u64>,
 }
 }
@@ -632,7 +658,7 @@ mod tests {
         assert!(places.is_sorted(), "{text}");
     }
 
-    /// `HARNESS_WRITE_DOCS=1` puts the tables in their places.
+    /// With `HARNESS_WRITE_DOCS=1`, regenerates the tables in the document.
     #[test]
     fn the_document_has_the_columns_as_they_are() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/RESULTS.md");
@@ -662,7 +688,7 @@ mod tests {
         let now = std::fs::read_to_string(&file).unwrap();
         assert!(
             now == text,
-            "docs/RESULTS.md is of other columns: HARNESS_WRITE_DOCS=1 cargo test -p checkpoint-store-schema columns_as_they_are"
+            "docs/RESULTS.md is out of date; run HARNESS_WRITE_DOCS=1 cargo test -p checkpoint-store-schema columns_as_they_are"
         );
     }
 }

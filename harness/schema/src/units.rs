@@ -1,5 +1,5 @@
-//! Quantities as people write and read them: `90s`, `1000-2000ms`, `248.0 kB`. Rounding happens here, when printing,
-//! and nowhere else.
+//! Parses and formats quantities such as `90s`, `1000-2000ms` and `248.0 kB`. Values are rounded only here,
+//! for display.
 
 use std::time::Duration;
 
@@ -23,13 +23,13 @@ impl Bare {
     }
 }
 
-/// Longest duration that is accepted: a day. Everything here waits for something; more is a typing error.
+/// Longest accepted duration: one day. Anything longer is most likely a typo.
 pub const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
 
-/// Reads `90`, `1.5s`, `100ms` or `2m`.
+/// Parses `90`, `1.5s`, `100ms` or `2m`.
 ///
 /// # Errors
-/// What is wrong, with the forms that would be right.
+/// If the text is not a duration of at most a day. The error lists the valid forms.
 pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
     let text = text.trim();
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
@@ -58,12 +58,13 @@ pub fn parse_duration(text: &str, bare: Bare) -> Result<Duration, String> {
     Ok(Duration::from_nanos((seconds * 1e9).round() as u64))
 }
 
-/// Reads `1000-2000ms` or `1s-2s`: the unit of the upper end holds for the lower one, unless that has its own.
+/// Parses a range such as `1000-2000ms` or `1s-2s`. A lower bound without a unit uses the unit of the upper
+/// bound.
 ///
 /// # Errors
-/// What is wrong, with the form that would be right.
-pub fn parse_window(text: &str) -> Result<(Duration, Duration), String> {
-    let wrong = || "not a window; write LO-HI with a unit, for example 1000-2000ms".to_string();
+/// If the text is not a range. The error shows the valid form.
+pub fn parse_duration_range(text: &str) -> Result<(Duration, Duration), String> {
+    let wrong = || "not a range; write LO-HI with a unit, for example 1000-2000ms".to_string();
     let (low, high) = text.split_once('-').ok_or_else(wrong)?;
     let unit: String = high.chars().skip_while(|c| !c.is_ascii_alphabetic()).collect();
     let low_has_unit = low.ends_with(|c: char| c.is_ascii_alphabetic());
@@ -72,10 +73,10 @@ pub fn parse_window(text: &str) -> Result<(Duration, Duration), String> {
     Ok((parse(&low)?, parse(high)?))
 }
 
-/// Reads `248024`, `64kB`, `45MB` (powers of 1000), `64KiB` or `4MiB` (powers of 1024).
+/// Parses `248024`, `64kB`, `45MB` (powers of 1000), `64KiB` or `4MiB` (powers of 1024).
 ///
 /// # Errors
-/// What is wrong, with the forms that would be right.
+/// If the text is not a whole number of bytes. The error lists the valid forms.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let wrong = || "not a number of bytes; write for example 248024, 64kB, 45MB or 4MiB".to_owned();
@@ -91,20 +92,20 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
     };
     let number: f64 = digits.trim().parse().map_err(|_| wrong())?;
     let bytes = number * unit;
-    // Whole, and exact as a float.
+    // The value must be an integer that a float represents exactly.
     if !(bytes >= 0.0 && bytes <= 2f64.powi(53) && bytes.fract() == 0.0) {
         return Err(wrong());
     }
     Ok(bytes as u64)
 }
 
-/// Nanoseconds of a duration that [`parse_duration`] accepts.
+/// Converts a duration to nanoseconds, saturating at `u64::MAX`.
 #[must_use]
 pub fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A span for people: `312 ms`, `4.81 s`, `2 min 05 s`.
+/// Formats a duration for display: `312 ms`, `4.81 s`, `2 min 05 s`.
 #[must_use]
 pub fn show_ns(ns: u64) -> String {
     match ns {
@@ -119,13 +120,13 @@ pub fn show_ns(ns: u64) -> String {
     }
 }
 
-/// The same, or `-` for one that is not known.
+/// Formats a duration for display, or returns `-` if it is unknown.
 #[must_use]
 pub fn show_known_ns(ns: Option<u64>) -> String {
     ns.map_or_else(|| "-".into(), show_ns)
 }
 
-/// A size for people, in powers of 1000: `248.0 kB`.
+/// Formats a size for display, in powers of 1000: `248.0 kB`.
 #[must_use]
 pub fn show_bytes(bytes: u64) -> String {
     match bytes {
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_take_a_unit_or_the_option_s_own() {
+    fn durations_use_their_unit_or_the_default() {
         let ms = Duration::from_millis;
         for (text, bare, expected) in [
             ("90", Bare::Seconds, ms(90_000)),
@@ -169,14 +170,14 @@ mod tests {
     }
 
     #[test]
-    fn windows_share_the_upper_end_s_unit() {
+    fn a_range_uses_the_unit_of_its_upper_bound() {
         let ms = Duration::from_millis;
-        assert_eq!(parse_window("1000-2000ms"), Ok((ms(1000), ms(2000))));
-        assert_eq!(parse_window("150-300"), Ok((ms(150), ms(300))));
-        assert_eq!(parse_window("1-2s"), Ok((ms(1000), ms(2000))));
-        assert_eq!(parse_window("500ms-2s"), Ok((ms(500), ms(2000))));
+        assert_eq!(parse_duration_range("1000-2000ms"), Ok((ms(1000), ms(2000))));
+        assert_eq!(parse_duration_range("150-300"), Ok((ms(150), ms(300))));
+        assert_eq!(parse_duration_range("1-2s"), Ok((ms(1000), ms(2000))));
+        assert_eq!(parse_duration_range("500ms-2s"), Ok((ms(500), ms(2000))));
         for text in ["", "1000", "-", "a-b", "1000-", "-2000ms", "1-2-3"] {
-            assert!(parse_window(text).is_err(), "{text}");
+            assert!(parse_duration_range(text).is_err(), "{text}");
         }
     }
 

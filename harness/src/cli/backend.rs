@@ -1,12 +1,14 @@
-//! The options of the store: those that all backends share, and those that each backend describes itself.
+//! Store options: those shared by all backends, and those that each backend declares itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
-use replication::backend::Choice;
-use replication::settings::{Conditions, Description, Given, Kind, Setting, Shared};
+use replication::backend::BackendChoice;
+use replication::settings::{
+    Conditions, Description, GivenOptions, Kind, RENAMED_OPTIONS, Setting, Shared, current_word,
+};
 use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
@@ -15,13 +17,13 @@ use schema::units::{Bare, nanoseconds, parse_duration};
 use workloads::federated::Policy;
 
 use super::convert::word;
-use super::values::{self, PolicyArg, Span, Thousandths, Window};
+use super::values::{self, DurationRange, PolicyArg, Span, Thousandths};
 
-/// Losses that every store survives unless asked for otherwise, so that they are compared like with like.
+/// Default number of node failures that every store must tolerate, so that comparisons are fair.
 const USUAL_LOSSES: u64 = 1;
 
 #[derive(Debug, Clone, Copy)]
-pub struct BackendArg(&'static Choice);
+pub struct BackendArg(&'static BackendChoice);
 
 impl BackendArg {
     pub fn description(self) -> &'static Description {
@@ -35,42 +37,42 @@ impl PartialEq for BackendArg {
     }
 }
 
-/// A sentence as clap writes those of the other options.
+/// Strips the final period, as clap does for help taken from doc comments.
 fn as_help(sentence: &'static str) -> &'static str {
     sentence.trim_end_matches('.')
 }
 
-/// The `wanted` backends by name, with what they do.
+/// Returns a parser that accepts the names of the `wanted` backends.
 pub(super) fn backends(wanted: fn(&Description) -> bool) -> impl TypedValueParser<Value = BackendArg> {
     let choices = BACKENDS.iter().filter(|choice| wanted(choice.description));
-    let names = choices.map(|Choice { description, .. }| {
+    let names = choices.map(|BackendChoice { description, .. }| {
         PossibleValue::new(description.name).help(as_help(description.about))
     });
     PossibleValuesParser::new(names).try_map(|name| {
         let named = BACKENDS.iter().find(|choice| choice.description.name == name);
-        named.map(BackendArg).ok_or("no backend of this name")
+        named.map(BackendArg).ok_or("unknown backend")
     })
 }
 
-/// How checkpoint bytes travel.
+/// How checkpoint bytes are replicated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PayloadArg {
     /// Inside the replicated log.
     Inline,
-    /// Apart from the log, addressed by their digest.
+    /// Separately from the log, which holds only their hash.
     Digest,
 }
 
-/// How large parameters reach several nodes.
+/// How large parameters are distributed to the nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ExchangeArg {
-    /// The aggregator sends them to each, and receives all updates.
+    /// The aggregator sends the parameters to each node and receives all updates.
     Star,
-    /// In pieces: each node passes on what it receives, and averages a part.
+    /// Nodes forward pieces of the parameters to each other, and each averages one part of the updates.
     Swarm,
 }
 
-/// Whether chunks travel as compressed differences.
+/// Whether chunks are sent as compressed deltas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum CompressionArg {
     /// Never.
@@ -81,83 +83,91 @@ pub enum CompressionArg {
     On,
 }
 
-/// Options of the store. What concerns only some backends has no default of clap's, so that giving it to another one is
-/// seen and refused.
+/// Store options. Options that apply to only some backends have no clap default, so that their use with
+/// another backend can be detected and rejected.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct BackendArgs {
     /// Replication backend.
     #[arg(long, value_parser = backends(|_| true), default_value = "raft", help_heading = "Replication")]
     pub backend: BackendArg,
-    /// Level 2 of self-recovery: the store only says who aggregates; nothing is written, and a new aggregator starts the job
-    /// again.
+    /// Use the store only to elect the aggregator. No checkpoints are written, so a new aggregator starts the
+    /// job from the beginning. The paper calls this self-recovery level 2.
     #[arg(long, help_heading = "Replication")]
     pub stateless: bool,
-    /// How checkpoint bytes travel [default: digest; with the workloads kv and leaderboard inline for raft and raft-subset].
+    /// How checkpoint bytes are replicated [default: digest; with the workloads kv and leaderboard, inline
+    /// for raft and raft-subset].
     #[arg(long, value_enum, help_heading = "Replication")]
     pub payload: Option<PayloadArg>,
-    /// How large parameters reach several nodes, and how updates are averaged [default: swarm, but star where all nodes share
-    /// one medium]. No effect below 512 kB, on what --payload inline puts into the log, nor on the learning plane with --resend.
+    /// How the nodes distribute a large model's parameters and average its updates [default: swarm; star if
+    /// all nodes share one medium]. Nodes share a medium if they use one radio channel, as with Wi-Fi. Models
+    /// below 512 kB always use star. So do log entries with --payload inline, and training traffic with
+    /// --resend.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub exchange: Option<ExchangeArg>,
-    /// Send each changed chunk of a checkpoint above 256 KiB as a lossless, compressed difference from its previous version.
-    /// Unchanged chunks are never sent [default: auto with serve, else off].
+    /// For checkpoints above 256 KiB, send each changed chunk as a losslessly compressed delta from its
+    /// previous version. Unchanged chunks are never sent [default: auto with serve, otherwise off].
     #[arg(long, value_enum, help_heading = "Replication")]
     pub compression: Option<CompressionArg>,
-    /// How many nodes may be lost at once without losing anything acknowledged or stopping the others. Sets --voters and --backups
-    /// unless they are given; for other backends it is only checked [default: 1].
+    /// Number of simultaneous node failures to tolerate without losing acknowledged data or availability.
+    /// Sets the defaults of --voters and --backups; a backend without these options is rejected if it
+    /// tolerates fewer failures [default: 1].
     #[arg(long, value_name = "N", help_heading = "Replication", value_parser = clap::value_parser!(u64).range(1..=schema::plan::MAX_SIMULATED_NODES))]
     pub survive: Option<u64>,
-    /// Detection window: a node that hears nothing from the aggregator suspects it within this span after the last
-    /// contact (milliseconds unless a unit is given). With gossip, its middle gives --phi; with backup, it is that of the
-    /// first in the order of succession [default: 1000-2000ms, longer above 100 nodes and with a slow --link].
-    #[arg(long, value_name = "LO-HI", help_heading = "Replication")]
-    pub window: Option<Window>,
-    /// Lengthen the window while it starts below five measured round trips [default: on, unless --window or --phi is given].
-    #[arg(long, help_heading = "Replication")]
-    pub adaptive_window: bool,
-    /// Interval of signs of life: the aggregator's heartbeats, below half of the window's low end; with gossip, every node's
-    /// gossip (milliseconds unless a unit is given) [default: 100ms, 250ms with gossip; longer
-    /// above 100 nodes, unless --window is given, and with a slow --link].
+    /// Election timeout range: a node suspects the aggregator after this long without contact (milliseconds
+    /// unless a unit is given). With gossip, the midpoint sets --suspicion. With backup, the range applies to
+    /// the node that is first in line to take over [default: 1000-2000ms, longer above 100 nodes and with a
+    /// slow --link].
+    #[arg(long, alias = "window", value_name = "LO-HI", help_heading = "Replication")]
+    pub election_timeout: Option<DurationRange>,
+    /// Extend the election timeout while its lower bound is below five measured round trips [default: on,
+    /// unless --election-timeout or --suspicion is given].
+    #[arg(long, alias = "adaptive-window", help_heading = "Replication")]
+    pub adaptive_timeout: bool,
+    /// Heartbeat interval of the aggregator, which must be less than half of the minimum election timeout;
+    /// with gossip, each node's gossip interval (milliseconds unless a unit is given) [default: 100ms, 250ms
+    /// with gossip; longer above 100 nodes, unless --election-timeout is given, and with a slow --link].
     #[arg(long, value_name = "DURATION", value_parser = values::milliseconds, help_heading = "Replication")]
     pub heartbeat: Option<Span>,
-    /// Keep a lifeline (TCP) from every node to the aggregator, whose end tells at once that it crashed. A stopped or unreachable
-    /// aggregator is still suspected within --window.
+    /// Keep a TCP liveness connection from every node to the aggregator, so that a crash is detected as soon
+    /// as the connection closes. A paused or unreachable aggregator is still detected by the election timeout
+    /// (--election-timeout).
     #[arg(long, help_heading = "Replication")]
     pub fast_failover: bool,
-    /// Who aggregates: first (whoever is elected stays), latency (the node with the lowest mean round-trip time to its
-    /// peers), suitability (the most suitable one) or rotate:SECONDS (every node in turn). Hands over between two rounds;
-    /// a failure still has a new one elected. With raft-subset only voters can aggregate.
+    /// How the aggregator is chosen: first (the elected node stays), latency (lowest mean round-trip time to
+    /// its peers), suitability (highest score for CPU speed, memory, bandwidth and mains power) or
+    /// rotate:SECONDS (each node in turn). Leadership is transferred between rounds; a failure still triggers
+    /// an election. With raft-subset, only voters can aggregate.
     #[arg(long, value_name = "first|latency|suitability|rotate:SECONDS", default_value = "first")]
     #[arg(help_heading = "Replication")]
     pub policy: PolicyArg,
-    /// What a node has to offer, in place of what it measures: any of cpu, memory, bandwidth and mains. Repeatable, once
-    /// per node; raft-subset, gossip and --policy suitability choose nodes by it.
+    /// Override a node's measured resources: any of cpu, memory, bandwidth and mains. Repeatable, once per
+    /// node. Used by raft-subset, gossip and --policy suitability to rank nodes.
     #[arg(long, value_name = "NODE:cpu=MB/s,memory=BYTES,bandwidth=BITS,mains=yes|no")]
     #[arg(help_heading = "Replication")]
     pub suitability: Vec<Override>,
-    /// What only some backends have.
+    /// Backend-specific options.
     #[command(flatten)]
     pub own: Own,
 }
 
 /// Options that only some backends have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Own(Given);
+pub struct Own(GivenOptions);
 
-/// Each with the backend that has it.
+/// Returns each backend-specific option together with its backend.
 fn own_settings() -> impl Iterator<Item = (&'static Description, &'static Setting)> {
     let descriptions = BACKENDS.iter().map(|choice| choice.description);
     descriptions.flat_map(|backend| backend.options.iter().map(move |setting| (backend, setting)))
 }
 
-/// A value as the backends take it.
+/// Parses an option value into the integer form that backends take.
 fn read(kind: Kind, text: &str) -> Result<u64, String> {
     match kind {
         Kind::Count => text.parse::<u32>().map(u64::from).map_err(|error| error.to_string()),
         Kind::Duration => parse_duration(text, Bare::Seconds).map(nanoseconds),
         Kind::Thousandths => text.parse::<Thousandths>().map(|milli| milli.0.into()),
         Kind::Word(words) => {
-            let place = words.iter().position(|word| *word == text);
+            let place = words.iter().position(|word| *word == current_word(text));
             place.map(|place| place as u64).ok_or_else(|| format!("use {}", words.join(" or ")))
         }
     }
@@ -167,7 +177,9 @@ impl Args for Own {
     fn augment_args(command: Command) -> Command {
         own_settings().fold(command, |command, (backend, setting)| {
             let kind = setting.kind;
+            let former = RENAMED_OPTIONS.iter().filter(|(_, current)| *current == setting.name);
             let argument = Arg::new(setting.name).long(setting.name).value_name(setting.value);
+            let argument = argument.aliases(former.map(|(former, _)| *former));
             let argument =
                 argument.value_parser(move |text: &str| read(kind, text)).help(as_help(setting.about));
             command.arg(argument.help_heading(format!("Backend {}", backend.name)))
@@ -184,7 +196,7 @@ impl FromArgMatches for Own {
         let given = |(_, setting): (_, &'static Setting)| {
             Some((setting.name, *matches.get_one::<u64>(setting.name)?))
         };
-        Ok(Self(Given(own_settings().filter_map(given).collect::<BTreeMap<_, _>>())))
+        Ok(Self(GivenOptions(own_settings().filter_map(given).collect::<BTreeMap<_, _>>())))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -194,25 +206,29 @@ impl FromArgMatches for Own {
 }
 
 impl BackendArgs {
-    /// The store's part of a plan for so many nodes with these links. It keeps checkpoints of so many bytes, or many small values.
+    /// Returns the store settings for `nodes` nodes connected by `link`. `checkpoint_bytes` is `None` for
+    /// workloads that write many small values.
     ///
     /// # Errors
-    /// An option that does not concern the backend, or a promise that it cannot keep, with the remedy.
+    /// Fails if an option does not apply to the backend, or if the backend cannot meet `--survive`.
     pub fn to_plan(&self, nodes: u64, link: &Link, checkpoint_bytes: Option<u64>) -> Result<Settings, Usage> {
         self.check_own()?;
         self.check_shared()?;
-        let Choice { description: backend, with } = self.backend.0;
+        let BackendChoice { description: backend, with } = self.backend.0;
         let conditions = Conditions {
             nodes,
             losses: self.survive.unwrap_or(USUAL_LOSSES),
             answer_ns: link.answer_ns(checkpoint_bytes.unwrap_or(0)),
         };
         let mut shared = Shared::of(backend, &conditions);
-        if let Some(Window { low, high }) = self.window {
-            (shared.window_lo_ns, shared.window_hi_ns) = (nanoseconds(low), nanoseconds(high));
+        if let Some(DurationRange { low, high }) = self.election_timeout {
+            (shared.election_timeout_lo_ns, shared.election_timeout_hi_ns) =
+                (nanoseconds(low), nanoseconds(high));
             let heartbeat_ns = Shared::of(backend, &Conditions { nodes: 0, ..conditions }).heartbeat_ns;
-            // A longer one for slow links is no reason to refuse the window, whose low end has to be above two of them.
-            let longest_ns = (shared.window_lo_ns / 2).saturating_sub(nanoseconds(Duration::from_millis(1)));
+            // Lengthen the heartbeat interval for a slow link, but keep it below half of the minimum election
+            // timeout. Otherwise validation would reject an election timeout that the user gave.
+            let longest_ns =
+                (shared.election_timeout_lo_ns / 2).saturating_sub(nanoseconds(Duration::from_millis(1)));
             shared.heartbeat_ns = heartbeat_ns.min(longest_ns).max(backend.heartbeat_ns);
         }
         if let Some(interval) = self.heartbeat {
@@ -221,14 +237,17 @@ impl BackendArgs {
         shared.payload = match self.payload {
             Some(PayloadArg::Inline) => Payload::Inline,
             Some(PayloadArg::Digest) => Payload::Digest,
-            // So that stores are compared like with like.
+            // By default, all replicating stores send checkpoints by digest, so that comparisons between them
+            // are fair.
             None if backend.elects && checkpoint_bytes.is_some() => Payload::Digest,
             None => backend.payload,
         };
         shared.exchange = match self.exchange {
             Some(ExchangeArg::Star) => Exchange::Star,
             Some(ExchangeArg::Swarm) => Exchange::Swarm,
-            // There only the sum of bytes counts, and many senders at once lose more packets.
+            // On a shared medium such as Wi-Fi, let the aggregator send to every node. Forwarding by other
+            // nodes gains nothing, because all nodes share the bandwidth, and concurrent senders lose more
+            // packets.
             None if link.shared_air => Exchange::Star,
             None => Exchange::Swarm,
         };
@@ -238,14 +257,14 @@ impl BackendArgs {
             Some(CompressionArg::On) => Compression::On,
         };
         shared.fast_failover = self.fast_failover;
-        shared.adaptive =
-            self.adaptive_window || (self.window.is_none() && !self.own.0.0.contains_key("phi"));
+        shared.adaptive = self.adaptive_timeout
+            || (self.election_timeout.is_none() && !self.own.0.0.contains_key("suspicion"));
         let settings = Settings { scheme: with(&self.own.0, &shared, &conditions), shared };
         self.check_promise(&settings, nodes)?;
         Ok(settings)
     }
 
-    /// Checks that the store survives as many losses as were asked for.
+    /// Checks that the store tolerates as many failures as `--survive` asks for.
     fn check_promise(&self, settings: &Settings, nodes: u64) -> Result<(), Usage> {
         let (Some(losses), survived) = (self.survive, settings.rules().tolerated_losses(nodes)) else {
             return Ok(());
@@ -263,7 +282,7 @@ impl BackendArgs {
         ))
     }
 
-    /// Refuses an option that `backend` has no use for. `uses` says which backends have one.
+    /// Rejects an option that the chosen backend does not support. `uses` selects the backends that do.
     fn refuse(
         &self,
         option: &str,
@@ -273,12 +292,12 @@ impl BackendArgs {
     ) -> Result<(), Usage> {
         let all = BACKENDS.iter().map(|choice| choice.description);
         let allowed: Vec<_> = all.filter(|backend| uses(backend)).map(|backend| backend.name).collect();
-        let wrong = format!("not for --backend {}: {why}", self.backend.description().name);
+        let wrong = format!("not supported by --backend {}: {why}", self.backend.description().name);
         let remedy = format!("leave it out, or use --backend {}", allowed.join(" or "));
         Err(Usage::option(&format!("--{option}"), value, wrong, remedy))
     }
 
-    /// Checks that the options of single backends are those of this one.
+    /// Rejects options that belong to other backends.
     fn check_own(&self) -> Result<(), Usage> {
         let has = |backend: &Description, name: &str| backend.options.iter().any(|own| own.name == name);
         for (_, setting) in
@@ -292,34 +311,34 @@ impl BackendArgs {
         Ok(())
     }
 
-    /// Checks that the backend has a use for what most of them have.
+    /// Rejects shared options that the chosen backend does not support.
     fn check_shared(&self) -> Result<(), Usage> {
         let backend = self.backend.description();
         if !backend.elects {
             let elects = |other: &Description| other.elects;
             if let Some(payload) = self.payload {
-                let why = "its checkpoints stay where they are written";
+                let why = "it does not replicate checkpoints";
                 self.refuse("payload", &word(payload), why, elects)?;
             }
             if let Some(compression) = self.compression {
-                let why = "its checkpoints stay where they are written";
+                let why = "it does not replicate checkpoints";
                 self.refuse("compression", &word(compression), why, elects)?;
             }
             if self.policy.0 != Policy::First {
-                let why = "nobody takes over from its aggregator";
+                let why = "it has no failover";
                 self.refuse("policy", &self.policy.to_string(), why, elects)?;
             }
             if let Some(losses) = self.survive {
-                self.refuse("survive", &losses.to_string(), "nobody takes over from its aggregator", elects)?;
+                self.refuse("survive", &losses.to_string(), "it has no failover", elects)?;
             }
             if self.stateless {
-                self.refuse("stateless", "", "it elects nobody", elects)?;
+                self.refuse("stateless", "", "it has no elections", elects)?;
             }
         }
         if let (Some(given), false, false) =
             (self.suitability.first(), backend.ranks_nodes, self.policy.0 == Policy::Suitability)
         {
-            let why = "it does not choose nodes by what they have to offer";
+            let why = "it does not rank nodes by their resources";
             self.refuse("suitability", &given.to_string(), why, |other| other.ranks_nodes)?;
         }
         Ok(())
@@ -349,17 +368,25 @@ mod tests {
         let raft = plan(&[]);
         assert_eq!((raft.scheme, raft.shared.payload), (Scheme::Raft, Payload::Digest));
         assert_eq!(plan(&["--workload", "kv"]).shared.payload, Payload::Inline);
-        assert_eq!((raft.shared.window_hi_ns, raft.shared.heartbeat_ns), (2_000_000_000, 100_000_000));
+        assert_eq!(
+            (raft.shared.election_timeout_hi_ns, raft.shared.heartbeat_ns),
+            (2_000_000_000, 100_000_000)
+        );
         let subset = plan(&["--backend", "raft-subset"]);
         assert_eq!(subset.scheme, Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 10_000_000_000 }));
         assert_eq!(subset.shared.payload, Payload::Digest);
         let gossip = plan(&["--backend", "gossip"]);
         assert_eq!(
             gossip.scheme,
-            Scheme::Gossip(Gossip { holders: 6, fan_out: 2, phi_milli: 6000, detector: Detector::Phi })
+            Scheme::Gossip(Gossip {
+                replicas: 6,
+                fan_out: 2,
+                suspicion_milli: 6000,
+                detector: Detector::Swim
+            })
         );
         assert_eq!((gossip.shared.payload, gossip.shared.heartbeat_ns), (Payload::Digest, 250_000_000));
-        assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the window");
+        assert_eq!(gossip.detection_ns().0, 1_500_000_000, "the middle of the election timeout");
         let backup = plan(&["--backend", "backup"]);
         assert_eq!(
             (backup.scheme, backup.shared.payload),
@@ -375,18 +402,18 @@ mod tests {
     fn timers_of_large_clusters_are_longer_unless_they_are_given() {
         let timers = |words: &str| {
             let words = format!("--placement simulated --engine none --nodes 400 {words}");
-            let Shared { window_lo_ns, window_hi_ns, heartbeat_ns, .. } =
+            let Shared { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } =
                 plan(&words.split_whitespace().collect::<Vec<_>>()).shared;
-            [window_lo_ns, window_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
+            [election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
         };
         assert_eq!(timers(""), [2000, 4000, 200]);
         assert_eq!(timers("--backend gossip"), [2000, 4000, 500]);
         assert_eq!(timers("--heartbeat 90"), [2000, 4000, 90]);
-        assert_eq!(timers("--window 500-900"), [500, 900, 100]);
+        assert_eq!(timers("--election-timeout 500-900"), [500, 900, 100]);
     }
 
     #[test]
-    fn stores_keep_what_survives_the_losses() {
+    fn survive_sets_the_replica_count_or_is_rejected() {
         let subset = plan(&["--backend", "raft-subset", "--survive", "2"]);
         assert!(matches!(subset.scheme, Scheme::RaftSubset(Subset { voters: 5, .. })), "{subset:?}");
         let backup = plan(&["--backend", "backup", "--survive", "3"]);
@@ -400,34 +427,35 @@ mod tests {
             let said = refused(words);
             assert!(said.contains(&format!("survives the loss of {survived}; use a lower number")), "{said}");
         }
-        assert!(refused("--backend none --survive 1").contains("nobody takes over"));
+        assert!(refused("--backend none --survive 1").contains("it has no failover"));
     }
 
-    /// openraft counts only answers that come within a heartbeat, so that with 100 ms each way nothing was ever acknowledged.
+    /// Slow links need longer timers, because openraft counts only responses that arrive within a heartbeat
+    /// interval. With the default timers and 100 ms of delay each way, no write would be acknowledged.
     #[test]
     fn timers_of_slow_links_are_longer() {
         let timers = |words: &str| {
             let words = format!("--placement netns --engine none {words}");
             let settings = plan(&words.split_whitespace().collect::<Vec<_>>());
-            let Shared { window_lo_ns, window_hi_ns, heartbeat_ns, .. } = settings.shared;
-            [window_lo_ns, window_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
+            let Shared { election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns, .. } = settings.shared;
+            [election_timeout_lo_ns, election_timeout_hi_ns, heartbeat_ns].map(|ns| ns / 1_000_000)
         };
         assert_eq!(timers("--link lan"), [1000, 2000, 100]);
         assert_eq!(timers("--link delay_ms=100"), [1500, 3000, 300]);
-        assert_eq!(timers("--link delay_ms=100 --window 2-3s"), [2000, 3000, 300]);
-        assert_eq!(timers("--link delay_ms=100 --window 500-900"), [500, 900, 249]);
+        assert_eq!(timers("--link delay_ms=100 --election-timeout 2-3s"), [2000, 3000, 300]);
+        assert_eq!(timers("--link delay_ms=100 --election-timeout 500-900"), [500, 900, 249]);
         assert_eq!(timers("--link wifi-pi3 --parameter-bytes 12MB"), [1000, 2000, 160]);
         assert_eq!(timers("--link wifi-pi3 --parameter-bytes 4"), [1000, 2000, 100]);
         assert_eq!(timers("--link wifi-pi3 --backend gossip"), [1000, 2000, 250]);
     }
 
     #[test]
-    fn phi_wins_over_the_window() {
-        let gossip = plan(&["--backend", "gossip", "--phi", "8.5", "--heartbeat", "100"]);
+    fn suspicion_overrides_the_election_timeout() {
+        let gossip = plan(&["--backend", "gossip", "--suspicion", "8.5", "--heartbeat", "100"]);
         assert_eq!(gossip.detection_ns(), (850_000_000, 850_000_000));
-        let matched = plan(&["--backend", "gossip", "--window", "150-300", "--heartbeat", "30"]);
+        let matched = plan(&["--backend", "gossip", "--election-timeout", "150-300", "--heartbeat", "30"]);
         assert_eq!((matched.shared.heartbeat_ns, matched.detection_ns().0), (30_000_000, 225_000_000));
-        let shifted = plan(&["--backend", "gossip", "--window", "2-3s"]);
+        let shifted = plan(&["--backend", "gossip", "--election-timeout", "2-3s"]);
         assert_eq!(shifted.detection_ns().0, 2_500_000_000);
     }
 
@@ -436,32 +464,32 @@ mod tests {
         for (words, expected) in [
             (
                 "--voters 3",
-                "--voters 3: not for --backend raft: it does not choose who votes; leave it out, or use --backend \
+                "--voters 3: not supported by --backend raft: it does not select voters; leave it out, or use --backend \
                  raft-subset",
             ),
-            ("--backend gossip --voter-grace 5", "--voter-grace 5000ms: not for --backend gossip:"),
-            ("--backend backup --holders 2", "--holders 2: not for --backend backup:"),
+            ("--backend gossip --voter-grace 5", "--voter-grace 5000ms: not supported by --backend gossip:"),
+            ("--backend backup --replicas 2", "--replicas 2: not supported by --backend backup:"),
             (
-                "--backend raft-subset --phi 6",
-                "--phi 6: not for --backend raft-subset: it suspects within --window",
+                "--backend raft-subset --suspicion 6",
+                "--suspicion 6: not supported by --backend raft-subset: its election timeout is set by --election-timeout",
             ),
-            ("--backend raft --fan-out 2", "--fan-out 2: not for --backend raft:"),
-            ("--backend gossip --backups 1", "--backups 1: not for --backend gossip:"),
+            ("--backend raft --fan-out 2", "--fan-out 2: not supported by --backend raft:"),
+            ("--backend gossip --backups 1", "--backups 1: not supported by --backend gossip:"),
             (
                 "--backend none --payload digest",
-                "--payload digest: not for --backend none: its checkpoints stay",
+                "--payload digest: not supported by --backend none: it does not replicate",
             ),
             (
                 "--backend local --policy latency",
-                "--policy latency: not for --backend local: nobody takes over",
+                "--policy latency: not supported by --backend local: it has no failover",
             ),
             (
                 "--backend local --stateless",
-                "--stateless: not for --backend local: it elects nobody; leave it out",
+                "--stateless: not supported by --backend local: it has no elections; leave it out",
             ),
             (
                 "--backend local --durability memory",
-                "--durability memory: at level 1 the aggregator goes on from its own disk; use --durability disk, or",
+                "--durability memory: this backend (level 1) resumes from the aggregator's own disk; use",
             ),
             (
                 "--backend none --durability disk",
@@ -469,14 +497,14 @@ mod tests {
             ),
             (
                 "--stateless --profile workers",
-                "--stateless with --profile workers: nothing is written at level 2",
+                "--stateless with --profile workers: a stateless job (level 2) writes no checkpoints",
             ),
-            ("--suitability 1:cpu=5", "--suitability 1:cpu=5: not for --backend raft:"),
+            ("--suitability 1:cpu=5", "--suitability 1:cpu=5: not supported by --backend raft:"),
             ("--backend gossip --payload inline", "--payload inline: gossip does not carry"),
             ("--backend backup --payload inline", "--payload inline: backup does not carry"),
             ("--backend raft-subset --voters 11", "--voters 11: there are only 10 nodes; use 1 to 10"),
             ("--backend gossip --heartbeat 0", "--heartbeat 0ms: below 1ms"),
-            ("--backend gossip --heartbeat 1s", "--phi 1.5: one late sign of life"),
+            ("--backend gossip --heartbeat 1s", "--suspicion 1.5: one late probe"),
         ] {
             let message = refused(words);
             assert!(message.starts_with(expected), "{words}: {message}");
@@ -484,7 +512,46 @@ mod tests {
     }
 
     #[test]
-    fn the_repeating_command_spells_out_every_backend() {
+    fn former_option_names_and_keys_are_still_accepted() {
+        let trial = |words: &str| parse(&words.split(' ').collect::<Vec<_>>()).to_trial(1).unwrap();
+        let current = trial(
+            "--backend gossip --election-timeout 2-3s --adaptive-timeout --replicas 2 --suspicion 7 \
+             --detector swim --fault byzantine:20@node:2,round:1",
+        );
+        let former = trial(
+            "--backend gossip --window 2-3s --adaptive-window --holders 2 --phi 7 \
+             --detector phi --fault lie:20@node:2,round:1",
+        );
+        assert_eq!(former, current);
+
+        let mut manifest = serde_json::to_string(&current).unwrap();
+        for (key, former) in [
+            ("election_timeout_lo_ns", "window_lo_ns"),
+            ("election_timeout_hi_ns", "window_hi_ns"),
+            ("replicas", "holders"),
+            ("suspicion_milli", "phi_milli"),
+            ("initial_members", "founders"),
+            ("swim", "phi"),
+        ] {
+            assert!(manifest.contains(key), "{key} is not in {manifest}");
+            manifest = manifest.replace(key, former);
+        }
+        assert_eq!(serde_json::from_str::<schema::plan::Trial>(&manifest).unwrap().plan, current.plan);
+
+        let experiment = |options: &str| {
+            let (text, known) = (format!("name = 'x'\n{options}"), crate::cli::run_options());
+            crate::experiment::definition::Definition::parse(&text, "file.toml", &known).unwrap()
+        };
+        assert_eq!(
+            experiment("fixed.window = '1-2s'\nfactors.holders = [2, 3]\ncases.a = [{ phi = 7 }]"),
+            experiment(
+                "fixed.election-timeout = '1-2s'\nfactors.replicas = [2, 3]\ncases.a = [{ suspicion = 7 }]"
+            ),
+        );
+    }
+
+    #[test]
+    fn the_repeat_command_round_trips_for_every_backend() {
         for words in [
             "--backend raft --heartbeat 90",
             "--backend ledger --compression on",
@@ -492,8 +559,8 @@ mod tests {
             "--backend local",
             "--backend raft-subset --stateless",
             "--backend raft-subset --voters 5 --voter-grace 1.5s --suitability 2:cpu=5,mains=no",
-            "--backend gossip --nodes 7 --holders 2 --detector eventually-perfect --phi 7.25 --suitability 1:memory=9",
-            "--backend gossip --window 700-1500 --heartbeat 300",
+            "--backend gossip --nodes 7 --replicas 2 --detector eventually-perfect --suspicion 7.25 --suitability 1:memory=9",
+            "--backend gossip --election-timeout 700-1500 --heartbeat 300",
             "--backend backup --backups 3 --payload digest --no-reuse",
         ] {
             let args = parse(&words.split(' ').collect::<Vec<_>>());

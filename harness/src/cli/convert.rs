@@ -1,4 +1,4 @@
-//! From options to a validated plan. The way back is [`Trial::options`].
+//! Converts options to a validated plan. [`Trial::options`] is the inverse.
 
 use std::fmt::Display;
 use std::net::Ipv4Addr;
@@ -6,31 +6,32 @@ use std::path::Path;
 
 use clap::ValueEnum;
 use replication::NodeId;
-use replication::settings::Medium;
+use replication::settings::StorageMedium;
 use schema::exit::Usage;
+use schema::fault::replay::{self, Replay};
 use schema::inventory::Inventory;
-use schema::link::{self, Link};
+use schema::link::{self, Link, Topology};
 use schema::plan::{self, Durability, Member, PlacementKind, Plan, Trial};
 use schema::resources::Override;
 
 use super::{DurabilityArg, RunArgs};
 
 const DEFAULT_NODES: u64 = 10;
-/// Nodes that may be added to a cluster that others can reach.
+/// Number of addresses reserved for nodes that `harness kv add-node` adds.
 const ADDABLE: u64 = 4;
 
 impl RunArgs {
-    /// The trial these options describe. `random_seed` is used where no seed was given.
+    /// Returns the trial that these options describe. Uses `random_seed` if no seed was given.
     ///
     /// # Errors
-    /// The first contradiction, by option, with its remedy.
+    /// Returns the first invalid option, with a remedy.
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
         let trial = self.unchecked(random_seed)?;
         trial.validate()?;
         Ok(trial)
     }
 
-    /// The same, whose parts may contradict each other.
+    /// Builds the trial without validating it as a whole.
     pub(super) fn unchecked(&self, random_seed: u64) -> Result<Trial, Usage> {
         let placement = self.placement;
         plan::validate_nodes(self.nodes(), placement)?;
@@ -38,7 +39,7 @@ impl RunArgs {
         let network = self.effective_network();
         check_network(network)?;
         if let (Some(file), PlacementKind::Netns) = (&self.workload.kv.cluster_file, self.placement) {
-            let wrong = "nodes in network namespaces are not reached from outside";
+            let wrong = "nodes in network namespaces cannot be reached from outside";
             return Err(Usage::option("--cluster", file.display(), wrong, "use --placement process"));
         }
         let durability = self.durability()?;
@@ -46,7 +47,8 @@ impl RunArgs {
         let members = self.nodes() + newcomers + spares;
         if members > placement.most_nodes() {
             let wrong = format!(
-                "with {newcomers} that join and {spares} that come back under a new id more than a /24 of addresses has"
+                "with {newcomers} joining and {spares} rejoining under a new ID, the nodes do not fit in a \
+                 /24 network"
             );
             let most = placement.most_nodes().saturating_sub(newcomers + spares);
             return Err(Usage::option("--nodes", self.nodes(), wrong, format_args!("use at most {most}")));
@@ -67,11 +69,12 @@ impl RunArgs {
                     None => Plan::members_in(network, members),
                     Some(inventory) => members_on(inventory, members)?,
                 },
-                founders: self.nodes(),
+                initial_members: self.nodes(),
                 spares,
                 learning_port: self.learning_port,
                 replication_port: self.replication_port,
                 link,
+                topology: self.topology.as_deref().map(Topology::load).transpose()?,
                 capture: self.capture,
                 disk: None,
                 metrics: self.metrics,
@@ -84,10 +87,10 @@ impl RunArgs {
         })
     }
 
-    /// These options, to be read again anywhere: the files that they name are those that `folder` has.
+    /// Resolves relative paths against `folder`, so that the options work from any directory.
     #[must_use]
     pub fn seen_from(mut self, folder: &Path) -> Self {
-        // Other hosts have data of their own.
+        // On remote hosts these paths refer to the hosts' own file systems.
         let here = !self.placement.is_remote();
         let local = [self.data.as_mut(), self.initial.as_mut(), self.workload.flower.app.as_mut()];
         let [data, initial, app] = local.map(|file| file.filter(|_| here));
@@ -100,55 +103,70 @@ impl RunArgs {
         if let Some(link) = self.link.as_mut().filter(|link| link::is_file(link)) {
             *link = folder.join(&*link).display().to_string();
         }
+        let topology = self.topology.as_mut().filter(|name| Topology::is_path(name));
+        let trace = self.availability.as_mut().filter(|name| *name != replay::BUILT_IN);
+        for path in topology.into_iter().chain(trace) {
+            *path = folder.join(&*path).display().to_string();
+        }
         self
     }
 
-    /// How many nodes there are, unless the hosts of an inventory were counted ([`with_hosts`](Self::with_hosts)).
+    /// Returns the number of nodes. Call [`with_hosts`](Self::with_hosts) first to default to the number of
+    /// hosts.
     #[must_use]
     pub fn nodes(&self) -> u64 {
         self.nodes.unwrap_or(DEFAULT_NODES)
     }
 
-    /// These options with as many nodes as there are hosts for them, where they do not say how many.
+    /// Reads the files that set the default number of nodes, and turns an availability trace into faults and joins.
     ///
     /// # Errors
-    /// An inventory that cannot be used.
+    /// If the inventory, the topology or the trace is invalid.
     pub fn with_hosts(mut self) -> Result<Self, Usage> {
-        if let (None, Some(inventory)) = (self.nodes, self.inventory()?) {
+        let topology = self.topology.as_deref().map(Topology::load).transpose()?;
+        let hosts = self.inventory()?.map(|inventory| inventory.hosts.len());
+        let places = hosts.or(topology.map(|topology| topology.names.len()));
+        if let (None, Some(places)) = (self.nodes, places) {
             let others = self.newcomers() + self.spares(&self.durability()?);
-            self.nodes = Some((inventory.hosts.len() as u64).saturating_sub(others));
+            self.nodes = Some((places as u64).saturating_sub(others));
+        }
+        if let Some(trace) = self.availability.take() {
+            let Replay { nodes, faults, joins } =
+                Replay::load(&trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
+            (self.nodes, self.fault, self.member) = (Some(nodes), faults, joins);
+            self.durability = self.durability.or(Some(DurabilityArg::Disk));
         }
         Ok(self)
     }
 
-    /// The hosts, if nodes run on others than this one.
+    /// Returns the hosts if the placement is remote.
     fn inventory(&self) -> Result<Option<Inventory>, Usage> {
         let placement = word(self.placement);
         let refuse = |option, value: &dyn Display, wrong: &str, remedy: &str| {
             Err(Usage::option(option, value, wrong, remedy))
         };
         if let (Some(launcher), false) = (&self.hosts.launcher, self.placement == PlacementKind::Command) {
-            let wrong = format!("not for --placement {placement}");
+            let wrong = format!("not supported by --placement {placement}");
             return refuse("--launcher", launcher, &wrong, "add --placement command");
         }
         if let (Some(file), false) = (&self.hosts.ssh_config, self.placement == PlacementKind::Ssh) {
-            let wrong = format!("not for --placement {placement}");
+            let wrong = format!("not supported by --placement {placement}");
             return refuse("--ssh-config", &file.display(), &wrong, "add --placement ssh");
         }
         let Some(source) = self.hosts.source() else {
             if self.placement.is_remote() {
                 let remedy = "add --inventory FILE, or --hosts NAME,NAME";
-                return refuse("--placement", &placement, "nothing says which hosts there are", remedy);
+                return refuse("--placement", &placement, "no hosts given", remedy);
             }
             return Ok(None);
         };
         let (option, listed) = source.option();
         if !self.placement.is_remote() {
-            let wrong = format!("not for --placement {placement}");
+            let wrong = format!("not supported by --placement {placement}");
             return refuse(option, &listed, &wrong, "add --placement ssh");
         }
         if self.placement == PlacementKind::Command && self.hosts.launcher.is_none() {
-            let wrong = "nothing says how programs are started on the hosts";
+            let wrong = "no launcher given";
             return refuse(
                 "--placement",
                 &placement,
@@ -157,12 +175,12 @@ impl RunArgs {
             );
         }
         if let Some(network) = self.network {
-            return refuse("--network", &network, "the hosts have addresses of their own", "leave it out");
+            return refuse("--network", &network, "remote hosts use their own addresses", "leave it out");
         }
         self.hosts.read(source).map(Some)
     }
 
-    /// What nodes are said to have to offer: by option, else by the inventory.
+    /// Returns the resource overrides from the options and the inventory. Options take precedence.
     fn suitability(&self, inventory: Option<&Inventory>) -> Vec<Override> {
         let mut all = self.store.suitability.clone();
         for given in inventory.map(Inventory::resources).unwrap_or_default() {
@@ -175,14 +193,14 @@ impl RunArgs {
 
     fn newcomers(&self) -> u64 {
         let joining = self.member.iter().filter(|change| change.leaver().is_none()).count() as u64;
-        // Whom `harness kv add-node` adds: on this machine, where a node needs no host of its own.
+        // `harness kv add-node` works only on this machine, where a new node needs no extra host.
         let adds = self.store.backend.description().name == replication::raft::EVERYONE.name
             && !self.placement.is_remote();
         let addable = if adds && self.workload.kv.cluster_file.is_some() { ADDABLE } else { 0 };
         joining + addable
     }
 
-    /// How many nodes may come back under a new id, because they lost their memory.
+    /// Returns how many nodes may rejoin under a new ID after losing their state.
     fn spares(&self, durability: &Durability) -> u64 {
         plan::spares_for(&self.fault, durability, self.nodes() + self.newcomers())
     }
@@ -198,15 +216,15 @@ impl RunArgs {
         }
     }
 
-    /// In memory, unless said otherwise or the backend or a fault needs a disk.
+    /// Returns `--durability`. The default is memory, unless the backend or a fault needs a disk.
     fn effective_durability(&self) -> DurabilityArg {
         let disk = self.workload.kv.peer.is_some()
-            || self.store.backend.description().medium == Medium::Disk
+            || self.store.backend.description().medium == StorageMedium::Disk
             || self.fault.iter().any(|fault| fault.kind.wipes());
         self.durability.unwrap_or(if disk { DurabilityArg::Disk } else { DurabilityArg::Memory })
     }
 
-    /// Where the placement's addresses usually are, unless said otherwise.
+    /// Returns `--network`, or the default for the placement.
     fn effective_network(&self) -> Ipv4Addr {
         self.network.unwrap_or(match self.placement {
             PlacementKind::Process | PlacementKind::Simulated => Ipv4Addr::new(127, 0, 0, 0),
@@ -215,21 +233,21 @@ impl RunArgs {
     }
 }
 
-/// Whether `network` is the first address of a /24.
+/// Checks that `network` is the first address of a /24.
 pub(super) fn check_network(network: Ipv4Addr) -> Result<(), Usage> {
     if network.octets()[3] == 0 {
         return Ok(());
     }
-    let remedy = "let it end in .0, for example 127.0.0.0";
+    let remedy = "use an address that ends in .0, for example 127.0.0.0";
     Err(Usage::option("--network", network, "not the first address of a /24", remedy))
 }
 
-/// The first `count` hosts as nodes.
+/// Assigns one node to each of the first `count` hosts.
 fn members_on(inventory: &Inventory, count: u64) -> Result<Vec<Member>, Usage> {
     let hosts = inventory.hosts.len() as u64;
     if hosts < count {
         let wrong = format!(
-            "it lists {hosts} hosts, and the run needs {count} (those that join or come back included)"
+            "it lists {hosts} hosts, and the run needs {count} (including nodes that join or rejoin)"
         );
         let (option, listed) = inventory.source.option();
         return Err(Usage::option(option, listed, wrong, "use fewer --nodes, or add hosts"));
@@ -258,7 +276,7 @@ pub(super) mod tests {
         }
     }
 
-    /// The trial that the command of `trial` describes.
+    /// Parses the repeat command of `trial` back into a trial.
     pub(in crate::cli) fn repeated(trial: &Trial) -> Trial {
         let words = shell::words(&trial.command()).unwrap();
         match Cli::try_parse_from(&words).unwrap().command {
@@ -269,7 +287,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_plan_names_its_files_whoever_reads_it_where() {
+    fn local_paths_in_a_plan_are_absolute() {
         let begun = |words: &str| {
             let words: Vec<&str> = words.split(' ').collect();
             parse(&words).seen_from(Path::new("/begun"))
@@ -303,7 +321,7 @@ pub(super) mod tests {
             "2",
             "--partition",
             "dirichlet:0.5",
-            "--window",
+            "--election-timeout",
             "150-300",
             "--heartbeat",
             "30",
@@ -358,24 +376,22 @@ pub(super) mod tests {
         let job = args.to_trial(1).unwrap().plan.job().unwrap().clone();
         assert_eq!((job.parameter_bytes, job.fit_ms, job.round_deadline_ms), (45_000_000, 40_000, 310_000));
         assert_eq!(repeated(&args.to_trial(1).unwrap()).plan.job(), Some(&job));
-        // As many nodes as there are addresses: no shard has to go round.
+        // With `--engine none` the dataset is not split among the nodes, so only the number of IP addresses
+        // limits the number of nodes.
         let many = parse(&["--engine", "none", "--nodes", "244"]).to_trial(1).unwrap();
         assert_eq!(many.plan.job().unwrap().parameter_bytes, 248_024);
         for (words, start) in [
-            (
-                &["--parameter-bytes", "64kB"][..],
-                "--parameter-bytes 64000: the model that is trained has 248024",
-            ),
+            (&["--parameter-bytes", "64kB"][..], "--parameter-bytes 64000: the trained model has 248024"),
             (&["--engine", "none", "--parameter-bytes", "3"], "--parameter-bytes 3: not a multiple of 4"),
             (
                 &["--engine", "none", "--parameter-bytes", "1GB"],
                 "--parameter-bytes 1000000000: not a multiple of 4",
             ),
-            (&["--engine", "none", "--data", "x"], "--data x: nobody trains on it"),
-            (&["--fit-time", "3"], "--fit-time 3000ms: training takes as long as it takes; leave it out"),
+            (&["--engine", "none", "--data", "x"], "--data x: not used with"),
+            (&["--fit-time", "3"], "--fit-time 3000ms: not used with real training; leave it out"),
             (
                 &["--engine", "none", "--fit-time", "3", "--round-deadline", "3"],
-                "--fit-time 3000ms: no result would come before --round-deadline",
+                "--fit-time 3000ms: no result would arrive before --round-deadline",
             ),
         ] {
             let message = parse(words).to_trial(1).unwrap_err().to_string();

@@ -1,5 +1,4 @@
-//! The options of `harness election`: those of a run that concern the store and where nodes are, and what is done to the
-//! aggregator.
+//! Options of `harness election`: the store and placement options of a run, and the fault to inject.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -17,69 +16,69 @@ const DEFAULT_NODES: u64 = 5;
 /// `harness election`.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct ElectionArgs {
-    /// Number of nodes, 3 to 244 [default: 5; on other hosts, all of them].
+    /// Number of nodes, 3 to 244 [default: 5; on remote hosts, one per host].
     #[arg(long, value_name = "N", help_heading = "Elections")]
     pub nodes: Option<u64>,
-    /// How many elections.
+    /// Number of elections.
     #[arg(long, value_name = "N", default_value_t = 100, help_heading = "Elections")]
     pub trials: u64,
-    /// What is done to the aggregator.
+    /// Fault to inject into the aggregator.
     #[arg(long, value_enum, default_value_t = ElectionFault::Kill, help_heading = "Elections")]
     pub fault: ElectionFault,
-    /// Whether all survivors have the aggregator's last entry; raft and raft-subset only.
+    /// Whether all surviving nodes have the failed aggregator's last log entry; raft and raft-subset only.
     #[arg(long, value_enum, default_value_t = Logs::Equal, help_heading = "Elections")]
     pub logs: Logs,
-    /// Seed of the timers and of the moments of the faults; printed and recorded [default: random].
+    /// Seed for the timers and the fault times; printed and recorded [default: random].
     #[arg(long, value_name = "N", help_heading = "Elections")]
     pub seed: Option<u64>,
 
-    /// The store.
+    /// Store options.
     #[command(flatten)]
     pub store: BackendArgs,
-    /// Folder of the stores, which have to survive a restart [default: one in /dev/shm, in memory, for the time of the command;
-    /// on other hosts, one in /var/tmp of each].
+    /// Folder for the stores, which must survive node restarts [default: a temporary folder in /dev/shm; on
+    /// remote hosts, in /var/tmp].
     #[arg(long = "store", value_name = "DIR", help_heading = "Replication")]
     pub store_dir: Option<PathBuf>,
 
     /// Where nodes run.
     #[arg(long, value_enum, default_value_t = PlacementKind::Process, help_heading = "Placement")]
     pub placement: PlacementKind,
-    /// The hosts, where nodes run on others than this one.
+    /// The remote hosts, if any.
     #[command(flatten, next_help_heading = "Placement")]
     pub hosts: HostArgs,
-    /// The /24 of the nodes: node i, from 1, gets the address ending in 10+i [default: 127.0.0.0, or 10.0.0.0 with
-    /// --placement netns].
+    /// The /24 network of the nodes. Node i (from 1) gets the address ending in 10+i [default: 127.0.0.0, or
+    /// 10.0.0.0 with --placement netns].
     #[arg(long, value_name = "A.B.C.0", help_heading = "Placement")]
     pub network: Option<Ipv4Addr>,
-    /// Links between nodes, as for a run [default: as fast as this machine].
-    #[arg(long, value_name = "NAME|FILE.toml", help_heading = "Placement")]
+    /// Emulate network links between nodes, as in `harness run` [default: no emulation].
+    #[arg(long, value_name = "LINK", help_heading = "Placement")]
     pub link: Option<String>,
-    /// Whether packets are captured: it takes time from the elections.
+    /// Whether to capture packets. Capturing slows the elections down.
     #[arg(long, value_enum, default_value_t = CaptureMode::Off, help_heading = "Placement")]
     pub capture: CaptureMode,
-    /// Port of the replication plane on every node.
+    /// UDP port for replication traffic (elections and checkpoints) on every node.
     #[arg(long, value_name = "PORT", default_value_t = 5000, help_heading = "Placement")]
     pub replication_port: u16,
 
-    /// Have every node show its metrics over HTTP, as for a run.
+    /// Serve Prometheus metrics on every node, as in `harness run`.
     #[arg(long, value_name = "PORT|IP:PORT", help_heading = "Output")]
     pub metrics: Option<MetricsAt>,
-    /// Folder that receives a results folder named after time and host.
+    /// Parent folder of the results folder, which is named after the time and host.
     #[arg(long, value_name = "DIR", default_value = "results/election", help_heading = "Output")]
     pub out: PathBuf,
     /// Print the summary as JSON on standard output; progress goes to standard error.
     #[arg(long, help_heading = "Output")]
     pub json: bool,
-    /// Leave progress out; warnings and the summary stay.
+    /// Hide progress; still print warnings and the summary.
     #[arg(long, help_heading = "Output")]
     pub quiet: bool,
 }
 
 impl ElectionArgs {
-    /// The trial that these options describe. `random_seed` is used where no seed was given.
+    /// Returns the trial that these options describe. Uses `random_seed` if no seed was given.
     ///
     /// # Errors
-    /// The first contradiction, by option, with its remedy.
+    /// Returns the first invalid option, with a remedy.
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
         let here = std::env::current_dir().unwrap_or_default();
         let mut trial = self.run_args()?.seen_from(&here).with_hosts()?.unchecked(random_seed)?;
@@ -93,7 +92,8 @@ impl ElectionArgs {
         Ok(trial)
     }
 
-    /// The options of a run with the same store and nodes.
+    /// Returns the `harness run` options that start the same store on the same nodes as these election
+    /// options.
     fn run_args(&self) -> Result<RunArgs, Usage> {
         let defaults = RunArgs::augment_args(clap::Command::new("run")).try_get_matches_from(["run"]);
         let defaults = defaults.and_then(|defaults| RunArgs::from_arg_matches(&defaults));
@@ -112,7 +112,7 @@ impl ElectionArgs {
             out: self.out.clone(),
             json: self.json,
             quiet: self.quiet,
-            // What voters write is small.
+            // Use the smallest parameter size, because an election benchmark writes only small entries.
             parameter_bytes: Some(Size(4)),
             ..defaults
         })
@@ -137,8 +137,8 @@ mod tests {
     #[test]
     fn the_repeating_command_describes_the_same_elections() {
         for words in [
-            "--backend raft --nodes 7 --trials 9 --window 150-300ms --heartbeat 30ms --logs unequal",
-            "--backend gossip --window 150-300 --heartbeat 30 --fault stop --network 127.3.2.0 --fast-failover",
+            "--backend raft --nodes 7 --trials 9 --election-timeout 150-300ms --heartbeat 30ms --logs unequal",
+            "--backend gossip --election-timeout 150-300 --heartbeat 30 --fault stop --network 127.3.2.0 --fast-failover",
             "--backend raft-subset --link lan --placement netns --replication-port 6000 --fault partition --metrics 9464",
             "--backend ledger --placement simulated --fault partition",
             "--placement ssh --hosts a=10.0.0.1,b=10.0.0.2,c=10.0.0.3 --fault stop",
@@ -150,28 +150,28 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_with_the_remedy() {
+    fn invalid_options_are_rejected_with_a_remedy() {
         for (words, start) in [
-            ("--nodes 2", "--nodes 2: nobody could be elected"),
-            ("--trials 0", "--trials 0: outside"),
-            ("--backend none", "--backend none: it elects nobody; use"),
-            ("--backend backup --backups 2 --nodes 3", "--nodes 3: when one of them is gone too few nodes"),
+            ("--nodes 2", "--nodes 2: too few to elect"),
+            ("--trials 0", "--trials 0: out of range"),
+            ("--backend none", "--backend none: it has no elections; use"),
+            ("--backend backup --backups 2 --nodes 3", "--nodes 3: after one node fails, too few nodes"),
             (
                 "--backend raft-subset --voters 2",
-                "--nodes 5: when one of them is gone no majority is left: 1 of 2 voters",
+                "--nodes 5: after one node fails, no majority is left: 1 of 2 voters",
             ),
             ("--backend gossip --logs unequal", "--logs unequal: --backend gossip has no log; use"),
-            ("--window 300-150ms", "--window 300ms-150ms:"),
-            ("--window 50-100ms --heartbeat 30ms", "--heartbeat 30ms:"),
-            ("--backend gossip --voters 3", "--voters 3: not for --backend gossip"),
+            ("--election-timeout 300-150ms", "--election-timeout 300ms-150ms:"),
+            ("--election-timeout 50-100ms --heartbeat 30ms", "--heartbeat 30ms:"),
+            ("--backend gossip --voters 3", "--voters 3: not supported by --backend gossip"),
             ("--network 127.0.0.7", "--network 127.0.0.7:"),
-            ("--placement simulated", "--fault kill: who was killed comes back from its disk"),
+            ("--placement simulated", "--fault kill: a killed node restarts from its disk"),
             ("--placement simulated --fault stop --store x", "--store "),
-            ("--placement ssh", "--placement ssh: nothing says which hosts there are"),
-            ("--placement ssh --hosts a=10.0.0.1,b=10.0.0.2", "--nodes 2: nobody could be elected"),
+            ("--placement ssh", "--placement ssh: no hosts given"),
+            ("--placement ssh --hosts a=10.0.0.1,b=10.0.0.2", "--nodes 2: too few to elect"),
             (
                 "--placement ssh --hosts a=10.0.0.1,b=10.0.0.2,c=10.0.0.3 --store x",
-                "--store x: hosts keep no files after a run",
+                "--store x: remote hosts keep no files after a run",
             ),
         ] {
             let message = parse(&words.split(' ').collect::<Vec<_>>()).to_trial(1).unwrap_err().to_string();

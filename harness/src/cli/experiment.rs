@@ -1,4 +1,4 @@
-//! The options of `harness experiment`, and `harness run`'s options as an experiment file may use them.
+//! Options of `harness experiment`, and the `harness run` options that an experiment file can set.
 
 use std::path::{Path, PathBuf};
 
@@ -10,42 +10,43 @@ use super::{Cli, Command, Part, RunArgs};
 /// `harness experiment`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub enum ExperimentCommand {
-    /// Run an experiment, or what is left of one.
+    /// Run or resume an experiment.
     ///
-    /// Trials run one after the other, each repetition of all cells before the next one. Every trial that is over is
-    /// written down; after Ctrl-C, or whatever else ends it, the same command with the results folder goes on with the rest.
+    /// Trials run sequentially, one repetition of all cells (combinations of settings) at a time. Each trial
+    /// is recorded when it finishes. To resume after an interruption, run this command with the results
+    /// folder.
     Run(ExperimentRunArgs),
-    /// Make one results folder of the parts that several machines ran (`run --part`).
+    /// Merge the results of `run --part` from several machines.
     ///
-    /// They must be of one experiment and one program. The report of the new folder says which machine ran what; trials that are
-    /// missing in it can still be run.
+    /// All parts must come from the same experiment and the same build. The report of the merged folder shows
+    /// which machine ran which part. Missing trials can be run afterwards.
     Merge(ExperimentMergeArgs),
-    /// List the experiments that are part of this program, with their trials and how long they will take.
+    /// List the built-in experiments with trial counts and estimated times.
     List,
-    /// Show an experiment, its cells, and the command of each trial.
+    /// Show an experiment, its combinations of settings, and the command of each trial.
     Show(ExperimentShowArgs),
 }
 
 /// `harness experiment run`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExperimentRunArgs {
-    /// Which experiment.
+    /// The experiment to run.
     #[command(flatten)]
     pub which: ExperimentShowArgs,
-    /// The results folder of this experiment, to go on with the trials that are missing in it.
+    /// Run the missing trials in this results folder.
     #[arg(long, value_name = "DIR", conflicts_with = "out")]
     pub resume: Option<PathBuf>,
-    /// Folder that receives a folder for the experiment, with a results folder named after time and host.
+    /// Write the results to DIR/EXPERIMENT/TIME-HOST.
     #[arg(long, value_name = "DIR", default_value = "results")]
     pub out: PathBuf,
-    /// Run a part of the repetitions only, K of N, for example 3/8: the others run on other machines, and `harness experiment merge`
-    /// makes one folder of all.
+    /// Run only part K of N of the repetitions, for example 3/8. Run the other parts on other machines and
+    /// combine them with `harness experiment merge`.
     #[arg(long, value_name = "K/N", conflicts_with = "resume")]
     pub part: Option<Part>,
-    /// Run it although it has very many trials or will take very long.
+    /// Run the experiment even if it has very many trials or will take very long.
     #[arg(long)]
     pub yes: bool,
-    /// Leave progress out; warnings stay.
+    /// Hide progress; still print warnings.
     #[arg(long)]
     pub quiet: bool,
 }
@@ -56,22 +57,22 @@ pub struct ExperimentMergeArgs {
     /// Results folders of the parts.
     #[arg(value_name = "DIR", required = true, num_args = 2..)]
     pub dirs: Vec<PathBuf>,
-    /// Folder that receives a folder for the experiment, with a results folder named after time and host.
+    /// Write the merged results to DIR/EXPERIMENT/TIME-HOST.
     #[arg(long, value_name = "DIR", default_value = "results")]
     pub out: PathBuf,
 }
 
-/// Which experiment.
+/// Selects an experiment and overrides its settings.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExperimentShowArgs {
     /// Name of an experiment (see `harness experiment list`), a TOML file, or the results folder of one.
     #[arg(value_name = "NAME|FILE.toml|DIR")]
     pub source: String,
-    /// An option of `harness run` for all trials, in place of what the experiment says of it; with several values, as in nodes=5,10,
-    /// each is tried. Repeatable.
+    /// Override a `harness run` option for all trials. With several values, as in nodes=5,10, each one is
+    /// run. Repeatable.
     #[arg(long, value_name = "OPTION=VALUE[,VALUE]")]
     pub set: Vec<String>,
-    /// How often each cell is run, in place of what the experiment says.
+    /// Override the number of repetitions of each combination of settings.
     #[arg(long, value_name = "N")]
     pub repetitions: Option<u64>,
 }
@@ -79,22 +80,22 @@ pub struct ExperimentShowArgs {
 /// How often an option may be given on a command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arity {
-    /// Without a value.
+    /// The option takes no value.
     Flag,
-    /// Once, with a value.
+    /// The option takes a value and may be given once.
     Once,
-    /// With a value each time.
+    /// The option takes a value and may be given several times.
     Repeatable,
 }
 
-/// An option that a file may set.
+/// An option that an experiment file can set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// Its long name.
+    /// The option's long name, without the leading dashes.
     pub name: String,
     pub arity: Arity,
-    /// Whether it is about the store, or about where nodes run and what is between them: cells that are compared share all
-    /// else, their seed included.
+    /// Whether the option configures the store, the placement or the network. Cells that differ only in such
+    /// options share a seed.
     pub of_store_or_network: bool,
 }
 
@@ -119,10 +120,10 @@ pub fn run_options() -> Vec<Known> {
 }
 
 impl RunArgs {
-    /// Reads the options of `harness run` from the words behind it; the files that they name are seen from `folder`.
+    /// Parses the arguments of `harness run`. Relative paths are resolved against `folder`.
     ///
     /// # Errors
-    /// What is wrong with them, on one line.
+    /// Returns a one-line message if the arguments are invalid.
     pub fn of_words(words: &[String], folder: &Path) -> Result<Self, Usage> {
         let all = ["harness", "run"].map(str::to_owned).into_iter().chain(words.iter().cloned());
         let in_a_line = |error: clap::Error| {
@@ -142,18 +143,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_known_by_how_often_they_are_given_and_what_they_are_about() {
+    fn run_options_have_an_arity_and_a_category() {
         let options = run_options();
         let of = |name: &str| options.iter().find(|known| known.name == name).cloned().unwrap();
         assert_eq!((of("backend").arity, of("backend").of_store_or_network), (Arity::Once, true));
-        assert_eq!((of("holders").arity, of("holders").of_store_or_network), (Arity::Once, true));
+        assert_eq!((of("replicas").arity, of("replicas").of_store_or_network), (Arity::Once, true));
         assert_eq!((of("fault").arity, of("fault").of_store_or_network), (Arity::Repeatable, false));
         assert_eq!((of("resend").arity, of("resend").of_store_or_network), (Arity::Flag, false));
         assert!(options.iter().all(|known| known.name != "help"));
     }
 
     #[test]
-    fn what_is_wrong_with_words_fits_on_a_line() {
+    fn parse_errors_fit_on_one_line() {
         let error = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             RunArgs::of_words(&words, Path::new("")).unwrap_err().to_string()

@@ -1,4 +1,4 @@
-//! Options that say which hosts there are, and how they are reached.
+//! Options that list the remote hosts and how to reach them.
 
 use std::path::PathBuf;
 
@@ -9,36 +9,36 @@ use schema::inventory::{DEFAULT_PROGRAM, Inventory, Launcher, Source};
 /// Hosts that nodes run on.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct HostArgs {
-    /// Ansible inventory of the hosts, INI or YAML: node i is on the i-th. docs/BOARDS.md explains it.
+    /// Ansible inventory, INI or YAML. Node i runs on the i-th host. See docs/BOARDS.md.
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
-    /// Only the hosts of this group of the inventory [default: all].
+    /// Use only the hosts in this inventory group [default: all].
     #[arg(long, value_name = "NAME", requires = "inventory", conflicts_with = "hosts")]
     pub group: Option<String>,
-    /// The hosts by name in place of an inventory, separated by commas or white space; with =A.B.C.D where the address of the
-    /// node is not that of the name.
+    /// Host names, separated by commas or white space, instead of an inventory. Add =A.B.C.D if the node's
+    /// address differs from the one that the name resolves to.
     #[arg(long, value_name = "NAME[=A.B.C.D],...", conflicts_with = "inventory")]
     pub hosts: Option<String>,
     /// Path of this program on each of --hosts.
     #[arg(long, value_name = "PATH", requires = "hosts", conflicts_with = "inventory", default_value = DEFAULT_PROGRAM)]
     pub host_program: String,
-    /// Configuration of ssh [default: ssh's own].
+    /// ssh configuration file [default: ssh's default].
     #[arg(long, value_name = "FILE", conflicts_with = "launcher")]
     pub ssh_config: Option<PathBuf>,
-    /// Command that starts a program on the host {host} and passes its standard streams on, in place of ssh, for example
-    /// 'srun --overlap -N1 -n1 -w {host}'. No shell reads it.
+    /// Command to use instead of ssh. It must start a program on {host} and forward its standard streams, for
+    /// example 'srun --overlap -N1 -n1 -w {host}'. It is not run through a shell.
     #[arg(long, value_name = "COMMAND")]
     pub launcher: Option<Launcher>,
 }
 
 impl HostArgs {
-    /// Where the hosts are listed; none: nowhere.
+    /// Returns the source of the host list, if one was given.
     pub(super) fn source(&self) -> Option<Source> {
         let names = self.hosts.as_ref().map(|names| Source::names(names, self.host_program.clone()));
         names.or_else(|| Some(Source::File { file: self.inventory.clone()?, group: self.group.clone() }))
     }
 
-    /// The hosts of `source`, and how these options reach them.
+    /// Reads the hosts from `source` and adds the connection options.
     pub(super) fn read(&self, source: Source) -> Result<Inventory, Usage> {
         let (ssh_config, launcher) = (self.ssh_config.clone(), self.launcher.clone());
         let mut inventory = Inventory { source, ssh_config, launcher, hosts: Vec::new() };
@@ -46,13 +46,12 @@ impl HostArgs {
         Ok(inventory)
     }
 
-    /// The hosts that these options name.
+    /// Returns the hosts that these options name.
     ///
     /// # Errors
-    /// If they name none, or what is wrong with them.
+    /// Fails if no hosts were given or the list is invalid.
     pub fn listed(&self) -> Result<Inventory, Usage> {
-        let none =
-            || Usage("nothing says which hosts there are: add --inventory FILE, or --hosts NAME,NAME".into());
+        let none = || Usage("no hosts given: add --inventory FILE, or --hosts NAME,NAME".into());
         self.read(self.source().ok_or_else(none)?)
     }
 }

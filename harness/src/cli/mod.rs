@@ -1,4 +1,4 @@
-//! The command line: its types, and (in `convert`) their conversion to a validated plan. Nothing is started here.
+//! Command-line types, and their conversion to a validated plan (in `convert`). This module starts nothing.
 
 mod advise;
 mod backend;
@@ -6,9 +6,11 @@ mod convert;
 mod election;
 mod experiment;
 mod hosts;
+mod map;
 mod resume;
 mod run;
 mod serve;
+mod short_help;
 mod values;
 mod watch;
 mod workload;
@@ -26,19 +28,21 @@ pub use experiment::{
     Arity, ExperimentCommand, ExperimentMergeArgs, ExperimentRunArgs, ExperimentShowArgs, Known, run_options,
 };
 pub use hosts::HostArgs;
+pub use map::MapArgs;
 use replication::NodeId;
 pub use run::RunArgs;
 use runner::workload::kv::prompt::Action;
 use schema::exit::Usage;
 pub use serve::ServeArgs;
-pub use values::{Part, PartitionArg, PolicyArg, Size, Span, Thousandths, Window};
+pub use values::{DurationRange, Part, PartitionArg, PolicyArg, Size, Span, Thousandths};
 pub use watch::WatchArgs;
 pub use workload::{DeliveryArg, FlowerArgs, KeysArg, ReadsArg, ServiceArgs, WorkloadArg, WorkloadArgs};
 
-/// Runs, breaks and measures replicated federated-learning jobs.
+/// Benchmark replicated federated-learning jobs under injected faults.
 ///
-/// Ten nodes train a small network together; the state of the training is replicated, so that another node can go on
-/// when the one that leads dies. `harness run` starts them all on this machine and writes down what happened.
+/// Nodes train a small neural network together. The training state is replicated, so another node can resume
+/// the job when the aggregator fails. `harness run` starts all nodes on this machine and records what
+/// happens.
 #[derive(Debug, Parser)]
 #[command(name = "harness", version, propagate_version = true, max_term_width = 110)]
 #[command(
@@ -46,7 +50,7 @@ pub use workload::{DeliveryArg, FlowerArgs, KeysArg, ReadsArg, ServiceArgs, Work
     Every file and column of a results folder is explained in docs/RESULTS.md."
 )]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -54,105 +58,141 @@ pub struct Cli {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run one federated job over a replicated checkpoint store.
+    /// Run a federated job on a replicated checkpoint store.
+    #[command(mut_args(|argument| short_help::RUN.apply(argument)))]
+    #[command(after_help = short_help::RUN.footer())]
+    #[command(after_long_help = short_help::RUN.examples())]
     Run(Box<RunArgs>),
-    /// Run one federated job in virtual time, over a simulated network: up to 2000 nodes, on any machine.
+    /// Run a federated job on a simulated network (up to 2000 nodes).
     ///
-    /// The stores, the job, the faults and the results folder are those of `harness run`; the same seed gives the same results.
-    /// Nobody trains (--engine none): updates have the size of --parameter-bytes and take --fit-time. Times are those of the network
-    /// and of timeouts, because processors take none. Trials of experiments are simulated with --set placement=simulated --set engine=none.
+    /// Uses the same stores, job, faults and results folder as `harness run`, but in virtual time. The same
+    /// seed gives the same results. There is no training (--engine none): updates have the size of
+    /// --parameter-bytes and take --fit-time. Computation takes no virtual time, so measured times reflect
+    /// only the network and timeouts. To simulate an experiment, pass --set placement=simulated --set
+    /// engine=none.
     #[command(mut_arg("placement", |argument| argument.default_value("simulated").hide(true)))]
     #[command(mut_arg("engine", |argument| argument.default_value("none").hide(true)))]
+    #[command(mut_args(|argument| short_help::SIMULATE.apply(argument)))]
+    #[command(after_help = short_help::SIMULATE.footer())]
+    #[command(after_long_help = short_help::SIMULATE.examples())]
     Simulate(Box<RunArgs>),
-    /// Run many trials that a file spells out: shipped experiments, or your own.
+    /// Run a built-in or custom experiment with many trials.
     Experiment {
-        /// What to do with experiments.
+        /// The experiment command to run.
         #[command(subcommand)]
         command: ExperimentCommand,
     },
-    /// Say which store fits a job that nobody has run yet: what each would send, and how soon it is back.
+    /// Recommend a store for your job, by simulating the job with each store.
     ///
-    /// Calculated in a moment, from measurements of this suite, for up to 2000 nodes; nothing is started. It ends with the command that
-    /// tries the store here.
+    /// Kills the aggregator, or replays a trace of outages, and ranks the stores: first by finishing the job,
+    /// then by losing no work, then by time, then by traffic. Usually takes about 15 s for ten nodes.
     Advise(AdviseArgs),
-    /// Break the aggregator of a warm cluster again and again, and measure the elections.
+    /// Compare all stores in nine settings: the table in the README.
     ///
-    /// Nodes keep their stores and do nothing else. A node that was killed is started again; the next trial begins once the
-    /// cluster is whole. Writes a row for each trial as it ends; Ctrl-C ends it with what there is.
+    /// Simulates each store in each setting with 20 seeds, and checks the simulator against real processes in
+    /// network namespaces. Takes about half an hour on two cores.
+    Map(MapArgs),
+    /// Measure election times by failing the aggregator repeatedly.
+    ///
+    /// The nodes run only the store, without a workload. A killed node is restarted, and the next trial
+    /// starts once the cluster is complete again. Writes one row of results per trial; Ctrl-C keeps partial
+    /// results.
+    #[command(mut_args(|argument| short_help::ELECTION.apply(argument)))]
+    #[command(after_help = short_help::ELECTION.footer())]
+    #[command(after_long_help = short_help::ELECTION.examples())]
     Election(Box<ElectionArgs>),
-    /// Make a new cluster from a survivor's store, when the majority of nodes is gone for good.
+    /// Rebuild a cluster from a surviving store after losing the majority.
     ///
-    /// Shows what the store holds. With --accept-loss it writes stores for a new cluster that begins with that; continue
-    /// with `harness run --resume RESULTS_DIR --store DIR`. What was acknowledged without the survivor is lost.
+    /// Shows the contents of the store. With --accept-loss, writes the stores of a new cluster that starts
+    /// from this state; continue with `harness run --resume RESULTS_DIR --store DIR`. Writes that were
+    /// acknowledged without the surviving node are lost.
     Recover(RecoverArgs),
-    /// Write the parameters of the newest checkpoint as .npz or .safetensors.
+    /// Export the latest checkpoint as .npz or .safetensors.
     ///
-    /// Of a run whose stores are on disk (--durability disk), or of a job that `harness serve` keeps. PyTorch and NumPy read the
-    /// files; `harness run --initial FILE` begins with them.
+    /// Reads from a run with stores on disk (--durability disk), or from a job on `harness serve`. Load the
+    /// file with PyTorch or NumPy, or start from it with `harness run --initial FILE`.
     Export(ExportArgs),
-    /// Start a node on this host and stand between it and its controller, at the other end of ssh.
+    /// Start a node on this host and relay between it and the controller over ssh.
     #[command(hide = true)]
     Agent,
-    /// Be a node: controlled over stdin and stdout, started by `run`.
+    /// Run as a node, controlled over stdin and stdout. Started by `run`.
     #[command(hide = true)]
     Node,
-    /// Check hosts, of an inventory or by name: reachable, same program, ports free, clocks, capabilities, memory and disk.
+    /// Check that remote hosts are ready to run nodes.
     ///
-    /// Connects to each over ssh with your own configuration and keys, or by --launcher, and says what to do about what is not in order. Exit
-    /// code 1 if anything would keep a run from working. docs/BOARDS.md explains the inventory.
+    /// Checks reachability, program version, free ports, clocks, capabilities, memory and disk. Connects to
+    /// each host over ssh with your own configuration and keys, or with --launcher, and suggests a fix for
+    /// each problem. Exits with code 1 if a problem would prevent a run. See docs/BOARDS.md for the inventory
+    /// format.
     Doctor(DoctorArgs),
-    /// Answer questions about this host over stdin and stdout, asked by `doctor`.
+    /// Answer queries about this host over stdin and stdout. Started by `doctor`.
     #[command(hide = true)]
     Probe,
-    /// Count the packets of an interface by port, direction and second, until Ctrl-C; needs root or CAP_NET_RAW.
+    /// Count an interface's packets by port, direction and second.
     ///
-    /// UDP and TCP over IPv4 and IPv6, fragments included; bytes at IP level, headers included. On a loopback interface
-    /// every packet is counted once, as it leaves. Counts are exact when the interface's offloads are off (ethtool -K NAME tso
-    /// off gso off gro off); if they are on, it says so.
+    /// Runs until Ctrl-C and needs root or CAP_NET_RAW. Counts UDP and TCP over IPv4 and IPv6, including
+    /// fragments. Bytes are counted at the IP level, including headers. On a loopback interface each packet
+    /// is counted once, when it is sent. Counts are exact only with offloads disabled (ethtool -K NAME tso
+    /// off gso off gro off); otherwise a warning is printed.
     Capture(CaptureArgs),
-    /// Make a page, figures and tables of recorded results.
+    /// Generate a report with figures and tables from recorded results.
     ///
-    /// One HTML page that needs nothing else (index.html), each figure as SVG, and the same in Markdown (report.md).
-    /// Single runs are reported together as one experiment; experiments and elections may be given together. The same files give
-    /// the same report, byte for byte.
+    /// Writes a self-contained HTML page (index.html), each figure as SVG, and a Markdown version
+    /// (report.md). Single runs are reported together as one experiment; experiments and elections can be
+    /// combined. The same input gives a byte-identical report.
     Report(ReportArgs),
-    /// Compare two results folders of the same kind, cell by cell.
+    /// Compare two results folders of the same kind.
     ///
-    /// Medians, their ratio with a bootstrap interval, and which differences are real: by the rank sums of the samples, with a
-    /// chance of 5 % at most that any of them is a false alarm. Where there are too few samples to tell, it says so.
+    /// For each combination of settings, prints the medians, their ratio with a bootstrap interval, and
+    /// whether the difference is significant (rank-sum test, family-wise error rate of 5 %). Differences with
+    /// too few samples are marked.
     Compare(CompareArgs),
-    /// Describe recorded results for archives and other programs: every file with its checksum, every table with its columns.
+    /// Write a data package that describes recorded results.
     ///
-    /// Writes DIR/datapackage.json (datapackage.org). Title, licences and whatever else you add to it stay when it is written again.
+    /// Writes DIR/datapackage.json (datapackage.org), which lists each file with its checksum and each table
+    /// with its columns. Fields that you add, such as a title or licences, are kept when the file is
+    /// regenerated.
     Describe(DescribeArgs),
-    /// Keep the checkpoints of your own jobs on several hosts, so that a job survives its host.
+    /// Compress the tables of finished results (.csv to .csv.gz).
     ///
-    /// Runs beside the jobs of a host until Ctrl-C, on each host of a cluster. Jobs use it over HTTP on loopback, or with the Python
-    /// package in python/. With --flower it also runs a Flower app. docs/JOBS.md and docs/FLOWER.md explain it.
+    /// All commands read both forms, as do pandas and DuckDB. Resuming an experiment decompresses its tables.
+    Compress(CompressArgs),
+    /// Replicate the checkpoints of your own jobs across hosts.
+    ///
+    /// Run it on each host of a cluster, so that a job survives the loss of its host. It runs until Ctrl-C.
+    /// Jobs use it over HTTP on loopback, or through the Python package in python/. With --flower it also
+    /// runs a Flower app. See docs/JOBS.md and docs/FLOWER.md.
     #[command(mut_arg("policy", |argument| argument.hide(true)))]
     #[command(mut_arg("stateless", |argument| argument.hide(true)))]
     #[command(mut_arg("backend", |argument| argument.value_parser(backends(|backend| backend.elects))))]
+    #[command(mut_args(|argument| short_help::SERVE.apply(argument)))]
+    #[command(after_help = short_help::SERVE.footer())]
+    #[command(after_long_help = short_help::SERVE.examples())]
     Serve(Box<ServeArgs>),
-    /// Write the file that the hosts of `harness serve` share, with a new secret.
+    /// Create a cluster file with a new secret for `harness serve`.
     Cluster(ClusterArgs),
-    /// See, make or download the training data.
+    /// Check, generate or download the training data.
     Data {
-        /// What to do with the data.
+        /// The data command to run.
         #[command(subcommand)]
         command: DataCommand,
     },
-    /// Use and administer the cluster of a key-value run while it runs; without a command, a prompt.
+    /// Query and administer the cluster of a key-value run.
+    ///
+    /// Without a command, opens an interactive prompt.
     Kv(KvArgs),
-    /// A leaderboard: votes over HTTP on every node, behind a load balancer.
+    /// Run a replicated leaderboard behind a load balancer.
     Leaderboard {
-        /// What to do with it.
+        /// The leaderboard command to run.
         #[command(subcommand)]
         command: LeaderboardCommand,
     },
-    /// See how the nodes of a running cluster are: role, epoch, round, age of the checkpoint, bytes per second, suspicion, latencies.
+    /// Show the live status of the nodes in a running cluster.
     ///
-    /// For runs that were started with --metrics. On a terminal the view is brought up to date until Ctrl-C; elsewhere it is printed
-    /// once. A node that does not answer is a line that says so; exit code 1 if none does.
+    /// Shows each node's role, epoch, round, checkpoint age, bytes per second, suspicion level and latencies.
+    /// The run must have been started with --metrics. On a terminal the view refreshes until Ctrl-C;
+    /// otherwise it is printed once. Unreachable nodes are listed with the error. Exits with code 1 if no
+    /// node responds.
     Watch(WatchArgs),
     /// Print a completion script for a shell.
     ///
@@ -171,10 +211,10 @@ pub struct KvArgs {
     /// The file that `harness run --workload kv --cluster FILE` writes while it runs.
     #[arg(long, value_name = "FILE", global = true, required = false, default_value = "cluster.json")]
     pub cluster: PathBuf,
-    /// How long a command may take (seconds unless a unit is given).
+    /// Timeout for each command (seconds unless a unit is given).
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, default_value = "10s", global = true)]
     pub timeout: Span,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Option<KvCommand>,
 }
@@ -187,7 +227,7 @@ pub enum KvCommand {
         /// The key, at most 1024 bytes.
         key: String,
     },
-    /// Give a key a value.
+    /// Set the value of a key.
     Set {
         /// The key, at most 1024 bytes.
         key: String,
@@ -201,37 +241,37 @@ pub enum KvCommand {
     },
     /// Print every entry.
     Show,
-    /// Print how every node is: role, term, leader, commit index, members, and what it did in the last 10 seconds.
+    /// Print each node's role, term, leader, commit index, members and activity in the last 10 seconds.
     Status,
-    /// Print the newest commands that a node has applied: index, term, command.
+    /// Print the latest commands that a node applied, with index and term.
     Log {
-        /// How many, at most 256.
+        /// Number of commands, at most 256.
         #[arg(long, value_name = "N", default_value_t = runner::workload::kv::prompt::LOG_LINES)]
         lines: u32,
-        /// Of which node [default: the one that leads].
+        /// Node to query [default: the leader].
         #[arg(long, value_name = "ID")]
         node: Option<u64>,
     },
-    /// Have one more node started, which joins the cluster (raft).
+    /// Add a node to the cluster (raft only).
     AddNode,
-    /// Have a node leave the cluster for good, and end.
+    /// Remove a node from the cluster and stop it.
     RemoveNode {
-        /// The node.
+        /// ID of the node.
         node: u64,
     },
-    /// Run the clients of the test that the cluster is configured for on this host, and print what they saw.
+    /// Run the cluster's configured load test from this host and print the results.
     Load {
-        /// How many, 1 to 1024 [default: as the cluster is configured].
+        /// Number of clients, 1 to 1024 [default: as the cluster is configured].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(workloads::keyvalue::load::MAX_CLIENTS)))]
         clients: Option<u32>,
     },
 }
 
 impl KvCommand {
-    /// The command as one of the prompt's; none: run the test's clients.
+    /// Converts the command to a prompt action. Returns `None` for `load`, which has no such action.
     ///
     /// # Errors
-    /// A key or value over its limit.
+    /// Fails if a key or value is too long.
     pub fn action(&self) -> Result<Option<Action>, Usage> {
         let action = match self.clone() {
             Self::Get { key } => Action::Get(key),
@@ -252,26 +292,29 @@ impl KvCommand {
 /// `harness leaderboard`.
 #[derive(Debug, Subcommand)]
 pub enum LeaderboardCommand {
-    /// Serve a leaderboard until Ctrl-C, to try it: 3 nodes on this machine, for a day, unless options say otherwise.
+    /// Serve a demo leaderboard until Ctrl-C.
     ///
-    /// The options are those of `harness run`. Without --balancer, HAProxy stands in front if it is installed. The addresses are
-    /// printed; open one in a browser.
+    /// By default, runs 3 nodes on this machine for one day. Takes the options of `harness run`. Without
+    /// --balancer, uses HAProxy if it is installed. Open one of the printed addresses in a browser.
+    #[command(mut_args(|argument| short_help::LEADERBOARD.apply(argument)))]
+    #[command(after_help = short_help::LEADERBOARD.footer())]
+    #[command(after_long_help = short_help::LEADERBOARD.examples())]
     Serve(Box<RunArgs>),
 }
 
 /// `harness export`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExportArgs {
-    /// Where the checkpoint is: a folder of results or stores, a store (node-N.redb), or a node that serves jobs, such as
-    /// http://127.0.0.1:9465.
+    /// Source of the checkpoint: a results folder, a folder of stores, a store (node-N.redb), or the URL of a
+    /// `harness serve` node, such as http://127.0.0.1:9465.
     #[arg(value_name = "DIR|FILE|URL")]
     pub from: String,
-    /// The new file, whose name ends in .npz or .safetensors. With --raw, any new file or folder.
+    /// Output file, ending in .npz or .safetensors. With --raw, any new file or folder.
     pub file: PathBuf,
-    /// Write the checkpoint of a store exactly as it was put, whatever its size and format.
+    /// Copy the checkpoint from a store unchanged, whatever its size and format.
     #[arg(long)]
     pub raw: bool,
-    /// The job, where there are several.
+    /// Job to export, if there are several.
     #[arg(long, value_name = "NAME")]
     pub job: Option<String>,
 }
@@ -279,13 +322,14 @@ pub struct ExportArgs {
 /// `harness recover`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct RecoverArgs {
-    /// The survivor's store (node-N.redb), or a folder of stores or results, of which the store that has seen most is taken.
+    /// The surviving store (node-N.redb), or a folder of stores or results, in which case the most up-to-date
+    /// store is used.
     #[arg(long, value_name = "DIR|FILE")]
     pub from: PathBuf,
-    /// Write the new cluster's stores, although what was acknowledged without the survivor is lost.
+    /// Write the new stores, accepting the loss of writes that were acknowledged without the surviving node.
     #[arg(long, requires = "to")]
     pub accept_loss: bool,
-    /// New folder that receives the new cluster's stores.
+    /// New folder for the stores of the new cluster.
     #[arg(long, value_name = "DIR", requires = "accept_loss")]
     pub to: Option<PathBuf>,
 }
@@ -293,19 +337,20 @@ pub struct RecoverArgs {
 /// `harness doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct DoctorArgs {
-    /// The hosts that are asked.
+    /// The hosts to check.
     #[command(flatten)]
     pub hosts: HostArgs,
-    /// Where the data is on every host, if runs are to use it. Whose shard it is, is checked when a run begins.
+    /// Path of the dataset on every host, if runs will use --data. Whether each host has the right shard is
+    /// checked when a run starts.
     #[arg(long, value_name = "DIR|ARCHIVE")]
     pub data: Option<PathBuf>,
-    /// Engine that runs are to use.
+    /// Training engine that runs will use.
     #[arg(long, value_name = "NAME", default_value = "builtin")]
     pub engine: EngineArg,
-    /// UDP port of the learning plane on every node.
+    /// UDP port for training traffic (instructions, parameters and results) on every node.
     #[arg(long, value_name = "PORT", default_value_t = 8080)]
     pub learning_port: u16,
-    /// UDP port of the replication plane on every node.
+    /// UDP port for replication traffic (elections and checkpoints) on every node.
     #[arg(long, value_name = "PORT", default_value_t = 5000)]
     pub replication_port: u16,
 }
@@ -313,15 +358,16 @@ pub struct DoctorArgs {
 /// `harness report`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ReportArgs {
-    /// Results folders, or folders that have some in them: runs, or experiments and elections.
+    /// Results folders, or folders that contain them: either runs, or experiments and elections.
     #[arg(value_name = "DIR", required = true)]
     pub dirs: Vec<PathBuf>,
-    /// Folder of the report; an earlier report in it is replaced [default: the folder report in DIR, or results/report if there
-    /// are several].
+    /// Output folder; an existing report in it is replaced [default: DIR/report, or results/report with
+    /// several DIRs].
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
-    /// Also write the answers and the summary tables into this file, between its lines `<!-- harness report -->` and
-    /// `<!-- end of harness report -->`; below `<!-- harness answers -->` the answers alone.
+    /// Also insert the findings and summary tables into this file, between the lines `<!-- harness report
+    /// -->` and `<!-- end of harness report -->`. If the first line is `<!-- harness answers -->`, insert
+    /// only the findings.
     #[arg(long, value_name = "FILE")]
     pub splice: Option<PathBuf>,
 }
@@ -329,22 +375,30 @@ pub struct ReportArgs {
 /// `harness describe`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct DescribeArgs {
-    /// Folder with recorded results, or with folders that have some.
+    /// A results folder, or a folder that contains results folders.
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
+}
+
+/// `harness compress`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct CompressArgs {
+    /// Results folders, or folders that contain them.
+    #[arg(value_name = "DIR", required = true)]
+    pub dirs: Vec<PathBuf>,
 }
 
 /// `harness compare`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct CompareArgs {
-    /// The folder that is compared with.
+    /// The baseline results folder.
     #[arg(value_name = "A")]
     pub a: PathBuf,
-    /// The folder that is compared.
+    /// The results folder to compare with the baseline.
     #[arg(value_name = "B")]
     pub b: PathBuf,
-    /// A factor in which cells may differ and still match, for example backend (then options that only one backend has may
-    /// differ, too), or window for elections. Repeatable.
+    /// A setting to ignore when pairing the runs of the two folders, for example backend (which also ignores
+    /// backend-specific options), or election-timeout for elections. Repeatable.
     #[arg(long, value_name = "FACTOR")]
     pub across: Vec<String>,
     /// Print the comparison as JSON, in raw integers.
@@ -355,21 +409,22 @@ pub struct CompareArgs {
 /// `harness data`.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
-    /// Show which files of CIFAR-10 are there and whether they are complete.
+    /// Check that the CIFAR-10 files are present and complete.
     ///
-    /// Exit code 1 if a file is missing or has the wrong size.
+    /// Exits with code 1 if a file is missing or has the wrong size.
     Status {
         /// Folder that holds the batch files, cifar-10-batches-bin or cifar-10-batches-py, or the .tar.gz archive.
         dir: PathBuf,
     },
-    /// Cut CIFAR-10 into an archive for each node, with the images of its own shard only, for boards.
+    /// Split CIFAR-10 into one archive per node, for small boards.
     ///
-    /// The same --nodes, --seed, --partition and numbers of examples as in the run that uses them: an archive is of no use to
-    /// another one.
+    /// Each archive holds only that node's shard. Use the same --nodes, --seed, --partition and example
+    /// counts as the run; the archives do not work with other values.
     Shards {
-        /// Folder that receives node-1.tar.gz, node-2.tar.gz, ...
+        /// Output folder for node-1.tar.gz, node-2.tar.gz, ...
         dir: PathBuf,
-        /// Call the archives after the hosts of this inventory instead, node i after the i-th, as scripts/pi/deploy.yml wants them.
+        /// Name the archives after the hosts of this inventory (node i is the i-th host), as
+        /// scripts/pi/deploy.yml expects.
         #[arg(long, value_name = "FILE")]
         inventory: Option<PathBuf>,
         /// Only the hosts of this group [default: all].
@@ -378,13 +433,13 @@ pub enum DataCommand {
         /// CIFAR-10: a folder or the .tar.gz archive.
         #[arg(long, value_name = "DIR|ARCHIVE")]
         from: PathBuf,
-        /// Number of nodes, those that join later included [default: the hosts of the inventory].
+        /// Number of nodes, including those that join later [default: the number of hosts in the inventory].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=244), required_unless_present = "inventory")]
         nodes: Option<u64>,
         /// Seed of the run.
         #[arg(long, value_name = "N")]
         seed: u64,
-        /// As in the run.
+        /// Data partition of the run.
         #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value = "iid")]
         partition: PartitionArg,
         /// Training examples of each worker.
@@ -394,24 +449,24 @@ pub enum DataCommand {
         #[arg(long, value_name = "N", default_value_t = 200)]
         test_examples_per_node: u32,
     },
-    /// Write the built-in synthetic set in CIFAR-10's binary layout (185 MB).
+    /// Write the built-in synthetic dataset in CIFAR-10's binary format (185 MB).
     Synthesize {
-        /// Folder that receives cifar-10-batches-bin.
+        /// Folder in which to create cifar-10-batches-bin.
         dir: PathBuf,
     },
-    /// Download CIFAR-10 (170 MB), check it, and unpack it.
+    /// Download, verify and unpack CIFAR-10 (170 MB).
     ///
-    /// Nothing gets its final name before the SHA-256 of the archive is right.
+    /// Files get their final names only after the archive's SHA-256 has been verified.
     Fetch {
-        /// Folder that receives cifar-10-batches-bin.
+        /// Folder in which to create cifar-10-batches-bin.
         dir: PathBuf,
-        /// Address of the archive, http or https.
+        /// URL of the archive (http or https).
         #[arg(long, value_name = "URL", default_value = runner::data::OFFICIAL_URL)]
         url: String,
-        /// SHA-256 that the archive must have, 64 hexadecimal digits.
+        /// Expected SHA-256 of the archive, 64 hexadecimal digits.
         #[arg(long, value_name = "HEX", default_value = runner::data::OFFICIAL_SHA256)]
         sha256: String,
-        /// Show no progress, only errors.
+        /// Hide progress; print only errors.
         #[arg(long)]
         quiet: bool,
     },
@@ -420,17 +475,19 @@ pub enum DataCommand {
 /// What is written to the store in each round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ProfileArg {
-    /// The averaged parameters, once a round.
+    /// The averaged parameters, once per round.
     Once,
-    /// Global parameters at three points of each round, as in the paper.
+    /// The global parameters three times per round, as in the paper: before training, after averaging and
+    /// before evaluation.
     Paper,
-    /// As the paper's prototype: one write per tensor, and workers write what they received.
+    /// Like paper, but with one write per tensor, and each worker also writes the global parameters that it
+    /// received. The paper's prototype does this.
     Prototype,
-    /// As once, plus every worker's own parameters: level 4 of self-recovery, a worker that is started again has them back.
+    /// Like once, plus each worker's own trained parameters, which the worker restores after a restart.
     Workers,
 }
 
-/// Who computes the gradients.
+/// The engine that computes gradients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EngineArg {
     /// Pure Rust.
@@ -438,37 +495,37 @@ pub enum EngineArg {
     Builtin,
     /// libtorch; needs a binary built with the feature torch.
     Torch,
-    /// Nobody trains: updates of --parameter-bytes are drawn, sent and averaged, and nothing is learned. Options of training
-    /// and data have no effect.
+    /// No training: random updates of --parameter-bytes are sent and averaged. Training and data options have
+    /// no effect.
     None,
 }
 
-/// Whether what nodes store survives their end.
+/// Whether a node's store survives a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DurabilityArg {
-    /// In memory: a node that ends is lost.
+    /// Keep the store in memory; it is lost when the node exits.
     Memory,
-    /// On disk before it is acknowledged: a node can be started again.
+    /// Write to disk before acknowledging, so that a node can restart.
     Disk,
 }
 
 /// `harness capture`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct CaptureArgs {
-    /// The interface.
+    /// Network interface to capture on.
     #[arg(long, value_name = "NAME")]
     pub interface: String,
-    /// A port to count, 1 to 65535: packets that go to it or come from it. Repeatable, at most 64.
+    /// Count packets to or from this port, 1 to 65535. Repeatable, up to 64 times.
     #[arg(long = "port", value_name = "PORT", required = true)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub ports: Vec<u16>,
-    /// End after this time (seconds unless a unit is given) [default: at Ctrl-C].
+    /// Stop after this time (seconds unless a unit is given) [default: run until Ctrl-C].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds)]
     pub duration: Option<Span>,
-    /// File that receives a row per second, port and direction; must not exist yet.
+    /// Write one row per second, port and direction to this new file.
     #[arg(long, value_name = "FILE")]
     pub csv: Option<PathBuf>,
-    /// Print no table while it counts, only the totals at the end.
+    /// Print only the final totals, without the live table.
     #[arg(long)]
     pub quiet: bool,
 }

@@ -1,4 +1,4 @@
-//! The options that may be given beside a file that describes the run: `--resume` and `--plan`.
+//! Combines command-line options with a run loaded by `--resume` or `--plan`.
 
 use clap::{ArgAction, CommandFactory as _};
 use schema::exit::Usage;
@@ -7,17 +7,18 @@ use schema::plan::{Durability, Plan, Trial};
 use super::convert::check_network;
 use super::{Cli, RunArgs};
 
-/// What may be given beside `--resume`: the faults of the run that is continued have had their time.
+/// Options allowed with `--resume`. Includes `--fault`, because the original run's faults are not injected
+/// again.
 const BESIDE_RESUME: &[&str] = &["resume", "fault", "store", "cluster", "out", "json", "quiet"];
-/// What may be given beside `--plan`.
+/// Options allowed with `--plan`.
 const BESIDE_PLAN: &[&str] = &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"];
 
 impl RunArgs {
-    /// `trial`, which a file describes, with those of these options that may differ. `words` is the command line they were read
-    /// from.
+    /// Applies the allowed overrides to `trial`, which was loaded from a file. `words` is the original
+    /// command line.
     ///
     /// # Errors
-    /// An option that differs and must not, with its remedy; a contradiction among what is left.
+    /// Fails if an option that must not change differs from the file, or if the resulting trial is invalid.
     pub fn amend(&self, mut trial: Trial, words: &[String]) -> Result<Trial, Usage> {
         let resumes = self.resume.is_some();
         let free = if resumes { BESIDE_RESUME } else { BESIDE_PLAN };
@@ -30,10 +31,13 @@ impl RunArgs {
             {
                 continue;
             }
-            let whose = if resumes { "the run that is continued" } else { "the plan" };
+            let whose = if resumes { "the resumed run" } else { "the plan" };
             let wrong = format!("{whose} has {}", had.flatten().unwrap_or("another value"));
-            let remedy =
-                if resumes { "leave it out, or begin a new run" } else { "leave it out, or change a copy" };
+            let remedy = if resumes {
+                "leave it out, or start a new run"
+            } else {
+                "leave it out, or edit a copy of the plan"
+            };
             return Err(Usage::option(&format!("--{name}"), value.unwrap_or_default(), wrong, remedy));
         }
         let out = given(words).iter().any(|(name, _)| name == "out");
@@ -49,7 +53,7 @@ impl RunArgs {
         if let (Some(network), false) = (self.network, resumes) {
             check_network(network)?;
             if trial.plan.placement.is_remote() {
-                let wrong = "the hosts have addresses of their own";
+                let wrong = "remote hosts use their own addresses";
                 return Err(Usage::option("--network", network, wrong, "leave it out"));
             }
             trial.plan.members = Plan::members_in(network, trial.plan.members.len() as u64);
@@ -57,7 +61,7 @@ impl RunArgs {
         if let (Some(file), true) =
             (&self.workload.kv.cluster_file, trial.plan.service().is_none() || trial.plan.peer().is_some())
         {
-            let wrong = "it concerns the key-value workload, on nodes of this program";
+            let wrong = "only applies to the key-value workload without --peer";
             return Err(Usage::option("--cluster", file.display(), wrong, "leave it out"));
         }
         if let Some(dir) = &self.store_dir {
@@ -72,7 +76,7 @@ impl RunArgs {
     }
 }
 
-/// The value of an option as [`Trial::options`] writes it, if it can stand alone.
+/// Returns an option's value in the canonical form of [`Trial::options`], if the option is valid on its own.
 fn in_full(name: &str, value: Option<&str>) -> Option<String> {
     let words: Vec<String> = [format!("--{name}")].into_iter().chain(value.map(str::to_owned)).collect();
     let here = std::env::current_dir().unwrap_or_default();
@@ -80,7 +84,7 @@ fn in_full(name: &str, value: Option<&str>) -> Option<String> {
     trial.options().into_iter().find(|(option, _)| *option == name)?.1
 }
 
-/// Options that were given on a command line, as opposed to their defaults, with their values; a flag has none.
+/// Returns the options given explicitly on the command line, with their values (`None` for flags).
 fn given(words: &[String]) -> Vec<(String, Option<String>)> {
     let mut command = Cli::command();
     let Ok(matches) = command.try_get_matches_from_mut(words) else { return Vec::new() };
@@ -119,10 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_as_it_was_but_for_what_may_differ() {
+    fn only_allowed_options_override_the_loaded_run() {
         let trial = amended("--resume", "").unwrap();
         assert_eq!(
-            (trial.plan.founders, trial.plan.job().unwrap().rounds, trial.plan.job().unwrap().resend),
+            (trial.plan.initial_members, trial.plan.job().unwrap().rounds, trial.plan.job().unwrap().resend),
             (4, 9, true)
         );
         assert_eq!((trial.faults.len(), trial.out.to_str()), (0, Some("a")));
@@ -140,13 +144,13 @@ mod tests {
     }
 
     #[test]
-    fn what_differs_is_named_with_both_values() {
+    fn a_conflicting_option_is_reported_with_both_values() {
         for (given, expected) in [
-            ("--rounds 10", "--rounds 10: the run that is continued has 9; leave it out, or begin a new run"),
-            ("--durability memory", "--durability memory: the run that is continued has disk;"),
-            ("--seed 8", "--seed 8: the run that is continued has 7;"),
-            ("--aggregator-trains", "--aggregator-trains: the run that is continued has another value;"),
-            ("--backend raft-subset", "--backend raft-subset: the run that is continued has raft;"),
+            ("--rounds 10", "--rounds 10: the resumed run has 9; leave it out, or start a new run"),
+            ("--durability memory", "--durability memory: the resumed run has disk;"),
+            ("--seed 8", "--seed 8: the resumed run has 7;"),
+            ("--aggregator-trains", "--aggregator-trains: the resumed run has another value;"),
+            ("--backend raft-subset", "--backend raft-subset: the resumed run has raft;"),
         ] {
             let message = amended("--resume", given).unwrap_err();
             assert!(message.starts_with(expected), "{given}: {message}");

@@ -18,7 +18,7 @@ pub struct ServeArgs {
     /// The options of `checkpoint-store serve`.
     #[command(flatten)]
     pub daemon: checkpoint_store::cli::ServeArgs,
-    /// The store, if the cluster file has no options for it; the same on every host.
+    /// Store options, used if the cluster file has none. They must be the same on every host.
     #[command(flatten)]
     pub store: BackendArgs,
 }
@@ -27,7 +27,7 @@ impl ServeArgs {
     /// Applies the options that `checkpoint-store serve` lacks.
     ///
     /// # Errors
-    /// The first contradiction, by option, with its remedy.
+    /// Returns the first invalid option, with a remedy.
     pub fn configure(&self, daemon: &mut Daemon) -> Result<(), Usage> {
         let (policy, stateless) = (self.store.policy.0, self.store.stateless);
         if policy != Policy::First || stateless {
@@ -50,9 +50,7 @@ impl ServeArgs {
             daemon.settings = settings;
         } else if self.has_store_options() && settings != daemon.settings {
             let file = daemon.file_path.display();
-            return Err(Usage(format!(
-                "the options of the store contradict [store] in {file}; leave them out"
-            )));
+            return Err(Usage(format!("the store options conflict with [store] in {file}; leave them out")));
         }
         Ok(())
     }

@@ -1,14 +1,16 @@
-//! Values of options that are more than a number or a word. Each is written as it is read.
+//! Types for command-line values such as durations, sizes and ranges. Each type prints in a form that its own
+//! parser accepts.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use schema::plan::options;
-use schema::units::{Bare, exact_ms, nanoseconds, parse_bytes, parse_duration, parse_window};
+use schema::units::{Bare, exact_ms, nanoseconds, parse_bytes, parse_duration, parse_duration_range};
 use serde::{Deserialize, Serialize};
 use workloads::federated::{Partition, Policy};
 
+/// A duration, displayed in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span(pub Duration);
 
@@ -26,7 +28,7 @@ pub(super) fn milliseconds(text: &str) -> Result<Span, String> {
     parse_duration(text, Bare::Milliseconds).map(Span)
 }
 
-/// A number of bytes, written as such.
+/// A size in bytes, displayed without a unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size(pub u64);
 
@@ -44,22 +46,22 @@ impl fmt::Display for Size {
     }
 }
 
-/// A span between two durations after an event.
+/// A range of durations, such as an election timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Window {
+pub struct DurationRange {
     pub low: Duration,
     pub high: Duration,
 }
 
-impl FromStr for Window {
+impl FromStr for DurationRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_window(text).map(|(low, high)| Self { low, high })
+        parse_duration_range(text).map(|(low, high)| Self { low, high })
     }
 }
 
-impl fmt::Display for Window {
+impl fmt::Display for DurationRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}", exact_ms(nanoseconds(self.low)), exact_ms(nanoseconds(self.high)))
     }
@@ -88,7 +90,7 @@ impl fmt::Display for Thousandths {
     }
 }
 
-/// Who aggregates, beyond what a failure decides.
+/// How the aggregator is chosen while there is no failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PolicyArg(pub Policy);
 
@@ -118,7 +120,7 @@ impl fmt::Display for PolicyArg {
     }
 }
 
-/// How examples are spread.
+/// How examples are split among workers.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PartitionArg(pub Partition);
 
@@ -143,12 +145,12 @@ impl fmt::Display for PartitionArg {
     }
 }
 
-/// One of several parts of an experiment's repetitions, as in `3/8`.
+/// The value of `--part`, such as `3/8`: the share of an experiment's repetitions that one machine runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Part {
     number: u64,
-    /// How many there are.
+    /// Total number of parts.
     pub of: u64,
 }
 
@@ -156,7 +158,7 @@ impl FromStr for Part {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || "not K/N, with K from 1 to N: write for example 3/8".to_owned();
+        let wrong = || "expected K/N with K from 1 to N, for example 3/8".to_owned();
         let (number, of) = text.split_once('/').ok_or_else(wrong)?;
         let read = |text: &str| text.parse().map_err(|_| wrong());
         let part = Self { number: read(number)?, of: read(of)? };
@@ -185,7 +187,7 @@ impl fmt::Display for Part {
 }
 
 impl Part {
-    /// Whether it runs this repetition.
+    /// Returns whether this part includes `repetition`.
     #[must_use]
     pub fn has(self, repetition: u64) -> bool {
         repetition % self.of == self.number % self.of
@@ -197,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_share_the_repetitions_out() {
+    fn each_repetition_belongs_to_exactly_one_part() {
         let parts: Vec<Part> = ["1/3", "2/3", "3/3"].map(|text| text.parse().unwrap()).to_vec();
         for repetition in 1..=10 {
             assert_eq!(parts.iter().filter(|part| part.has(repetition)).count(), 1);

@@ -1,244 +1,286 @@
-//! `harness advise`: which store fits a job, calculated.
+//! `harness advise`: simulates the user's job with every store, and recommends one.
 
 use std::cmp::Reverse;
-use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use comfy_table::{Table, presets};
-use replication::settings::Description;
-use replication::{BACKENDS, MAX_PARAMETER_BYTES};
+use replication::BACKENDS;
+use report::map::{
+    BASELINE, Cell, Label, MIN_TRAFFIC_DIFFERENCE, Map, Purpose, Sample, best, percent, show_bytes_or_dash,
+    show_ns_or_dash,
+};
 use schema::exit::{Exit, Usage};
-use schema::link;
-use schema::stats::difference::may_be_as_good;
-use schema::units::{nanoseconds, show_bytes, show_known_ns, show_ns};
+use schema::shell;
+use schema::units::{exact_ms, nanoseconds, show_ns};
 
-use super::print;
-use crate::advise::{ACCURACY, Cost, Job, cost};
-use crate::cli::{AdviseArgs, RunArgs, Span};
+use super::run::{block_on, exit_of, stop_signals};
+use super::{print, terminal};
+use crate::cli::AdviseArgs;
+use crate::map::{self, Options, Progress, Run};
 
-/// With more nodes one machine is busy with itself, and the network is simulated instead.
-const MOST_REAL_NODES: u64 = 20;
+const SETTING: &str = "your job";
+/// Time budget for all simulations. The stores are simulated with a further seed only if those runs will
+/// probably end within the budget.
+const TIME_BUDGET: Duration = Duration::from_secs(15);
+const MAX_SEEDS: u64 = 5;
+/// Maximum training time that is simulated per round. If a round trains for longer, the remaining time, and
+/// the traffic that an idle store sends in that time, are added to the result afterwards.
+const MAX_FIT_TIME: Duration = Duration::from_secs(300);
+const COLUMNS: u16 = 80;
 
-const LEGEND: &str = "put: until a checkpoint is safe; unknown if the links have no rate.
-new leader: after the aggregator's death.
-losses: nodes that may be lost at once.
-memory, disk: of a node at most; disk only with --durability disk.
-";
-/// The suggested command has no longer rounds, so that it ends soon.
-const LONGEST_TRIED_ROUND: Duration = Duration::from_secs(60);
-/// Share of lost packets from which on results differ from what is calculated.
-const NOTABLE_LOSS: f64 = 0.01;
-
-/// A store that keeps the promise that was asked for.
-struct Choice {
-    backend: &'static Description,
-    cost: Cost,
+/// A store that may be recommended, with the `harness run` options that simulate it.
+struct Candidate {
+    name: String,
+    options: Options,
 }
 
 pub(super) fn run(args: &AdviseArgs) -> anyhow::Result<Exit> {
-    check(args)?;
-    let job = Job {
-        nodes: args.nodes,
-        parameter_bytes: args.parameters.0,
-        link: link::load(&args.link)?,
-        round_ns: nanoseconds(args.round_every.0),
-    };
-    let electing = BACKENDS.iter().map(|choice| choice.description).filter(|backend| backend.elects);
-    let (mut choices, mut without, mut too_loud) = (Vec::new(), Vec::new(), Vec::new());
-    for backend in electing {
-        match choose(backend, &job, args.survive) {
-            Some(choice) if choice.cost.is_carried => choices.push(choice),
-            Some(_) => too_loud.push(backend.name),
-            None => without.push(backend.name),
+    let (candidates, left_out) = candidates(args)?;
+    let stores =
+        candidates[1..].iter().map(|it| Label { name: it.name.clone(), about: String::new() }).collect();
+    let mut map = Map { stores, ..Map::default() };
+    let (began, seeds) = (Instant::now(), args.seeds.unwrap_or(MAX_SEEDS));
+    let stopped = block_on(async {
+        let (mut stops, progress) = (stop_signals()?, Progress::new(candidates.len() * seeds as usize));
+        for seed in 1..=seeds {
+            let run = |it: &Candidate| Run::new(SETTING, &it.name, Purpose::Map, seed, &it.options);
+            let runs = candidates.iter().map(run).collect::<Result<Vec<_>, _>>()?;
+            let keep = |sample| {
+                map.samples.push(lengthened(sample, skipped_time(args) * rounds(args) as u32));
+                Ok(())
+            };
+            let stopped = map::execute(&runs, &progress, &mut stops, keep).await?;
+            let is_late = began.elapsed().mul_f64((seed + 1) as f64 / seed as f64) > TIME_BUDGET;
+            if stopped.is_some() || is_late && args.seeds.is_none() {
+                return Ok(stopped);
+            }
         }
+        Ok(None)
+    })?;
+    if let Some(stop) = stopped {
+        return Ok(exit_of(stop));
     }
-    choices.sort_by_key(|choice| choice.cost.bytes_per_round);
-    let Some(take) = best(&choices) else { return Err(nothing_fits(args, too_loud.is_empty()).into()) };
-    let every = show_ns(job.round_ns);
-    let mut text = format!(
-        "{}\n\nadded: what the store adds to the traffic of a round, one every {every}.\nParameters are not in it: the workers are sent them anyway.\n{LEGEND}\n",
-        table(&choices)
+    let cells = map.row(SETTING, Purpose::Map);
+    let mut paragraphs = vec![legend(args, &map)];
+    paragraphs.extend(
+        (!left_out.is_empty()).then(|| format!("Not possible with these nodes: {}.", left_out.join(", "))),
     );
-    for (names, why) in
-        [(without, "they take more nodes for that"), (too_loud, "these links do not carry their heartbeats")]
-    {
-        if !names.is_empty() {
-            text += &format!("Left out, because {why}:\n{}\n", names.join(", "));
-        }
+    let (choice, reasons) = verdict(&cells, args);
+    paragraphs.push(reasons);
+    let width = terminal::width().unwrap_or(COLUMNS);
+    let mut text = terminal::fit(table(&cells, rounds(args)), Some(width));
+    for paragraph in paragraphs {
+        text += &format!("\n\n{}", terminal::paragraph(&paragraph, Some(width.min(COLUMNS))));
     }
-    text += &verdict(take, &choices, &job);
-    text += &format!(
-        "\nThis is calculated, from messages, memory and times that were measured with up\nto ten nodes (docs/METHODOLOGY.md). Try your job here{}:\n{}\n",
-        if args.nodes > MOST_REAL_NODES { "" } else { ", as root" },
-        trial(take, args)
-    );
-    print(text.as_bytes())?;
+    if let Some(choice) = candidates.iter().find(|candidate| Some(candidate.name.as_str()) == choice) {
+        text += &format!("\n\n Repeat its simulation with:\n{}", command(&choice.options));
+    }
+    print(format!("{text}\n").as_bytes())?;
     Ok(Exit::Success)
 }
 
-/// The stores that can be ranked by their bytes. The model omits voter replacement, which can outweigh all other traffic, so a store
-/// that replaces voters is ranked only if no other one fits.
-fn ranked(choices: &[Choice]) -> impl Iterator<Item = &Choice> {
-    let no_other = choices.iter().all(|choice| choice.backend.replaces_voters);
-    choices.iter().filter(move |choice| no_other || !choice.backend.replaces_voters)
+fn rounds(args: &AdviseArgs) -> u64 {
+    args.rounds.unwrap_or(if args.availability.is_some() { 10 } else { 3 })
 }
 
-/// The ranked store that sends least. Among those that send about as little, prefers one with a log, which loses nothing in a
-/// partition, and then the one that survives most losses.
-fn best(choices: &[Choice]) -> Option<&Choice> {
-    let least = ranked(choices).next()?.cost.bytes_per_round as f64;
-    let alike = ranked(choices).filter(|choice| choice.cost.bytes_per_round as f64 <= least * ACCURACY);
-    alike.min_by_key(|choice| (!choice.backend.has_log, Reverse(choice.cost.tolerated_losses)))
+/// Returns how much of each round's training time is left out of the simulation. Returns zero with
+/// `--availability`, because replaying a trace of outages needs the full duration.
+fn skipped_time(args: &AdviseArgs) -> Duration {
+    if args.availability.is_some() { Duration::ZERO } else { args.round_every.0.saturating_sub(MAX_FIT_TIME) }
 }
 
-fn nothing_fits(args: &AdviseArgs, too_few_nodes: bool) -> Usage {
-    let AdviseArgs { nodes, survive, link, .. } = args;
-    if !too_few_nodes {
-        let wrong = format!("these links do not carry the heartbeats of {nodes} nodes");
-        return Usage::option("--link", link, wrong, "use fewer nodes or faster links");
-    }
-    // Nobody survives more than those that need a majority.
-    match (nodes - 1) / 2 {
-        0 => Usage::option("--nodes", nodes, "with so few no store survives a loss", "use 3 or more"),
-        most => {
-            let wrong = format!("no store survives that with {nodes} nodes");
-            Usage::option("--survive", survive, wrong, format!("use at most {most}, or more --nodes"))
-        }
+/// Returns the result `run` as if the job had also been idle for `idle`: adds that time, and the traffic that
+/// the store would have sent in it.
+fn lengthened(run: Sample, idle: Duration) -> Sample {
+    let bytes = (run.idle_bytes_per_s as f64 * idle.as_secs_f64()) as u64;
+    let of_busiest = bytes as f64 * run.busiest_node_bytes as f64 / run.replication_bytes.max(1) as f64;
+    Sample {
+        job_ns: run.job_ns.map(|job_ns| job_ns + nanoseconds(idle)),
+        all_bytes: run.all_bytes + bytes,
+        replication_bytes: run.replication_bytes + bytes,
+        busiest_node_bytes: run.busiest_node_bytes + of_busiest as u64,
+        ..run
     }
 }
 
-fn check(args: &AdviseArgs) -> Result<(), Usage> {
-    if args.survive >= args.nodes {
-        let wrong = format!("there are only {} nodes", args.nodes);
-        return Err(Usage::option("--survive", args.survive, wrong, "use a lower number, or more --nodes"));
-    }
-    if args.round_every.0.is_zero() {
-        return Err(Usage::option("--round-every", "0", "no time for a round", "use for example 1m"));
-    }
-    let bytes = args.parameters.0;
-    if !bytes.is_multiple_of(4) || !(4..=MAX_PARAMETER_BYTES).contains(&bytes) {
-        let wrong = format!("not a multiple of 4 from 4 to {MAX_PARAMETER_BYTES}");
+fn with(mut options: Options, more: impl IntoIterator<Item = (&'static str, Option<String>)>) -> Options {
+    options.extend(more.into_iter().filter_map(|(name, value)| Some((name.into(), vec![value?]))));
+    options
+}
+
+/// Returns the candidates to simulate: the baseline (no store), then each store. Also returns the names of
+/// the stores that were left out because they cannot run on this cluster.
+fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage> {
+    let text = |value: &dyn ToString| Some(value.to_string());
+    let job = with(
+        Options::new(),
+        [
+            ("nodes", args.nodes.map(|nodes| nodes.to_string())),
+            ("rounds", text(&rounds(args))),
+            ("parameter-bytes", text(&args.parameters)),
+            ("fit-time", text(&exact_ms(nanoseconds(args.round_every.0 - skipped_time(args))))),
+            ("fraction-train", text(&args.fraction_train).filter(|_| args.fraction_train != 1.0)),
+            ("no-reuse", args.no_reuse.then(String::new)),
+            ("link", args.link.clone().or(args.topology.is_none().then(|| "lan".into()))),
+            ("topology", args.topology.clone()),
+        ],
+    );
+    let speed = args.availability_speed.map(|speed| speed.to_string());
+    let replay = [("availability", args.availability.clone()), ("availability-speed", speed)];
+    let check = |options: &Options| Run::new(SETTING, "", Purpose::Map, 1, options).map(|run| run.trial.plan);
+    // Give every store the default heartbeat interval of gossip, which is the longest, so that the stores'
+    // idle traffic is comparable.
+    let plan = check(&with(with(job.clone(), replay.clone()), [("backend", text(&"gossip"))])).map_err(
+        |Usage(error)| {
+            Usage(error.replace("--parameter-bytes", "--parameters").replace("--fit-time", "--round-every"))
+        },
+    )?;
+    let (nodes, survivors) = (plan.initial_members, plan.initial_members.saturating_sub(args.survive));
+    if survivors < 2 {
+        let remedy = format!("use at most {}, or more --nodes", nodes.saturating_sub(2));
         return Err(Usage::option(
-            "--parameters",
-            bytes,
-            wrong,
-            "use the size of 32-bit numbers, such as 12MB",
+            "--survive",
+            args.survive,
+            "an aggregator and a worker must remain",
+            remedy,
         ));
     }
-    Ok(())
+    let is_too_many = plan.job().is_some_and(|job| u64::from(job.min_fit_clients) >= survivors);
+    let job = with(
+        job,
+        [("nodes", text(&nodes)), ("min-fit-clients", text(&(survivors - 1)).filter(|_| is_too_many))],
+    );
+    let mut faulty = with(job.clone(), replay);
+    if args.availability.is_none() {
+        // Kill the aggregator and `--survive` - 1 other nodes together. Faults are injected in the order
+        // given, so the kills that are due at time 0 wait for the aggregator's kill and then follow
+        // immediately.
+        let others = (1..args.survive).map(|_| "kill@random,time:0".to_owned());
+        faulty.insert(
+            "fault".into(),
+            ["kill@aggregator,random:2".to_owned()].into_iter().chain(others).collect(),
+        );
+    } else if args.nodes.is_none() && args.topology.is_none() {
+        // Without `--nodes`, the availability trace decides how many nodes take part.
+        faulty.remove("nodes");
+    }
+    let heartbeat = [("heartbeat", text(&exact_ms(plan.backend.shared.heartbeat_ns)))];
+    let (job, faulty) = (with(job, heartbeat.clone()), with(faulty, heartbeat));
+    let survive = text(&args.survive).filter(|_| args.survive > 1);
+    let backends = BACKENDS.iter().map(|entry| entry.description).filter(|backend| backend.elects);
+    let stores = backends
+        .map(|backend| (backend.name, [("backend", text(&backend.name)), ("survive", survive.clone())]));
+    let weak = ("gossip-2", [("backend", text(&"gossip")), ("replicas", text(&2))]);
+    let stores = stores.chain((nodes > 3).then_some(weak));
+    let stores =
+        stores.map(|(name, own)| Candidate { name: name.into(), options: with(faulty.clone(), own) });
+    let (mut possible, impossible): (Vec<_>, Vec<_>) =
+        stores.partition(|store| check(&store.options).is_ok());
+    possible
+        .insert(0, Candidate { name: BASELINE.into(), options: with(job, [("backend", text(&BASELINE))]) });
+    Ok((possible, impossible.into_iter().map(|store| store.name).collect()))
 }
 
-/// The backend as `harness run` would have it; none if it cannot survive so many losses.
-fn choose(backend: &'static Description, job: &Job, losses: u64) -> Option<Choice> {
-    let survive = (losses > 0).then(|| format!("--survive={losses}"));
-    let words: Vec<String> = [format!("--backend={}", backend.name)].into_iter().chain(survive).collect();
-    let store = RunArgs::of_words(&words, Path::new("")).ok()?.store;
-    let settings = store.to_plan(job.nodes, &job.link, Some(job.parameter_bytes)).ok()?;
-    settings.check(job.nodes).ok()?;
-    Some(Choice { backend, cost: cost(&settings, job) })
-}
-
-fn table(choices: &[Choice]) -> Table {
+fn table(cells: &[Cell], rounds: u64) -> Table {
     let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    table.set_header(["store", "added", "put", "new leader", "losses", "memory", "disk"]);
-    for Choice { backend, cost } in choices {
+    let head = ["store", "finished", "put", "recovery", "added", "share", "busiest"];
+    table.load_style(presets::NOTHING).set_header(head);
+    for cell in cells {
+        let per_round = |bytes: Option<f64>| show_bytes_or_dash(bytes.map(|bytes| bytes / rounds as f64));
         table.add_row([
-            backend.name.to_owned(),
-            show_bytes(cost.bytes_per_round),
-            show_known_ns(cost.put_ns),
-            show_known_ns(cost.succession_ns),
-            cost.tolerated_losses.to_string(),
-            show_bytes(cost.memory_bytes),
-            show_bytes(cost.disk_bytes),
+            cell.store.to_owned(),
+            format!("{}/{}", cell.finished(), cell.runs.len()),
+            show_ns_or_dash(cell.mean(|run| run.put_ns)),
+            show_ns_or_dash(cell.mean(|run| run.recovery_ns)),
+            per_round(cell.net(|run| Some(run.replication_bytes))),
+            percent(cell.traffic_share()),
+            per_round(cell.mean(|run| Some(run.busiest_node_bytes))),
         ]);
     }
     table
 }
 
-/// Those whose figure is not above that of the `best` by more than the calculation may be wrong.
-fn alike<'a>(
-    choices: impl Iterator<Item = &'a Choice>,
-    best: &Choice,
-    figure: fn(&Cost) -> Option<u64>,
-) -> String {
-    let known = |choice: &Choice| figure(&choice.cost).map(|value| value as f64);
-    let close = |choice: &&Choice| {
-        choice.backend.name != best.backend.name
-            && known(choice).zip(known(best)).is_some_and(|(value, least)| value <= least * ACCURACY)
+fn legend(args: &AdviseArgs, map: &Map) -> String {
+    let faults = match (&args.availability, args.survive) {
+        (Some(trace), _) => format!("the faults of {trace}"),
+        (None, 1) => "the aggregator killed".into(),
+        (None, killed) => format!("{killed} nodes killed at once, including the aggregator"),
     };
-    let names: Vec<&str> = choices.filter(close).map(|choice| choice.backend.name).collect();
-    may_be_as_good(&names)
-}
-
-/// On one line if that fits a terminal.
-fn sentence(text: String, aside: &str) -> String {
-    let fits = text.len() + aside.len() < 80;
-    if fits { format!("{text}{aside}.\n") } else { format!("{text}\n{}.\n", aside.trim_start()) }
-}
-
-fn verdict(take: &Choice, choices: &[Choice], job: &Job) -> String {
-    let Cost { bytes_per_round, idle_bytes_per_round, put_ns, .. } = take.cost;
-    let mut text = String::new();
-    // Updates come back as parameters go out.
-    if let Some(travel_ns) = put_ns.map(|put_ns| 2 * put_ns).filter(|travel_ns| *travel_ns > job.round_ns) {
-        text += &format!(
-            "Too slow links: parameters and updates take {}, a round {}.\n",
-            show_ns(travel_ns),
-            show_ns(job.round_ns)
-        );
-    }
-    let known = choices.iter().filter(|choice| choice.cost.succession_ns.is_some());
-    let soonest = known.min_by_key(|choice| choice.cost.succession_ns).unwrap_or(take);
-    let name = take.backend.name;
-    for choice in choices.iter().filter(|choice| choice.backend.replaces_voters) {
-        text += &format!(
-            "{} is not ranked by its bytes: they omit replacing a dead voter,\nwhich copies the retained checkpoints and can outweigh all that it saves.\n",
-            choice.backend.name
-        );
-    }
-    text += &match ranked(choices).next() {
-        Some(least) if least.cost.tolerated_losses < take.cost.tolerated_losses => {
-            format!("Take {name}: {} sends as little, but survives fewer losses.\n", least.backend.name)
-        }
-        Some(least) if least.backend.name != name => format!(
-            "Take {name}: {} sends as little, but may lose a checkpoint\nwhen the network splits.\n",
-            least.backend.name
-        ),
-        _ => sentence(
-            format!("Take {name}: it sends least"),
-            &alike(ranked(choices), take, |cost| Some(cost.bytes_per_round)),
+    let baseline = map.samples.iter().find(|run| run.store == BASELINE).and_then(|run| run.job_ns);
+    let baseline = baseline.map_or_else(
+        || "Even without a store and without faults, the job does not finish on this network.".into(),
+        |job_ns| {
+            format!("Without a store and without faults, a round takes {}.", show_ns(job_ns / rounds(args)))
+        },
+    );
+    let shortened = match skipped_time(args).is_zero() {
+        true => String::new(),
+        false => format!(
+            " Training was simulated for {}, and the idle traffic of the rest added.",
+            show_ns(nanoseconds(MAX_FIT_TIME))
         ),
     };
-    text += &match soonest.cost.succession_ns {
-        Some(_) => sentence(
-            format!("The first to have a new leader is {}", soonest.backend.name),
-            &alike(choices.iter(), soonest, |cost| cost.succession_ns),
-        ),
-        None => "Nobody takes over: with so few nodes no store survives a loss.\n".into(),
-    };
-    let idle_percent = 100 * idle_bytes_per_round / bytes_per_round.max(1);
-    if idle_percent >= 50 {
-        text += &format!(
-            "{idle_percent} % of what {name} adds are heartbeats and pings. Longer intervals\n(--heartbeat and --window) save bytes, and bring a new leader later.\n"
-        );
-    }
-    if job.link.loss >= NOTABLE_LOSS {
-        text += "Lost packets are not in these figures: expect more bytes and later leaders.\n";
-    }
-    text
-}
-
-/// The command that runs the job with a store, and kills its aggregator.
-fn trial(choice: &Choice, args: &AdviseArgs) -> String {
-    let AdviseArgs { nodes, parameters, link, survive, round_every } = args;
-    let (subcommand, place) =
-        if *nodes > MOST_REAL_NODES { ("simulate", "") } else { ("run", "--placement netns --engine none ") };
-    let survive = if *survive > 1 { format!(" --survive {survive}") } else { String::new() };
-    let fit_time = Span(round_every.0.min(LONGEST_TRIED_ROUND));
-    let fault = if choice.cost.succession_ns.is_some() { " --fault kill@aggregator,round:2" } else { "" };
     format!(
-        "harness {subcommand} --backend {} --nodes {nodes}{survive} \\\n  {place}--parameter-bytes {parameters} \\\n  --link {link} \\\n  --rounds 3 --fit-time {fit_time}{fault}",
-        choice.backend.name
+        "Simulated for {} rounds with {faults}. {baseline}{shortened}\n\
+         put: until a checkpoint is acknowledged.\n\
+         recovery: until a new aggregator serves.\n\
+         gossip-2: acknowledges after two replicas instead of a majority.\n\
+         added, share: the store's traffic per round, and its share of all traffic.\n\
+         busiest: the most that one node sends per round for the store.",
+        rounds(args)
     )
+}
+
+/// Returns the recommended store, and a text that gives the reasons. If several stores rank best, prefers the
+/// store that tolerates more node failures, and then the store that recovers faster.
+fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, String) {
+    let mut best = best(cells);
+    best.sort_by_key(|cell| {
+        (Reverse(cell.tolerated_losses()), cell.mean(|run| run.recovery_ns).map_or(u64::MAX, |ns| ns as u64))
+    });
+    let Some((choice, tied)) = best.split_first() else {
+        return (None, "No store finishes this job. Try faster links, more nodes or fewer failures.".into());
+    };
+    let mut text = format!("Use {}.", choice.store);
+    if choice.finished() < choice.runs.len() {
+        text += " It finishes most often, but not always.";
+    }
+    if !tied.is_empty() {
+        let names: Vec<&str> = tied.iter().map(|cell| cell.store).collect();
+        let threshold = percent(Some(MIN_TRAFFIC_DIFFERENCE));
+        text += &format!(
+            " It ties with {} on time, and their shares of traffic differ by less than {threshold}. None of them tolerates more simultaneous losses ({}).",
+            names.join(", "),
+            choice.tolerated_losses()
+        );
+    } else if choice.is_partition_safe() {
+        text += &format!(
+            " Each other store finishes less often, is less safe, is slower, or adds over {} more of the traffic. It tolerates losing {} of the nodes at once; use --survive to ask for more.",
+            percent(Some(MIN_TRAFFIC_DIFFERENCE)),
+            choice.tolerated_losses().max(args.survive),
+        );
+    }
+    if !choice.is_partition_safe() {
+        text += " No store with stronger guarantees finishes as often. The risk: in a network partition both sides can continue, and one \
+                 side's acknowledged checkpoints are then lost. A checkpoint is also lost if all of its replicas die before it has spread.";
+    }
+    if choice.checkpoints_lost() > 0 {
+        text += &format!(" In these runs it lost {} acknowledged checkpoints.", choice.checkpoints_lost());
+    }
+    (Some(choice.store), text)
+}
+
+/// Formats the command that simulates `options`, within [`COLUMNS`].
+fn command(options: &Options) -> String {
+    let mut lines = vec!["   harness simulate".to_owned()];
+    for (name, values) in options {
+        for value in values {
+            let option = shell::line(&map::arguments(&Options::from([(name.clone(), vec![value.clone()])])));
+            match lines.last_mut().filter(|line| line.len() + option.len() + 3 <= COLUMNS.into()) {
+                Some(line) => *line += &format!(" {option}"),
+                None => lines.push(format!("     {option}")),
+            }
+        }
+    }
+    lines.join(" \\\n")
 }

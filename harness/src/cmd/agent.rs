@@ -1,4 +1,5 @@
-//! `harness agent`: the far end of a run on other hosts. Joins its stdin and stdout to [`agent::run`]; the log goes to stderr.
+//! `harness agent`: the remote end of a run on other hosts. Connects stdin and stdout to [`agent::run`] and
+//! logs to stderr.
 
 use std::io;
 
@@ -13,11 +14,11 @@ use super::run::block_on;
 pub(super) fn run() -> anyhow::Result<Exit> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(io::stderr).init();
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
-    // The node dies with the thread that starts it: this one.
+    let program = std::env::current_exe().context("cannot find the path of this executable")?;
+    // The node is killed when the thread that spawned it exits, so spawn it from the main thread.
     block_on(async {
         let code = agent::run(&program, tokio::io::stdin()).await?;
-        // At once: threads that read and write may be in the middle of what never ends.
+        // Exit immediately: I/O threads may be blocked forever.
         std::process::exit(i32::from(code));
     })
 }

@@ -1,4 +1,4 @@
-//! `harness capture`: the packets of an interface by port and direction, live, and as CSV.
+//! `harness capture`: counts an interface's packets by port and direction, live and as CSV.
 
 use std::fs::File;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use super::print;
 use super::run::block_on;
 use crate::cli::CaptureArgs;
 
-/// Seconds that wait to be shown; beyond that the capture waits, and its socket fills.
+/// Maximum number of one-second packet counts that wait to be displayed. When this queue is full, the capture
+/// thread blocks, and packets accumulate in its socket.
 const WAITING_INTERVALS: usize = 64;
 
 pub(super) fn run(args: &CaptureArgs) -> anyhow::Result<Exit> {
     let settings = Settings { others: false, ..Settings::everything(&args.interface, &args.ports) };
     let (sender, intervals) = mpsc::channel(WAITING_INTERVALS);
     let capture = Capture::start(&settings, move |interval| {
-        // Nobody listens any more only when the program ends.
+        // The receiver is dropped only when the program exits.
         let _ = sender.blocking_send(interval);
     });
     let capture = capture.map_err(|error| refusal(args, error))?;
@@ -33,7 +34,7 @@ pub(super) fn run(args: &CaptureArgs) -> anyhow::Result<Exit> {
             Usage::option(
                 "--csv",
                 path.display(),
-                format_args!("cannot be made ({error})"),
+                format_args!("cannot create it ({error})"),
                 "name a new file",
             )
         };
@@ -72,7 +73,8 @@ async fn follow(
     let mut end = std::pin::pin!(tokio::time::sleep(end));
     let mut capture = Some(capture);
     let mut failure = None;
-    // Ends when the capture has: it holds the other end of the channel.
+    // The loop ends when the capture stops, because the capture owns the channel's sender and closes the
+    // channel.
     loop {
         let running = capture.is_some();
         tokio::select! {
@@ -111,12 +113,13 @@ async fn follow(
 
 fn warn_of_offloads(interface: &str) {
     print_warning(&format!(
-        "what is counted on {interface} are not the packets of a wire: it is loopback, or has segmentation offloads on \
-         (ethtool -K {interface} tso off gso off gro off)"
+        "the counts on {interface} do not match packets on the wire: it is a loopback interface or has \
+         segmentation offloads enabled (ethtool -K {interface} tso off gso off gro off)"
     ));
 }
 
-/// Ends the capture on another thread, because it still has something to tell.
+/// Stops the capture from a separate thread. The calling thread must not block, because it still has to
+/// receive the capture's last packet counts.
 fn stop(capture: &mut Option<Capture>) {
     if let Some(capture) = capture.take() {
         tokio::task::spawn_blocking(move || capture.finish());

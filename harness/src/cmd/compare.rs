@@ -1,4 +1,4 @@
-//! `harness compare`: two results folders, cell by cell.
+//! `harness compare`: compares two results folders, cell by cell.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -41,7 +41,8 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Names what the first cells of both differ in.
+/// Returns the error for two results folders that have no combination of settings in common. As a hint, the
+/// error names the settings in which the first combination of each folder differs from the other's.
 fn nothing_in_common(args: &CompareArgs, comparison: &Comparison) -> anyhow::Error {
     let settings = |cells: &[String]| -> Vec<String> {
         cells.first().into_iter().flat_map(|cell| cell.split(' ')).map(str::to_owned).collect()
@@ -60,7 +61,7 @@ fn nothing_in_common(args: &CompareArgs, comparison: &Comparison) -> anyhow::Err
         if own.is_empty() { "nothing else".to_owned() } else { own.join(" ") }
     };
     Usage(format!(
-        "{} and {} have no cell in common: {} against {}; to compare them all the same, add {}",
+        "{} and {} have no cell in common: {} versus {}; to compare them anyway, add {}",
         args.a.display(),
         args.b.display(),
         own(&a, &b),
@@ -70,7 +71,8 @@ fn nothing_in_common(args: &CompareArgs, comparison: &Comparison) -> anyhow::Err
     .into()
 }
 
-/// Cells of one side that are named.
+/// Maximum number of cells (combinations of settings) that are listed as present in only one folder, per
+/// folder.
 const MOST_UNMATCHED: usize = 3;
 
 fn in_words(comparison: &Comparison, width: Option<u16>) -> String {
@@ -86,16 +88,21 @@ fn in_words(comparison: &Comparison, width: Option<u16>) -> String {
         text += &format!("{factor}: A has {}, B has {}\n", words(a), words(b));
     }
     if comparison.across.iter().any(|of| of.factor == "payload" && of.a != of.b) {
-        text += "This does not compare like with like: inline payloads are whole copies.\n";
+        text += "The payloads differ, so the comparison is unfair: inline sends full copies.\n";
     }
     if !text.is_empty() {
         text += "\n";
     }
     for of_cell in comparison.differences.chunk_by(|one, next| one.cell == next.cell) {
         let mut table = Table::new();
-        table
-            .load_style(presets::NOTHING)
-            .set_header(["quantity", "A (95 %)", "B (95 %)", "B - A", "B / A", "real"]);
+        table.load_style(presets::NOTHING).set_header([
+            "quantity",
+            "A (95 %)",
+            "B (95 %)",
+            "B - A",
+            "B / A",
+            "significant",
+        ]);
         table.add_rows(of_cell.iter().map(row));
         text += &format!("{}\n{}\n\n", paragraph(&of_cell[0].cell, width), fit(table, width));
     }
@@ -110,15 +117,15 @@ fn in_words(comparison: &Comparison, width: Option<u16>) -> String {
     let count =
         |verdict| comparison.differences.iter().filter(|difference| difference.real == verdict).count();
     text += &format!(
-        "{} of {} differences are real, by their rank sums (Mann-Whitney).\nThe chance that any of them is a false alarm is {} % at most \
-         (Holm).\nEach interval is by itself, at 95 %.\n",
+        "{} of {} differences are significant (Mann-Whitney rank-sum test).\nThe chance of any false \
+         positive is at most {} % (Holm correction).\nIntervals are at 95 %, without correction.\n",
         count(Some(true)),
         comparison.differences.len(),
         comparison.error_rate * 100.0
     );
     if count(None) > 0 {
         text += &format!(
-            "{} have too few samples to tell; {} on each side are enough for so many\n",
+            "{} have too few samples; this many comparisons need {} on each side\n",
             count(None),
             comparison.min_samples
         );

@@ -1,4 +1,4 @@
-//! `harness data`: what is on disk, the synthetic set, the download.
+//! `harness data`: checks, shards, generates and downloads the dataset.
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;
@@ -106,7 +106,7 @@ fn table(status: &Status) -> String {
     if !status.is_complete() {
         let _ = writeln!(
             text,
-            "Incomplete. Get the data with `harness data fetch DIR`, or do without: `harness run`."
+            "Incomplete. Download it with `harness data fetch DIR`, or omit --data to use synthetic data."
         );
     }
     text

@@ -1,4 +1,4 @@
-//! `harness describe`: a folder of results, described for other people's programs.
+//! `harness describe`: writes a machine-readable description of a results folder.
 
 use report::package;
 use schema::exit::Exit;

@@ -1,4 +1,4 @@
-//! `harness doctor`: what would keep hosts from running nodes, and what to do about it.
+//! `harness doctor`: finds problems that would keep hosts from running nodes, and suggests fixes.
 
 use comfy_table::{Table, presets};
 use runner::doctor::{self, Checked, Finding, Wanted};
@@ -17,7 +17,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let hosts = &inventory.hosts;
     let wanted = Wanted {
         ports: vec![args.learning_port, args.replication_port],
-        // Which there are depends on the run, which asks again.
+        // Check no TCP ports. Which ones are needed depends on a run's options, so each run checks its own.
         tcp_ports: Vec::new(),
         data: args.data.clone(),
         cut: None,
@@ -26,7 +26,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     };
     let asking = Progress::new(0, false);
     let count = hosts.len();
-    asking.note(&format!("asking {count} host{}", if count == 1 { "" } else { "s" }));
+    asking.note(&format!("checking {count} host{}", if count == 1 { "" } else { "s" }));
     let reach = Reach::of(&inventory);
     let checked = block_on(async { Ok(doctor::check_all(hosts, &reach, &wanted).await) })?;
     let mut table = Table::new();
@@ -51,20 +51,20 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     Ok(if unfit > 0 { Exit::Failed } else { Exit::Success })
 }
 
-/// What follows for whoever wants to run something there.
+/// Returns the closing summary line.
 fn verdict(hosts: usize, unfit: usize, warned: usize) -> String {
     match (unfit, warned) {
         (0, 0) => format!("all {hosts} hosts can run nodes"),
         (0, warned) => {
-            format!("all {hosts} hosts can run nodes; measurements on {warned} of them would suffer")
+            format!("all {hosts} hosts can run nodes; measurements on {warned} of them may be distorted")
         }
         (unfit, _) => {
-            format!("{unfit} of {hosts} hosts cannot run nodes: correct what FAILED, and ask again")
+            format!("{unfit} of {hosts} hosts cannot run nodes: fix the FAILED items and check again")
         }
     }
 }
 
-/// A host that is in order, in words.
+/// Describes a host that passed all checks.
 fn describe(checked: &Checked) -> String {
     let Checked { info, monotonic, .. } = checked;
     let machine = info.board.model.as_ref().unwrap_or(&info.machine.cpu_model);

@@ -1,4 +1,4 @@
-//! `harness experiment`: from a name, a file or a folder to an experiment, and that to trials.
+//! `harness experiment`: loads an experiment by name, file or folder, and runs its trials.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -40,7 +40,7 @@ use crate::experiment::tables::Tables;
 use crate::experiment::{Experiment, shipped};
 use crate::preflight;
 
-/// The experiment in its folder, with every option that was resolved.
+/// File in the results folder that holds the resolved definition.
 const DEFINITION: &str = "experiment.toml";
 
 pub(super) fn run(command: &ExperimentCommand) -> anyhow::Result<Exit> {
@@ -53,14 +53,14 @@ pub(super) fn run(command: &ExperimentCommand) -> anyhow::Result<Exit> {
 }
 
 enum Source {
-    /// A definition, not run yet.
+    /// A definition that has not been run yet.
     Definition(Definition),
-    /// The folder of one that was begun.
+    /// The results folder of an experiment that was already started.
     Folder(PathBuf, Definition),
 }
 
 impl ExperimentShowArgs {
-    /// The experiment that is meant, with what was set for it.
+    /// Loads the selected experiment and applies the overrides.
     fn source(&self) -> Result<Source, Usage> {
         let path = Path::new(&self.source);
         if path.is_dir() {
@@ -71,7 +71,7 @@ impl ExperimentShowArgs {
                 .or(self.repetitions.map(|n| format!("--repetitions {n}")))
             {
                 return Err(Usage(format!(
-                    "{set}: {} was begun without it; leave it out, or begin a new folder",
+                    "{set}: {} was started without it; leave it out, or start a new experiment",
                     self.source
                 )));
             }
@@ -87,23 +87,24 @@ impl ExperimentShowArgs {
     fn read(&self, path: &Path) -> Result<String, Usage> {
         files::text(path).map_err(|error| {
             let names = shipped::SHIPPED.map(|(name, _)| name).join(", ");
-            let wrong = format!("neither a shipped experiment nor a file that can be read ({error})");
+            let wrong = format!("not a built-in experiment or a readable file ({error})");
             Usage::option("experiment", &self.source, wrong, format!("name a file, or one of {names}"))
         })
     }
 
-    /// With what was set for it, and with a placement.
+    /// Applies the overrides and chooses a default placement.
     fn resolved(&self, mut definition: Definition) -> Result<Definition, Usage> {
         for set in &self.set {
             let (option, value) = set.split_once('=').ok_or_else(|| {
-                Usage::option("--set", set, "not OPTION=VALUE", "write for example --set rounds=1")
+                Usage::option("--set", set, "expected OPTION=VALUE", "use for example --set rounds=1")
             })?;
             definition.set(option, levels(option, value));
         }
         if let Some(repetitions) = self.repetitions {
             definition.repetitions = repetitions;
         }
-        // On other hosts it is their own that counts, which is asked for before a trial.
+        // Skip the cells of comparison systems, such as etcd, that are not installed on this machine. With
+        // remote hosts nothing is skipped: each host's own installation is checked before each trial.
         let elsewhere = ["hosts", "inventory"].iter().any(|option| definition.mentions(option));
         for peer in Peer::value_variants().iter().filter(|peer| !(elsewhere || peer.is_installed())) {
             if definition.leave_out("peer", peer.name()) {
@@ -123,7 +124,8 @@ impl ExperimentShowArgs {
     }
 }
 
-/// What `--set` says of an option: one value, or several with commas between them. Some values have commas of their own.
+/// Parses a `--set` value as either one value or a comma-separated list of values. A comma does not always
+/// mean a list, because some values, such as faults, contain commas.
 fn levels(option: &str, text: &str) -> Levels {
     let scalar = |text: &str| text.parse().map_or_else(|_| Scalar::Text(text.into()), Scalar::Flag);
     let is_valid = |value: &str| {
@@ -138,7 +140,7 @@ fn levels(option: &str, text: &str) -> Levels {
     Levels::One(scalar(text))
 }
 
-/// The definition that the folder of an experiment holds.
+/// Reads the definition from an experiment's results folder.
 fn definition_in(dir: &Path) -> Result<Definition, Usage> {
     Manifest::read(dir)?;
     let path = dir.join(DEFINITION);
@@ -147,7 +149,8 @@ fn definition_in(dir: &Path) -> Result<Definition, Usage> {
     Definition::parse(&text, &path.display().to_string(), &run_options())
 }
 
-/// Where the experiment in `dir` was begun; one that has no folder yet begins here.
+/// Returns the working directory in which the experiment in `dir` was started, or the current one for a new
+/// experiment.
 fn begun_in(dir: Option<&Path>) -> Result<PathBuf, Usage> {
     match dir {
         Some(dir) => Ok(Manifest::read(dir)?.folder),
@@ -163,8 +166,8 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
             let begun = definition_in(dir)?;
             if begun != definition {
                 let wrong =
-                    format!("it was begun with another definition than {} has now", args.which.source);
-                let remedy = format!("use `harness experiment run {}` to go on with it", dir.display());
+                    format!("it was started with a definition that differs from {}", args.which.source);
+                let remedy = format!("use `harness experiment run {}` to resume it", dir.display());
                 return Err(Usage::option("--resume", dir.display(), wrong, remedy).into());
             }
             (Some(dir.clone()), begun)
@@ -175,9 +178,9 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
         Some(dir) => {
             let begun = Manifest::read(dir)?.part;
             if let Some(part) = args.part.filter(|part| begun != Some(*part)) {
-                let wrong = format!("{} was begun without it", dir.display());
+                let wrong = format!("{} was started without it", dir.display());
                 return Err(
-                    Usage::option("--part", part, wrong, "leave it out, or begin a new folder").into()
+                    Usage::option("--part", part, wrong, "leave it out, or start a new experiment").into()
                 );
             }
             begun
@@ -199,7 +202,7 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
         None => begin(experiment, part, &args.out, command, args.quiet)?,
     };
     if cfg!(debug_assertions) {
-        campaign.warn("this is a debug build: its times mean little; use cargo run --release");
+        campaign.warn("this is a debug build: timings are not representative; use cargo run --release");
     }
     let dir = campaign.dir().to_owned();
     let (exit, message) = block_on(async {
@@ -219,7 +222,7 @@ fn run_experiment(args: &ExperimentRunArgs) -> anyhow::Result<Exit> {
     Ok(exit)
 }
 
-/// The answer of a report and its tables. How they were counted is in the report itself.
+/// Formats the findings and tables of a report for the terminal, without the notes on method.
 fn findings(report: &Report, width: Option<u16>) -> String {
     let titled = report.tables().iter().map(|table| (table.title.clone(), table));
     let show = |(words, rows): (String, &report::table::Table)| {
@@ -242,7 +245,7 @@ fn begin(
     Campaign::new(experiment, dir, tables, manifest, quiet)
 }
 
-/// Makes the results folder of an experiment, with empty tables.
+/// Creates the results folder of an experiment, with empty tables.
 fn make_tables(experiment: &Experiment, out: &Path) -> anyhow::Result<(PathBuf, Tables)> {
     let definition = &experiment.definition;
     let dir = make_folder(&out.join(&definition.name), clock::utc_now(), &Machine::this().host)?;
@@ -257,13 +260,13 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     let experiment = Experiment::resolve(first.definition.clone(), &first.folder)?;
     let command = shell::line(&std::env::args().collect::<Vec<_>>());
     let mut manifest = Manifest { parts: parts.sources(), ..Manifest::starting(&experiment, command) };
-    // Those that ran the trials, not those that merged them.
+    // Record the program and machine that ran the trials, not the ones that merged them.
     (manifest.program, manifest.machine) = (first.program.clone(), first.machine.clone());
     let (dir, mut tables) = make_tables(&experiment, &args.out)?;
     parts.copy_to(&mut tables)?;
     let (done, failed, all) = (tables.done().len(), tables.failed().len(), experiment.turns.len());
     (manifest.trials_finished, manifest.trials_failed) = (done as u64, failed as u64);
-    let mut message = format!("{done} of {all} trials are over, {failed} of them did not complete");
+    let mut message = format!("{done} of {all} trials finished, {failed} of them failed");
     if done < all {
         message.push_str(&format!("; run the rest with `harness experiment run {}`", dir.display()));
     }
@@ -283,12 +286,12 @@ fn resume(experiment: Experiment, dir: PathBuf, command: String, quiet: bool) ->
     let changed = manifest.resumed.last().is_some_and(|now| now.program != before);
     let campaign = Campaign::new(experiment, dir, tables, manifest, quiet)?;
     if changed {
-        campaign.warn("the program was built from another revision than the one that began this experiment");
+        campaign.warn("this experiment was started with a different build of the program");
     }
     Ok(campaign)
 }
 
-/// Single runs, carried out by this process.
+/// Runs trials from this process.
 struct Here;
 
 impl Runner for Here {
@@ -298,14 +301,14 @@ impl Runner for Here {
         dir: PathBuf,
         stops: mpsc::Receiver<Stop>,
     ) -> anyhow::Result<Box<dyn AnySummary>> {
-        fs::create_dir(&dir).with_context(|| format!("cannot make {}", dir.display()))?;
+        fs::create_dir(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let command = trial.command();
         let setup = Setup { dir: Some(dir), ..Setup::new(trial, command) };
         let service = setup.trial.plan.service().is_some();
         let plan = &setup.trial.plan;
         let summary = if plan.placement == PlacementKind::Simulated {
             let seed = plan.seed();
-            // A simulation needs a thread of its own, whose clock is virtual.
+            // A simulation needs its own thread, with a virtual clock.
             let simulating =
                 move || simulation::block_on(seed, workload::run(setup, None, Progress::silent(), stops));
             tokio::task::spawn_blocking(simulating).await??
@@ -313,7 +316,8 @@ impl Runner for Here {
             workload::run(setup, None, Progress::silent(), stops).await?
         };
         if service {
-            // Nobody can go on with it, and a load leaves much of it.
+            // Delete the stores of a key-value or leaderboard trial: they are large, and such a trial cannot
+            // be resumed.
             let _ = fs::remove_dir_all(summary.run().results.join("store"));
         }
         Ok(summary)

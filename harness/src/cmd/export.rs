@@ -1,4 +1,4 @@
-//! `harness export`: the parameters of a checkpoint as a file that other programs read.
+//! `harness export`: writes a checkpoint's parameters in a format that other programs read.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,7 +28,7 @@ use super::print;
 use super::run::block_on;
 use crate::cli::ExportArgs;
 
-/// How long a node may take to answer.
+/// Timeout for requests to a node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
@@ -61,10 +61,10 @@ async fn raw(args: &ExportArgs) -> anyhow::Result<Exit> {
     if stores.is_empty() {
         return Err(refuse(args, "--raw needs a store (node-N.redb)", "from a running node, use curl"));
     }
-    ensure!(!target.exists(), Usage(format!("{}: it exists; name another one", target.display())));
+    ensure!(!target.exists(), Usage(format!("{}: already exists; choose another path", target.display())));
     let (name, blob, _) = stored(args, stores).await?;
     let beside = tempfile::tempdir_in(target.parent().unwrap_or(Path::new("")))
-        .map_err(|error| Usage(format!("{}: {error}; name another place", target.display())))?;
+        .map_err(|error| Usage(format!("{}: {error}; choose another path", target.display())))?;
     let unfinished = beside.path().join("checkpoint");
     match blob.files() {
         None => copy(&blob, 0..blob.size(), &unfinished).await?,
@@ -93,7 +93,8 @@ async fn copy(blob: &PinnedBlob, range: Range<u64>, path: &Path) -> anyhow::Resu
     Ok(file.sync_all()?)
 }
 
-/// The bytes of a model. Profile `prototype` stores each array by itself, and `blob` is their index.
+/// Returns the model parameters in the checkpoint `blob`. With `--profile prototype`, `blob` is only an index
+/// of arrays that are stored separately, and the arrays are read from the store `survivor`.
 async fn parameters(blob: &PinnedBlob, survivor: &Survivor) -> anyhow::Result<Bytes> {
     if let Some(model) = blob.range_of(MODEL_FILE) {
         return Ok(blob.read(model).try_collect::<Vec<_>>().await?.concat().into());
@@ -112,29 +113,25 @@ fn refuse(args: &ExportArgs, wrong: impl std::fmt::Display, remedy: &str) -> any
     Usage(format!("{}: {wrong}; {remedy}", args.from)).into()
 }
 
-/// The job of a run has no name.
+/// Returns an error if `--job` was given. Called when exporting from a benchmark run, whose job has no name.
 fn refuse_name(args: &ExportArgs) -> Result<(), Usage> {
-    let refusal = |job| Usage::option("--job", job, "the job there has no name", "leave it out");
+    let refusal = |job| Usage::option("--job", job, "this source has no named jobs", "leave it out");
     args.job.as_ref().map_or(Ok(()), |job| Err(refusal(job)))
 }
 
-/// What a run in memory has left in its results.
+/// Reads the final model that an in-memory run saved in its results folder.
 fn learned(args: &ExportArgs) -> anyhow::Result<(String, Vec<Tensor>)> {
     refuse_name(args)?;
     let file = Path::new(&args.from).join(MODEL);
     if !file.is_file() {
         let wrong = format!("there is neither a store (node-N.redb) nor {MODEL}");
-        return Err(refuse(
-            args,
-            wrong,
-            "name the folder of a run that has learned something on this machine",
-        ));
+        return Err(refuse(args, wrong, "name the folder of a run that trained a model on this machine"));
     }
     let arrays = tensors::read(&file).map_err(|error| refuse(args, error, "name another folder"))?;
     Ok(("the last round".into(), arrays))
 }
 
-/// The newest checkpoint of a job in the store that has seen most.
+/// Returns a job's newest checkpoint from the most up-to-date store.
 async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(String, PinnedBlob, Survivor)> {
     let mut newest = None;
     let mut unread = None;
@@ -150,7 +147,7 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
     let Some((_, survivor)) = newest else {
         return Err(match unread {
             Some(StorageError::InUse { .. }) => {
-                refuse(args, "its nodes run", "end them, or name the address of one that serves jobs")
+                refuse(args, "the stores are in use", "stop the nodes, or give the URL of a `serve` node")
             }
             Some(error) => refuse(args, error, "name another store"),
             None => refuse(args, "it has no checkpoint yet", "name another store"),
@@ -178,7 +175,8 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
     Ok((name, blob.ok_or_else(|| refuse(args, "it has no checkpoint yet", "name another store"))?, survivor))
 }
 
-/// The slot and the newest round of each job. The store of a run has none.
+/// Returns the named jobs in a store, each with the slot that holds its checkpoints and its newest round.
+/// Returns an empty map for the store of a benchmark run, which has no named jobs.
 async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
     match jobs_in_old_format(survivor).await {
         Some(jobs) => jobs,
@@ -191,7 +189,9 @@ async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
     }
 }
 
-/// Before slots had names, part 0 listed the numbered slot of each job, and the rounds of earlier jobs in it.
+/// Returns the jobs of a store in the old format, in which slots were numbered instead of named. In that
+/// format, slot `Part(0)` holds a JSON list with each job's slot number and the number of rounds that earlier
+/// jobs had used in the same slot.
 async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slot, u64)>> {
     #[derive(Deserialize)]
     struct Place {
@@ -210,7 +210,7 @@ async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slo
     Some(places.into_iter().filter_map(newest).collect())
 }
 
-/// The only one of `jobs`.
+/// Returns the only job in `jobs`, or an error if there is not exactly one.
 fn only_one_of<'a>(args: &ExportArgs, jobs: impl Iterator<Item = &'a str>) -> anyhow::Result<&'a str> {
     match jobs.collect::<Vec<_>>()[..] {
         [] => Err(refuse(args, "it has no job yet", "name another one")),
@@ -221,7 +221,7 @@ fn only_one_of<'a>(args: &ExportArgs, jobs: impl Iterator<Item = &'a str>) -> an
     }
 }
 
-/// The file itself, or those of a folder, which may be one of results.
+/// Returns `from` if it is a file, or else the stores in that folder and its `store` subfolder.
 fn stores(from: &Path) -> Vec<PathBuf> {
     if from.is_file() {
         return vec![from.into()];
@@ -241,7 +241,7 @@ async fn read(file: &Path) -> Result<Option<Survivor>, StorageError> {
     survivor
 }
 
-/// The newest checkpoint of a job, from a node that serves.
+/// Downloads a job's newest checkpoint from a `harness serve` node.
 async fn served(args: &ExportArgs, host: &str) -> anyhow::Result<(String, Bytes)> {
     let address = host.to_socket_addrs().ok().and_then(|mut found| found.find(SocketAddr::is_ipv4));
     let Some(address) = address else {

@@ -1,4 +1,4 @@
-//! `harness kv`: uses and administers the cluster of a key-value run from outside.
+//! `harness kv`: an external client that queries and administers the cluster of a key-value run.
 
 use std::io::{self, BufRead, IsTerminal as _};
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(super) fn run(args: &KvArgs) -> anyhow::Result<Exit> {
     })
 }
 
-/// A client of the cluster that a file names.
+/// A client of the cluster described by the cluster file.
 struct Session<'a> {
     args: &'a KvArgs,
     cluster: ClusterAddress,
@@ -76,7 +76,7 @@ impl<'a> Session<'a> {
         action.perform(&mut self.client, &self.cluster.ids()).await
     }
 
-    /// Follows the file, if nodes came or went.
+    /// Reconnects if the membership in the cluster file has changed.
     async fn follow(&mut self) -> anyhow::Result<()> {
         let Ok(now) = ClusterAddress::read(&self.args.cluster) else { return Ok(()) };
         if now.ids() != self.cluster.ids() {
@@ -88,14 +88,14 @@ impl<'a> Session<'a> {
 }
 
 enum Input {
-    /// By a person, who can edit the line and have earlier ones back.
+    /// A terminal, with line editing and history.
     Person(Box<DefaultEditor>),
-    /// By a program, one a line.
+    /// A pipe or file, with one command per line.
     Program,
 }
 
 impl Input {
-    /// The next line; none: there is no other.
+    /// Returns the next line, or `None` at the end of the input.
     fn next(&mut self) -> anyhow::Result<Option<String>> {
         let failed = "cannot read the commands";
         match self {
@@ -105,7 +105,7 @@ impl Input {
                         editor.add_history_entry(&line).context(failed)?;
                         return Ok(Some(line));
                     }
-                    // Ctrl-C drops the line.
+                    // Ctrl-C discards the line being typed and shows a new prompt.
                     Err(ReadlineError::Interrupted) => {}
                     Err(ReadlineError::Eof) => return Ok(None),
                     Err(error) => return Err(error).context(failed),
@@ -116,17 +116,17 @@ impl Input {
     }
 }
 
-/// A line without an end must not fill the memory.
+/// Reads one line, with a length limit so that unterminated input cannot exhaust memory.
 fn next_line(from: impl BufRead) -> io::Result<Option<String>> {
     let mut line = String::new();
     let read = from.take(MAX_MESSAGE_BYTES).read_line(&mut line)?;
     if read as u64 == MAX_MESSAGE_BYTES {
-        return Err(io::Error::other("a line is longer than a command can be"));
+        return Err(io::Error::other("the line exceeds the maximum command length"));
     }
     Ok((read > 0).then_some(line))
 }
 
-/// One command after another, until the input ends. The exit code tells whether one failed, unless a person saw it.
+/// Runs commands until the input ends. A failed command sets the exit code only in non-interactive use.
 async fn prompt(session: &mut Session<'_>) -> anyhow::Result<Exit> {
     let person = io::stdin().is_terminal();
     let mut input = Input::Program;
@@ -148,7 +148,7 @@ async fn prompt(session: &mut Session<'_>) -> anyhow::Result<Exit> {
     Ok(exit)
 }
 
-/// Does what a line says; returns whether there is more to come.
+/// Runs the command in `line`. Returns `false` if it was `quit`.
 async fn perform(session: &mut Session<'_>, line: &str) -> anyhow::Result<bool> {
     match Action::parse(line).map_err(anyhow::Error::msg)? {
         None => Ok(true),
@@ -162,21 +162,21 @@ async fn perform(session: &mut Session<'_>, line: &str) -> anyhow::Result<bool> 
     }
 }
 
-/// Runs the clients of the test that the cluster is configured for, from this host: as many as it says, or `clients`.
+/// Runs the cluster's configured load test from this host. `clients` overrides the number of clients.
 async fn load(session: &mut Session<'_>, clients: Option<u32>) -> anyhow::Result<Exit> {
     let configuration = session.client.configuration().await?;
     let configured: Load =
-        serde_json::from_str(&configuration).context("the cluster's configuration of the test")?;
+        serde_json::from_str(&configuration).context("cannot parse the cluster's load configuration")?;
     let load = Load { clients: clients.unwrap_or(configured.clients), ..configured };
     anyhow::ensure!(
         load.clients > 0,
-        "the cluster's test has no clients of its own: say how many with --clients"
+        "the cluster is configured with 0 clients; set a number with --clients"
     );
     let log = Log::default();
     let mut clients = Clients::of_nodes(load, session.cluster.clone(), log.clone(), None)?;
     let (mut begin_ns, mut missed) = (0, 0);
     loop {
-        let next = match clients.thread.news.recv().await.context("the clients ended")? {
+        let next = match clients.thread.news.recv().await.context("the clients exited unexpectedly")? {
             News::Connected => Order::Fill,
             News::Filled => Order::Load,
             News::Ended { not_begun } => {
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_without_an_end_is_refused() {
+    fn an_endless_line_is_rejected() {
         assert_eq!(next_line(&b"get a\nget b\n"[..]).unwrap().as_deref(), Some("get a\n"));
         assert_eq!(next_line(io::empty()).unwrap(), None);
         assert!(next_line(io::BufReader::new(io::repeat(b'x'))).is_err());

@@ -1,4 +1,4 @@
-//! `harness leaderboard serve`: a run of the leaderboard without voters, for people to try.
+//! `harness leaderboard serve`: runs the leaderboard as a demo, without generated votes.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use schema::plan::kv::Balancer;
 
 use crate::cli::{RunArgs, Span, WorkloadArg};
 
-/// Nodes on this machine, unless said otherwise. Other hosts have one each.
+/// Default number of nodes on this machine. Remote placements default to one per host.
 const NODES: u64 = 3;
-/// How long it serves, unless said otherwise.
+/// How long the demo runs if `--duration` is not given.
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub(super) fn serve(mut args: RunArgs) -> anyhow::Result<Exit> {

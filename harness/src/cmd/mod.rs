@@ -4,6 +4,7 @@ mod advise;
 mod agent;
 mod capture;
 mod compare;
+mod compress;
 mod data;
 mod describe;
 mod doctor;
@@ -12,6 +13,7 @@ mod experiment;
 mod export;
 mod kv;
 mod leaderboard;
+mod map;
 mod node;
 mod recover;
 mod report;
@@ -26,15 +28,16 @@ use schema::exit::Exit;
 
 use crate::cli::{Cli, Command, LeaderboardCommand};
 
-/// Does what the command line asks for.
+/// Runs the selected subcommand.
 ///
 /// # Errors
-/// What went wrong; [`schema::exit::code_of`] tells bad input from failure.
+/// Returns the subcommand's error. [`schema::exit::code_of`] distinguishes bad input from failure.
 pub fn run(cli: Cli) -> anyhow::Result<Exit> {
     match cli.command {
         Command::Run(args) | Command::Simulate(args) => run::run(&args),
         Command::Experiment { command } => experiment::run(&command),
         Command::Advise(args) => advise::run(&args),
+        Command::Map(args) => map::run(&args),
         Command::Election(args) => election::run(&args),
         Command::Export(args) => export::run(&args),
         Command::Recover(args) => recover::run(&args),
@@ -54,6 +57,7 @@ pub fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Watch(args) => watch::run(&args),
         Command::Leaderboard { command: LeaderboardCommand::Serve(args) } => leaderboard::serve(*args),
         Command::Describe(args) => describe::run(&args),
+        Command::Compress(args) => compress::run(&args),
         Command::Data { command } => data::run(&command),
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -64,7 +68,7 @@ pub fn run(cli: Cli) -> anyhow::Result<Exit> {
     }
 }
 
-/// Writes to standard output. A reader that has seen enough is no error.
+/// Writes to standard output, ignoring a broken pipe.
 fn print(bytes: &[u8]) -> anyhow::Result<()> {
     use std::io::Write as _;
     let mut stdout = std::io::stdout().lock();

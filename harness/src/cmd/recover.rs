@@ -1,4 +1,4 @@
-//! `harness recover`: what a survivor's store holds, and a new cluster from it.
+//! `harness recover`: inspects a surviving store and creates a new cluster from it.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -18,15 +18,15 @@ use crate::cli::RecoverArgs;
 
 enum Found {
     Missing,
-    /// Another process has it open.
+    /// Another process has the store open, so the node is probably still running.
     Living,
     Unusable(StorageError),
-    /// It never belonged to a group.
+    /// The node never joined a cluster.
     Empty,
     Readable(Box<Survivor>),
 }
 
-/// A folder of stores and what is in it.
+/// The stores of the old cluster.
 struct Old {
     label: Label,
     nodes: Vec<(NodeId, Found)>,
@@ -58,7 +58,7 @@ fn refusal(args: &RecoverArgs, wrong: impl std::fmt::Display, remedy: &str) -> U
     Usage::option("--from", args.from.display(), wrong, remedy)
 }
 
-/// The folder of the stores, and the node that was asked for, if one was.
+/// Returns the folder of the stores, and the node if `--from` names a single store.
 fn source(args: &RecoverArgs) -> Result<(PathBuf, Option<NodeId>), Usage> {
     let from = &args.from;
     if from.is_dir() {
@@ -82,8 +82,8 @@ async fn look(args: &RecoverArgs, folder: &Path) -> anyhow::Result<Old> {
         refusal(args, format_args!("there is no {CLUSTER_FILE} beside the stores"), "name a folder with the stores of a run; for the store of a daemon, use `checkpoint-store recover`")
     })?;
     if label.members_change {
-        let wrong = "nodes joined or left its cluster: which belong to it cannot be told";
-        return Err(refusal(args, wrong, "use a store of a cluster whose nodes stayed the same").into());
+        let wrong = "nodes joined or left this cluster, so its membership is unknown";
+        return Err(refusal(args, wrong, "use a store from a cluster with fixed membership").into());
     }
     let disk = DiskStore { dir: folder.into(), cluster: label.cluster.clone() };
     let mut nodes = Vec::new();
@@ -119,7 +119,7 @@ fn nodes_where(old: &Old, holds: impl Fn(&Found) -> bool) -> Vec<NodeId> {
     old.nodes.iter().filter(|(_, found)| holds(found)).map(|(node, _)| *node).collect()
 }
 
-/// Nobody takes the state of a cluster that runs.
+/// Refuses to recover from a cluster that is still running.
 fn refuse_living(args: &RecoverArgs, old: &Old) -> Result<(), Usage> {
     let living = nodes_where(old, |found| matches!(found, Found::Living));
     if living.is_empty() {
@@ -128,11 +128,13 @@ fn refuse_living(args: &RecoverArgs, old: &Old) -> Result<(), Usage> {
     let there = nodes_where(old, |found| matches!(found, Found::Living | Found::Readable(_)));
     let (count, of) = (there.len(), old.nodes.len());
     if count >= majority_of(of) {
-        let wrong =
-            format!("{} of its cluster run, and a majority is there ({count} of {of})", list(&living));
-        return Err(refusal(args, wrong, "nothing is to be recovered: let them go on"));
+        let wrong = format!(
+            "the cluster is still running ({}), and a majority is available ({count} of {of})",
+            list(&living)
+        );
+        return Err(refusal(args, wrong, "no recovery is needed"));
     }
-    Err(refusal(args, format_args!("{} of its cluster run", list(&living)), "end them first"))
+    Err(refusal(args, format_args!("the cluster is still running ({})", list(&living)), "stop it first"))
 }
 
 fn choose<'a>(
@@ -153,9 +155,7 @@ fn choose<'a>(
             _ => {}
         }
     }
-    best.ok_or_else(|| {
-        refusal(args, "no store in it can be recovered from", "name a survivor's store").into()
-    })
+    best.ok_or_else(|| refusal(args, "it contains no usable store", "name a survivor's store").into())
 }
 
 fn describe(old: &Old, node: NodeId, survivor: &Survivor) -> String {
@@ -166,12 +166,12 @@ fn describe(old: &Old, node: NodeId, survivor: &Survivor) -> String {
             Found::Missing => "missing".into(),
             Found::Living => "in use".into(),
             Found::Unusable(error) => error.to_string(),
-            Found::Empty => "belonged to no group yet".into(),
+            Found::Empty => "never joined the cluster".into(),
             Found::Readable(survivor) => {
                 let (of, upto) = survivor.position();
                 match **survivor {
                     Survivor::Raft(_) => format!("readable, log up to entry {upto} of term {of}"),
-                    Survivor::Holder(_) => format!("readable, checkpoints up to round {upto} of epoch {of}"),
+                    Survivor::Replica(_) => format!("readable, checkpoints up to round {upto} of epoch {of}"),
                 }
             }
         };
@@ -186,35 +186,36 @@ fn describe(old: &Old, node: NodeId, survivor: &Survivor) -> String {
         Survivor::Raft(survivor) => {
             writeln!(text, "node {node} has {newest}; newest term seen: {}", survivor.term())
         }
-        Survivor::Holder(_) => writeln!(text, "node {node} has {newest}"),
+        Survivor::Replica(_) => writeln!(text, "node {node} has {newest}"),
     };
     for id in survivor.lacking() {
-        let _ = writeln!(text, "its bytes of checkpoint {id} are missing: that one is lost");
+        let _ = writeln!(text, "checkpoint {id} is lost: its data is missing from this store");
     }
     let beyond = match survivor {
-        Survivor::Raft(_) => "after that and is not in its log",
-        Survivor::Holder(_) => "by others without this node, after that or before",
+        Survivor::Raft(_) => "later that are not in this node's log",
+        Survivor::Replica(_) => "without this node, earlier or later,",
     };
-    let _ = writeln!(text, "lost is what was acknowledged {beyond}; which that is cannot be seen from here");
+    let _ = writeln!(text, "writes acknowledged {beyond} are lost; this store cannot show which");
     let readable = nodes_where(old, |found| matches!(found, Found::Readable(_)));
     if readable.len() >= majority_of(old.nodes.len()) {
         let _ = writeln!(
             text,
-            "{} can be read, which is a majority: `harness run --resume` would lose nothing",
+            "a majority of the stores is readable ({}): `harness run --resume` would lose nothing",
             list(&readable)
         );
     }
     text
 }
 
-/// Writes a store for every node; the label comes last, so that an unfinished folder is never taken for a cluster.
+/// Writes the stores of the new cluster, one per node, to the folder `to`. The label file, which marks the
+/// folder as a cluster, is written last, so that an incomplete folder is never mistaken for a cluster.
 async fn write(to: &Path, old: &Old, node: NodeId, survivor: &Survivor) -> anyhow::Result<()> {
     let refuse =
         |wrong: String| Usage::option("--to", to.display(), wrong, "name a folder that does not exist");
     if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(refuse("it is not empty".into()).into());
     }
-    fs::create_dir_all(to).map_err(|error| refuse(format!("it cannot be made ({error})")))?;
+    fs::create_dir_all(to).map_err(|error| refuse(format!("cannot create it ({error})")))?;
     let mut label = Label::new(&old.label.backend, old.label.nodes);
     label.recovered_from = Some((old.label.cluster.clone(), node.0));
     label.stores_made = true;

@@ -1,4 +1,4 @@
-//! `harness report`: results folders to a page, figures and tables.
+//! `harness report`: generates a page, figures and tables from results folders.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use schema::files;
 use super::print;
 use crate::cli::ReportArgs;
 
-/// Where a report of several folders goes.
+/// Default output folder for a report on several folders.
 const SHARED_OUT: &str = "results/report";
 
 pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
@@ -20,7 +20,7 @@ pub(super) fn run(args: &ReportArgs) -> anyhow::Result<Exit> {
     let document = args.splice.as_deref().map(read_document).transpose()?;
     let study = load::read(&args.dirs)?;
     let report = Report::of(&study)?;
-    // What cannot be spliced is known before anything is written.
+    // Build the `--splice` document first, so that an error in it is reported before any file is written.
     let spliced = match args.splice.as_deref().zip(document) {
         Some((file, document)) => {
             let refuse = |wrong| Usage::option("--splice", file.display(), wrong, "rename it");
@@ -58,7 +58,7 @@ fn read_document(file: &Path) -> anyhow::Result<Document> {
     Ok(Document::parse(&text).map_err(refuse)?)
 }
 
-/// Replaces `file` as a whole, and keeps its permissions.
+/// Replaces `file` atomically and keeps its permissions.
 fn splice(file: &Path, text: &str) -> anyhow::Result<()> {
     let failed = || format!("cannot write {}", file.display());
     let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));

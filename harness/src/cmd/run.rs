@@ -1,4 +1,4 @@
-//! `harness run`: options to plan, plan to checks, checks to a run, run to a summary.
+//! `harness run`: builds the plan, checks the machine, runs the trial and prints a summary.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::PathBuf;
@@ -39,12 +39,12 @@ pub(super) fn run(args: &RunArgs) -> anyhow::Result<Exit> {
 pub(super) struct Shown {
     /// Whether the summary is JSON.
     pub(super) json: bool,
-    /// Whether progress is left out.
+    /// Whether progress is hidden.
     pub(super) quiet: bool,
 }
 
-/// Runs `trial`, which may continue an `earlier` one, once this machine was found fit for it, and prints what came of it. The
-/// file `cluster` receives what clients from outside need.
+/// Checks this machine, runs `trial` and prints the summary. `earlier` is the run being resumed, if any.
+/// Connection details for external clients are written to the file `cluster`.
 pub(super) fn start(
     trial: Trial,
     earlier: Option<Earlier>,
@@ -76,8 +76,8 @@ pub(super) fn start(
     Ok(run.outcome.exit())
 }
 
-/// Runs `future` on this thread. Nodes die with the thread that started them: this one, which lives as long as the
-/// controller.
+/// Runs `future` on this thread. Nodes are killed when the thread that spawned them exits, and this thread
+/// lives as long as the controller.
 pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -86,15 +86,15 @@ pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> an
     runtime.block_on(future)
 }
 
-/// A seed from the operating system's randomness, below 2^53 so that every JSON reader keeps all of its digits.
+/// Returns a random seed below 2^53, so that every JSON reader preserves it exactly.
 pub(super) fn random_seed() -> u64 {
     RandomState::new().hash_one("seed") >> 11
 }
 
-/// What a user should know before the numbers.
+/// Prints warnings and notes that affect how to read the results.
 fn announce(trial: &Trial, progress: &Progress) {
     if cfg!(debug_assertions) {
-        progress.warn("this is a debug build: its times mean little; use cargo run --release");
+        progress.warn("this is a debug build: timings are not representative; use cargo run --release");
     }
     for warning in trial.plan.backend.rules().warnings() {
         progress.warn(&warning);
@@ -104,7 +104,7 @@ fn announce(trial: &Trial, progress: &Progress) {
     }
 }
 
-/// SIGINT and SIGTERM as messages.
+/// Returns a channel that receives SIGINT and SIGTERM.
 pub(super) fn stop_signals() -> anyhow::Result<mpsc::Receiver<Stop>> {
     let (sender, stops) = mpsc::channel(4);
     for (kind, stop) in
@@ -119,4 +119,12 @@ pub(super) fn stop_signals() -> anyhow::Result<mpsc::Receiver<Stop>> {
         });
     }
     Ok(stops)
+}
+
+/// Returns the exit code after a signal.
+pub(super) fn exit_of(stop: Stop) -> Exit {
+    match stop {
+        Stop::Interrupt => Outcome::Interrupted.exit(),
+        Stop::Terminate => Outcome::Terminated.exit(),
+    }
 }

@@ -1,4 +1,5 @@
-//! `harness serve`: the daemon of `checkpoint-store`, with the benchmark's options for the store.
+//! `harness serve`: runs the same daemon as `checkpoint-store serve`, but also accepts the store options of
+//! `harness run`.
 
 use checkpoint_store::BadInput;
 
@@ -6,7 +7,7 @@ use schema::exit::{Exit, Usage};
 
 use crate::cli::{ClusterArgs, ServeArgs};
 
-/// Gives the daemon's bad input this program's exit code.
+/// Maps the daemon's bad-input error to this program's exit code for bad input.
 fn exit(outcome: anyhow::Result<()>) -> anyhow::Result<Exit> {
     outcome.map(|()| Exit::Success).map_err(|error| match error.downcast() {
         Ok(BadInput(message)) => Usage(message).into(),

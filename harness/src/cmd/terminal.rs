@@ -1,19 +1,19 @@
-//! Tables on standard output, as wide as its terminal.
+//! Formats tables to fit the terminal width.
 
 use std::io::stdout;
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use rustix::termios::tcgetwinsize;
 
-/// Blanks around what is in a column.
+/// Spaces around the content of a column.
 const PADDING: u16 = 2;
 
-/// How many characters fit on a line; none: standard output is no terminal.
+/// Returns the terminal width, or `None` if standard output is not a terminal.
 pub(super) fn width() -> Option<u16> {
     tcgetwinsize(stdout()).map(|size| size.ws_col).ok().filter(|width| *width > 0)
 }
 
-/// `table` in lines of at most `width`, broken between words; without a width each row is a line.
+/// Renders `table`, wrapping between words at `width`. Without a width, each row is one line.
 pub(super) fn fit(mut table: Table, width: Option<u16>) -> String {
     if let Some(width) = width {
         let widest = |column| {
@@ -31,7 +31,7 @@ pub(super) fn fit(mut table: Table, width: Option<u16>) -> String {
     table.trim_fmt()
 }
 
-/// Words in lines of at most `width`, below each other like a table.
+/// Wraps `words` at `width`, with the same indentation as a table.
 pub(super) fn paragraph(words: &str, width: Option<u16>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).add_row([words]);

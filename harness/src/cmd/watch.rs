@@ -1,4 +1,4 @@
-//! `harness watch`: how the nodes of a running cluster are, on the terminal.
+//! `harness watch`: shows the status of a running cluster's nodes on the terminal.
 
 use std::io::{IsTerminal as _, stdout};
 use std::path::Path;
@@ -17,15 +17,15 @@ use crate::watch::ask;
 use crate::watch::table::{Row, answering, render};
 use crate::watch::targets::Targets;
 
-/// Where runs are, unless said otherwise.
+/// Default folder in which to look for runs.
 const RUNS: &str = "results/run";
-/// Nodes have something else to do.
+/// Smallest allowed `--interval`. Limits the load that polling puts on the nodes.
 const SHORTEST_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(args: &WatchArgs) -> anyhow::Result<Exit> {
     let interval = args.interval.0;
     if interval < SHORTEST_INTERVAL {
-        let wrong = "nodes would be asked all the time";
+        let wrong = "too short";
         return Err(Usage::option("--interval", args.interval, wrong, "use 100ms or more").into());
     }
     let targets = if args.metrics.is_empty() {
@@ -45,7 +45,7 @@ async fn look(rows: &mut [Row], targets: &Targets) {
     }
 }
 
-/// Asks twice, since rates need two answers, and prints what there is.
+/// Polls twice, because rates need two samples, and prints the view.
 async fn look_once(targets: Targets, apart: Duration) -> anyhow::Result<Exit> {
     let mut rows: Vec<Row> = targets.all.iter().cloned().map(Row::of).collect();
     look(&mut rows, &targets).await;
@@ -64,7 +64,7 @@ async fn look_once(targets: Targets, apart: Duration) -> anyhow::Result<Exit> {
     Ok(Exit::Failed)
 }
 
-/// Asks again and again, until somebody has seen enough.
+/// Refreshes the view until SIGINT or SIGTERM.
 async fn follow(targets: Targets, every: Duration) -> anyhow::Result<Exit> {
     let live = ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout());
     live.set_style(ProgressStyle::with_template("{msg}")?);
@@ -88,7 +88,7 @@ async fn follow(targets: Targets, every: Duration) -> anyhow::Result<Exit> {
             () = round => {}
         }
     }
-    // The last view stays.
+    // Leave the last view on the screen.
     live.abandon();
     Ok(Exit::Success)
 }

@@ -1,6 +1,6 @@
-//! Runs the trials of an experiment that are not over yet, one after the other, and writes each down when it is.
+//! Runs the remaining trials of an experiment sequentially, and records each one when it finishes.
 //!
-//! It does not know how a single run is carried out: [`Runner`] does that.
+//! Single runs are delegated to a [`Runner`].
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ use super::tables::Tables;
 
 /// Carries out a single run.
 pub trait Runner {
-    /// Runs `trial` to its end; its results go to the folder `dir`.
+    /// Runs `trial` until it ends, and writes the trial's results to the folder `dir`.
     fn run(
         &self,
         trial: Trial,
@@ -31,7 +31,7 @@ pub trait Runner {
     ) -> impl Future<Output = anyhow::Result<Box<dyn AnySummary>>>;
 }
 
-/// An experiment under way in its folder.
+/// An experiment in progress and its results folder.
 #[derive(Debug)]
 pub struct Campaign {
     experiment: Experiment,
@@ -40,7 +40,7 @@ pub struct Campaign {
     manifest: Manifest,
     file: ManifestFile,
     display: Display,
-    /// Estimate and measurement of each trial that this process ran.
+    /// Estimated and measured duration, in ns, of each trial that this process ran.
     over: Vec<(u64, u64)>,
 }
 
@@ -50,10 +50,10 @@ enum Turned {
 }
 
 impl Campaign {
-    /// An experiment in the folder `dir`, whose tables are there.
+    /// Creates a campaign in `dir`, whose tables already exist.
     ///
     /// # Errors
-    /// If its manifest cannot be written.
+    /// Fails if the manifest cannot be written.
     pub fn new(
         experiment: Experiment,
         dir: PathBuf,
@@ -76,10 +76,10 @@ impl Campaign {
         self.display.warn(text);
     }
 
-    /// Runs what is left until it is done or a signal comes, and writes how it ended.
+    /// Runs the remaining trials until all are done or a signal arrives, and records the outcome.
     ///
     /// # Errors
-    /// If results cannot be written. Trials that fail are no error.
+    /// Fails if results cannot be written. A failed trial is not an error.
     pub async fn run(
         mut self,
         runner: &impl Runner,
@@ -88,7 +88,7 @@ impl Campaign {
         self.write_manifest()?;
         let count = self.experiment.turns.len();
         self.display.note(&format!(
-            "experiment {}: {count} trials, {} of them over, about {} left",
+            "experiment {}: {count} trials, {} finished, about {} left",
             self.experiment.definition.name,
             self.tables.done().len(),
             show_ns(self.remaining_ns()),
@@ -105,7 +105,7 @@ impl Campaign {
         }
     }
 
-    /// Runs the trials that are left; says so if a signal ended that.
+    /// Runs the remaining trials. Returns the signal that interrupted them, if any.
     async fn turns(
         &mut self,
         runner: &impl Runner,
@@ -123,7 +123,7 @@ impl Campaign {
         Ok(None)
     }
 
-    /// Runs one trial and commits its row.
+    /// Runs one trial and records the result as a row of trials.csv.
     async fn turn(
         &mut self,
         turn: &Turn,
@@ -156,7 +156,8 @@ impl Campaign {
         let options = &self.experiment.cells[turn.cell].options;
         let values = row::values(self.tables.columns(), turn, options, &trial, &ended);
         self.tables.commit(turn.trial, &values, ended.outcome() == Outcome::Completed)?;
-        // It ended by itself at the moment the signal came.
+        // A stop signal arrived just as the trial finished. The trial is recorded, and the experiment stops
+        // here.
         if let Some(stop) = stopped {
             return Ok(Turned::Stopped(stop));
         }
@@ -199,7 +200,7 @@ impl Campaign {
             None if failed > 0 => (Outcome::Failed, Exit::Failed),
             None => (Outcome::Completed, Exit::Success),
         };
-        let mut message = format!("{done} of {all} trials are over, {failed} of them did not complete");
+        let mut message = format!("{done} of {all} trials finished, {failed} of them failed");
         if done < all {
             message.push_str(&format!("; continue with `harness experiment run {}`", self.dir.display()));
         }

@@ -1,4 +1,5 @@
-//! From a definition to its cells, the options of each, and the trials in the order in which they are run. Pure.
+//! Expands an experiment definition into its cells (combinations of option values) and the ordered list of
+//! trials that run them. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +11,24 @@ use sha2::{Digest as _, Sha256};
 use super::definition::{Definition, Level, Scalar};
 use crate::cli::{Arity, Known};
 
-/// The options of one cell, by name.
+/// The `harness run` options of one cell (one combination of settings), by option name.
 pub type Options = BTreeMap<String, Level>;
 
-/// One run of one cell.
+/// One scheduled trial of an experiment: which cell (combination of settings) to run, and with which seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Turn {
-    /// Its number, from 1, in the order in which trials are run.
+    /// The trial's position in the run order, starting at 1.
     pub trial: u64,
-    /// Index of its cell.
+    /// Index of the trial's cell in the experiment's list of cells.
     pub cell: usize,
-    /// Which of the cell's repetitions it is, from 1.
+    /// Which repetition of the cell this trial is, starting at 1.
     pub repetition: u64,
     pub seed: u64,
 }
 
-/// Every combination: of the factors' levels, and of a case of every group, without those that are excluded. The last factor
-/// varies fastest. A combination that occurs twice is one cell.
+/// Returns the cells of an experiment. Each cell combines the fixed options, one value of each option in
+/// `factors`, and one case from each group in `cases`. Excluded cells and duplicates are removed. The last
+/// factor varies fastest.
 #[must_use]
 pub fn cells(definition: &Definition) -> Vec<Options> {
     let mut cells = vec![definition.fixed.clone()];
@@ -48,7 +50,8 @@ pub fn cells(definition: &Definition) -> Vec<Options> {
     cells
 }
 
-/// Whether a cell has one of the levels of every option. What `--set` wrote as text counts as what it says.
+/// Returns whether `cell` matches the exclusion rule `entry`: for every option in `entry`, the cell has one
+/// of the listed values. Values are compared as text, because `--set` values are untyped.
 fn matches(cell: &Options, entry: &BTreeMap<String, super::definition::Levels>) -> bool {
     entry.iter().all(|(option, levels)| {
         let has = |level: &Level| cell.get(option).is_some_and(|has| has.values() == level.values());
@@ -70,7 +73,7 @@ fn cross(cells: &[Options], alternatives: &[Options]) -> Vec<Options> {
     cells.iter().flat_map(|cell| alternatives.iter().map(move |more| joined(cell, more))).collect()
 }
 
-/// How many cells there are at most, without making them; none if that is beyond counting.
+/// Returns an upper bound on the number of cells without building them, or `None` on overflow.
 #[must_use]
 pub fn count(definition: &Definition) -> Option<u64> {
     let levels = |factors: &BTreeMap<String, super::definition::Levels>| {
@@ -83,7 +86,7 @@ pub fn count(definition: &Definition) -> Option<u64> {
     levels(&definition.factors)?.checked_mul(groups)
 }
 
-/// The words of a command line that has a cell's options.
+/// Returns a cell's options as command-line arguments.
 #[must_use]
 pub fn words(cell: &Options, known: &[Known]) -> Vec<String> {
     let mut words = Vec::new();
@@ -91,15 +94,16 @@ pub fn words(cell: &Options, known: &[Known]) -> Vec<String> {
         let flag = known.iter().any(|known| known.name == *option && known.arity == Arity::Flag);
         match level {
             Level::One(Scalar::Flag(given)) if flag => words.extend(given.then(|| format!("--{option}"))),
-            // One word, so that a value may begin with a dash.
+            // Write `--option=value` as one argument, so that a value that begins with a dash is not parsed
+            // as an option.
             level => words.extend(level.values().into_iter().map(|value| format!("--{option}={value}"))),
         }
     }
     words
 }
 
-/// The trials: every cell once in each repetition, in an order that the seed draws for each repetition, so that what drifts
-/// on the machine meets all cells alike.
+/// Returns the trials in run order. Each repetition runs every cell once, in a seeded random order, so that
+/// drift on the machine affects all cells equally.
 #[must_use]
 pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec<Turn> {
     let mut turns = Vec::new();
@@ -117,8 +121,9 @@ pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec
     turns
 }
 
-/// The seed of a cell's repetition: the same for cells that differ in nothing but their store or their network, so that
-/// backends are compared on the same data and the same faults, whoever runs them where. Below 2^53, so that every JSON reader keeps all of its digits.
+/// Returns the seed for one repetition of a cell. Cells that differ only in their store or network get the
+/// same seed, so that backends are compared on the same data and faults. The seed is below 2^53, so that
+/// every JSON reader preserves it exactly.
 fn seed(experiment: u64, repetition: u64, cell: &Options, known: &[Known]) -> u64 {
     let left_out = |option: &str| known.iter().any(|known| known.name == option && known.of_store_or_network);
     let mut parts = vec!["seed".to_owned(), experiment.to_string(), repetition.to_string()];
@@ -198,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn stores_that_are_compared_share_their_seed_and_nothing_else_does() {
+    fn only_cells_that_differ_just_in_their_store_share_a_seed() {
         let definition = parse(TEXT).unwrap();
         let cells = cells(&definition);
         let turns = order(&definition, &cells, &run_options());

@@ -1,50 +1,53 @@
-//! What an experiment file says. Its options are those of `harness run`, by their long names; what they mean is not known
-//! here, only which there are and how many values each takes.
+//! The TOML format of experiment files. An experiment file sets long options of `harness run`. This module
+//! knows only the name of each option and how many values it takes, not what the option means.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
+use replication::settings::{RENAMED_OPTIONS, current_name};
 use schema::exit::Usage;
 use serde::{Deserialize, Serialize};
 
 use crate::cli::{Arity, Known};
 
-/// Options that an experiment decides itself, and why a file cannot.
+/// Options that an experiment file cannot set, with the reason.
 const RESERVED: [(&str, &str); 6] = [
-    ("seed", "each trial's seed comes of the experiment's `seed`"),
+    ("seed", "each trial's seed is derived from the experiment's `seed`"),
     ("out", "it is an option of `harness experiment run`"),
     ("json", "trials print nothing"),
     ("quiet", "trials print nothing"),
-    ("resume", "a trial is a run of its own"),
+    ("resume", "each trial is a new run"),
     ("store", "each trial has stores of its own"),
 ];
 
 /// Keys of an experiment file.
 const KEYS: [&str; 8] = ["name", "about", "seed", "repetitions", "fixed", "factors", "cases", "exclude"];
 
-/// An experiment: the options that stay, and those that vary.
+/// An experiment: its fixed and its varying options.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Definition {
-    /// Its name, which its results' folder gets: letters, digits, `-` and `_`.
+    /// Name of the experiment and its results folder: letters, digits, `-` and `_`.
     pub name: String,
     #[serde(default)]
     pub about: String,
-    /// Every trial's seed is derived from it.
+    /// The seed from which the seed of every trial is derived.
     #[serde(default = "one")]
     pub seed: u64,
-    /// How often each cell is run.
+    /// How many times each cell (combination of settings) is run.
     #[serde(default = "one")]
     pub repetitions: u64,
-    /// Options of every trial.
+    /// Options that have the same value in every trial.
     #[serde(default)]
     pub fixed: BTreeMap<String, Level>,
-    /// Options that vary independently of each other.
+    /// Options that vary independently: every combination of their values is run.
     #[serde(default)]
     pub factors: BTreeMap<String, Levels>,
-    /// Options that belong together: of every group one case at a time. A list in a case is varied within it.
+    /// Groups of options that vary together. Each cell takes one case from every group. A list inside a case
+    /// varies within that case.
     #[serde(default)]
     pub cases: BTreeMap<String, Vec<BTreeMap<String, Levels>>>,
-    /// Cells that are left out: those with one of the levels of every option that an entry names.
+    /// Rules for skipping cells. A rule lists values for some options, and skips each cell that has a listed
+    /// value for all of these options.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<BTreeMap<String, Levels>>,
 }
@@ -60,7 +63,7 @@ pub enum Scalar {
     Flag(bool),
     Integer(i64),
     Float(f64),
-    /// Anything else.
+    /// A value that is neither a boolean nor a number.
     Text(String),
 }
 
@@ -75,7 +78,7 @@ impl fmt::Display for Scalar {
     }
 }
 
-/// What an option is in one cell: a value, or all values of an option that is given repeatedly.
+/// An option's setting in one cell: a single value, or all values of a repeatable option.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Level {
@@ -102,13 +105,13 @@ impl fmt::Display for Level {
     }
 }
 
-/// What an option is in turn.
+/// The values (levels) that one option takes across the cells of an experiment.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Levels {
-    /// It does not vary.
+    /// The option has the same value in every cell.
     One(Scalar),
-    /// One after the other.
+    /// The option varies: each cell uses one of these levels.
     Each(Vec<Level>),
 }
 
@@ -123,24 +126,44 @@ impl Levels {
 }
 
 impl Definition {
-    /// Reads a file's text. `origin` names it in errors; `known` are the options there are.
+    /// Parses an experiment file. `origin` names the file in errors; `known` lists the valid options.
     ///
     /// # Errors
-    /// [`Usage`] with the first thing that is wrong: a key that does not exist, with the nearest one that does; a value of
-    /// the wrong kind; an option given in two places.
+    /// Returns [`Usage`] for the first problem: an unknown key (with the closest valid one), a value of the
+    /// wrong type, or an option set in two places.
     pub fn parse(text: &str, origin: &str, known: &[Known]) -> Result<Self, Usage> {
         let wrong = |error: &dyn fmt::Display| Usage(format!("{origin}: {}", error.to_string().trim_end()));
         let table: toml::Table = toml::from_str(text).map_err(|error| wrong(&error))?;
         if let Some(key) = table.keys().find(|key| !KEYS.contains(&key.as_str())) {
             return Err(wrong(&unknown(key, "key", KEYS.into_iter())));
         }
-        let definition: Self = table.try_into().map_err(|error| wrong(&error))?;
+        let mut definition: Self = table.try_into().map_err(|error| wrong(&error))?;
+        definition.rename_former_options();
         definition.check(known).map_err(|error| wrong(&error))?;
         Ok(definition)
     }
 
-    /// Sets an option in all cells, or varies it, in place of what the file says of it.
+    /// Replaces the old names of renamed options by their current names. If a table sets an option under both
+    /// names, the old name is left in place, so that validation rejects it later.
+    pub(super) fn rename_former_options(&mut self) {
+        fn rename<T>(table: &mut BTreeMap<String, T>) {
+            for (former, current) in RENAMED_OPTIONS {
+                if !table.contains_key(current)
+                    && let Some(value) = table.remove(former)
+                {
+                    table.insert(current.to_owned(), value);
+                }
+            }
+        }
+        rename(&mut self.fixed);
+        rename(&mut self.factors);
+        self.cases.values_mut().flatten().chain(&mut self.exclude).for_each(rename);
+    }
+
+    /// Sets `option` to `levels` for the whole experiment, replacing any values that the experiment file gave
+    /// it.
     pub fn set(&mut self, option: &str, levels: Levels) {
+        let option = current_name(option);
         self.fixed.remove(option);
         self.factors.remove(option);
         for case in self.cases.values_mut().flatten() {
@@ -152,7 +175,7 @@ impl Definition {
         }
     }
 
-    /// Removes every case that gives `option` this one `value`; returns whether there was one.
+    /// Removes every case that sets `option` to exactly `value`. Returns whether any case was removed.
     pub fn leave_out(&mut self, option: &str, value: &str) -> bool {
         let has = |case: &BTreeMap<String, Levels>| matches!(case.get(option), Some(Levels::One(Scalar::Text(text))) if text == value);
         let mut found = false;
@@ -180,14 +203,14 @@ impl Definition {
         names
     }
 
-    /// Checks names and shapes.
+    /// Checks option names and value shapes.
     ///
     /// # Errors
-    /// What is wrong, without the file's name.
+    /// Returns the first problem. The message does not include the file name.
     pub fn check(&self, known: &[Known]) -> Result<(), Usage> {
         let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if self.name.is_empty() || !self.name.chars().all(allowed) {
-            let wrong = "not a name for a folder";
+            let wrong = "not a valid folder name";
             return Err(Usage::option("name", &self.name, wrong, "use letters, digits, - and _"));
         }
         if self.repetitions == 0 {
@@ -209,7 +232,7 @@ impl Definition {
         self.check_places()
     }
 
-    /// Every option has one place.
+    /// Checks that each option is set in only one place.
     fn check_places(&self) -> Result<(), Usage> {
         let mut places: Vec<(&str, String)> = Vec::new();
         places.extend(self.fixed.keys().map(|option| (option.as_str(), "[fixed]".to_owned())));
@@ -236,7 +259,7 @@ impl Definition {
 
 fn check_level(option: &str, level: &Level, known: &[Known]) -> Result<(), Usage> {
     if let Some((_, why)) = RESERVED.iter().find(|(name, _)| *name == option) {
-        return Err(Usage(format!("{option}: not for an experiment, because {why}; leave it out")));
+        return Err(Usage(format!("{option}: not allowed in an experiment, because {why}; leave it out")));
     }
     let Some(found) = known.iter().find(|known| known.name == option) else {
         let names = known.iter().map(|known| known.name.as_str());
@@ -247,17 +270,17 @@ fn check_level(option: &str, level: &Level, known: &[Known]) -> Result<(), Usage
         (Arity::Flag, Level::One(Scalar::Flag(_))) => return Ok(()),
         (Arity::Flag, _) => "it is a flag: use true or false",
         (_, Level::One(Scalar::Flag(_))) => "it takes a value, not true or false",
-        (Arity::Once, Level::All(_)) => "it can be given once: one value, not a list of them",
+        (Arity::Once, Level::All(_)) => "it can be given once: use a single value, not a list",
         _ => return Ok(()),
     };
     Err(Usage(format!("{option} = {level}: {remedy}")))
 }
 
-/// A name that does not exist, with the nearest one that does.
+/// Returns an error for an unknown name that suggests the closest valid one.
 fn unknown<'a>(name: &str, what: &str, valid: impl Iterator<Item = &'a str>) -> Usage {
     let distance = |valid: &&str| strsim::damerau_levenshtein(name, valid);
     let nearest = valid.min_by_key(distance).unwrap_or_default();
-    Usage(format!("{name}: no {what} of this name; did you mean {nearest}?"))
+    Usage(format!("{name}: unknown {what}; did you mean {nearest}?"))
 }
 
 #[cfg(test)]
@@ -301,7 +324,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_set_replaces_what_the_file_says() {
+    fn set_overrides_the_file() {
         let mut definition = parse("name = \"x\"\n[factors]\nnodes = [3, 5]\n").unwrap();
         definition.set("nodes", Levels::One(Scalar::Text("4".into())));
         assert_eq!(definition.varied(), [""; 0]);
@@ -312,7 +335,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn cases_are_left_out_by_what_they_say() {
+    fn cases_are_removed_by_option_value() {
         let text = "name = \"x\"\n[[cases.store]]\npeer = \"etcd\"\n[[cases.store]]\nbackend = \"raft\"\n";
         let mut definition = parse(text).unwrap();
         assert!(!definition.leave_out("peer", "other") && definition.leave_out("peer", "etcd"));
@@ -322,18 +345,18 @@ pub(super) mod tests {
     #[test]
     fn unknown_keys_are_named_with_the_nearest_valid_one() {
         for (text, expected) in [
-            ("repetition = 3", "file.toml: repetition: no key of this name; did you mean repetitions?"),
+            ("repetition = 3", "file.toml: repetition: unknown key; did you mean repetitions?"),
             (
                 "[factors]\nnode = [3]",
-                "file.toml: node: no option of `harness run` of this name; did you mean nodes?",
+                "file.toml: node: unknown option of `harness run`; did you mean nodes?",
             ),
             (
                 "[fixed]\npayloads = \"inline\"",
-                "file.toml: payloads: no option of `harness run` of this name; did you mean payload?",
+                "file.toml: payloads: unknown option of `harness run`; did you mean payload?",
             ),
             (
                 "[[cases.store]]\nbackends = \"raft\"",
-                "file.toml: backends: no option of `harness run` of this name; did you mean backend",
+                "file.toml: backends: unknown option of `harness run`; did you mean backend",
             ),
         ] {
             let message = refused(text);
@@ -344,7 +367,7 @@ pub(super) mod tests {
     #[test]
     fn wrong_shapes_and_places_are_refused_with_the_remedy() {
         for (text, expected) in [
-            ("[fixed]\nseed = 5", "seed: not for an experiment"),
+            ("[fixed]\nseed = 5", "seed: not allowed in an experiment"),
             ("[fixed]\nno-reuse = 1", "no-reuse = 1: it is a flag"),
             ("[fixed]\nnodes = true", "nodes = true: it takes a value"),
             ("[fixed]\nnodes = [3, 4]", "nodes = 3; 4: it can be given once"),
@@ -357,7 +380,7 @@ pub(super) mod tests {
             let message = refused(text);
             assert!(message.starts_with("file.toml: ") && message.contains(expected), "{message}");
         }
-        assert!(parse("name = \"a/b\"").unwrap_err().to_string().contains("not a name for a folder"));
+        assert!(parse("name = \"a/b\"").unwrap_err().to_string().contains("not a valid folder name"));
     }
     proptest::proptest! {
         #[test]

@@ -1,4 +1,4 @@
-//! What a person sees of an experiment as it goes: a live line on a terminal, plain lines elsewhere.
+//! Progress output of an experiment: a live line on a terminal, plain lines otherwise.
 
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use schema::units::show_ns;
 
-/// Shows an experiment as it goes, on standard error.
+/// Shows an experiment's progress on standard error.
 #[derive(Debug)]
 pub(super) struct Display {
     bar: Option<ProgressBar>,
@@ -14,20 +14,20 @@ pub(super) struct Display {
 }
 
 impl Display {
-    /// For so many trials, of which some are over.
+    /// Creates a display for `trials` trials, of which `over` are finished.
     pub(super) fn new(trials: u64, over: u64, quiet: bool) -> Self {
         let live = !quiet && std::io::stderr().is_terminal();
         Self { bar: live.then(|| live_line(trials, over)), quiet }
     }
 
-    /// A line, unless quiet.
+    /// Prints a line, unless quiet.
     pub(super) fn note(&self, text: &str) {
         if !self.quiet {
             self.line(text);
         }
     }
 
-    /// A warning, always.
+    /// Prints a warning, even if quiet.
     pub(super) fn warn(&self, text: &str) {
         self.line(&format!("warning: {text}"));
     }
@@ -42,7 +42,7 @@ impl Display {
         }
     }
 
-    /// Names the trial that runs, and what is left.
+    /// Shows the current trial and the estimated time left.
     pub(super) fn running(&self, label: &str, remaining_ns: u64) {
         if let Some(bar) = &self.bar {
             bar.set_prefix(format!("about {} left", show_ns(remaining_ns)));
@@ -57,7 +57,7 @@ impl Display {
         }
     }
 
-    /// Removes the live line.
+    /// Removes the progress bar from the terminal.
     pub(super) fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -1,7 +1,7 @@
-//! How long the rest of an experiment will take: by estimates, corrected by the trials that are over. Pure.
+//! Estimates the remaining time of an experiment, calibrated by the finished trials. Pure.
 
-/// What is left, if the rest deviates from its estimates as what is over did: `over` are estimate and measurement of each
-/// trial so far, `rest_ns` the estimates of the others.
+/// Scales `rest_ns`, the estimate for the remaining trials, by the ratio of measured to estimated time so
+/// far. `over` holds the estimated and measured time of each finished trial.
 #[must_use]
 pub fn remaining_ns(over: &[(u64, u64)], rest_ns: u64) -> u64 {
     let (estimated, measured) = over.iter().fold((0.0, 0.0), |(estimated, measured), trial| {
@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_measured_corrects_what_is_left() {
+    fn measured_times_calibrate_the_estimate() {
         assert_eq!(remaining_ns(&[], 100), 100);
         assert_eq!(remaining_ns(&[(10, 20), (20, 40)], 100), 200);
     }

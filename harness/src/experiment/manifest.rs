@@ -14,10 +14,10 @@ use super::Experiment;
 use super::definition::Definition;
 use crate::cli::Part;
 
-/// What tells an experiment's manifest from a run's, which has no such field.
+/// Value of `kind` that distinguishes an experiment's manifest from a run's, which has no such field.
 pub const KIND: &str = "experiment";
 
-/// A time at which an experiment was continued.
+/// A record of one resumption of the experiment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resumed {
     pub utc: String,
@@ -25,12 +25,12 @@ pub struct Resumed {
     pub program: Program,
 }
 
-/// Which machine ran what, in the manifest of merged results.
+/// The origin of one part of a merged experiment: the part's results folder, and the machine that ran it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Source {
     /// The folder's name.
     pub folder: String,
-    /// The part; none: the whole experiment.
+    /// Which part of the experiment the folder holds, or `None` if it was run without `--part`.
     pub part: Option<Part>,
     pub machine: Machine,
     pub program: Program,
@@ -40,19 +40,19 @@ pub struct Source {
 /// Contents of manifest.json.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// [`KIND`].
+    /// Always [`KIND`], which marks this manifest as an experiment's.
     pub kind: String,
-    /// [`LAYOUT`].
+    /// Version of the results folder format; [`LAYOUT`] in new results.
     pub layout: u32,
-    /// How it ended: completed if every trial did.
+    /// The outcome; completed only if every trial completed.
     pub outcome: Outcome,
-    /// The same in a sentence.
+    /// The outcome as a sentence.
     pub message: String,
     /// Exit code of the controller; none while it runs.
     pub exit_code: Option<u8>,
     /// The command line, as it was given.
     pub command: String,
-    /// Where it was given: files that options name are seen from there.
+    /// The working directory, against which relative paths in options are resolved.
     #[serde(default)]
     pub folder: PathBuf,
     /// The seed every trial's seed is derived from.
@@ -66,17 +66,17 @@ pub struct Manifest {
     pub trials: u64,
     /// Trials that are finished.
     pub trials_finished: u64,
-    /// Trials among these that did not complete.
+    /// Finished trials that failed.
     pub trials_failed: u64,
     pub program: Program,
     pub machine: Machine,
-    /// The part of the experiment that was run; none: all of it.
+    /// The part that was run, or `None` for the whole experiment.
     #[serde(default)]
     pub part: Option<Part>,
-    /// Which machine ran what, if these are the results of several.
+    /// The source of each part, if these results were merged.
     #[serde(default)]
     pub parts: Vec<Source>,
-    /// The experiment, as resolved.
+    /// The experiment's definition, with the command-line overrides applied.
     pub definition: Definition,
 }
 
@@ -107,10 +107,10 @@ impl Manifest {
         }
     }
 
-    /// Reads the manifest in `dir`, whose experiment is to be continued.
+    /// Reads the experiment manifest in `dir`.
     ///
     /// # Errors
-    /// If there is none, or one that this program does not understand.
+    /// Fails if it is missing, invalid or from an incompatible version.
     pub fn read(dir: &Path) -> Result<Self, Usage> {
         let refuse = |wrong: String, remedy: &str| Usage::option("--resume", dir.display(), wrong, remedy);
         let another = "name the folder of an experiment, with its manifest.json";
@@ -118,7 +118,7 @@ impl Manifest {
             refuse(format!("not an experiment's folder (manifest.json: {error})"), another)
         })?;
         let damaged =
-            |error: serde_json::Error| refuse(format!("its manifest makes no sense ({error})"), another);
+            |error: serde_json::Error| refuse(format!("its manifest is invalid ({error})"), another);
         let versions: Versions = serde_json::from_slice(&text).map_err(damaged)?;
         if versions.kind.as_deref() != Some(KIND) {
             let kind = versions.kind.as_deref().unwrap_or("run");

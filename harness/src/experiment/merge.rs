@@ -1,4 +1,4 @@
-//! The parts of an experiment, which several machines ran, become one folder.
+//! Merges the parts of an experiment from several machines into one folder.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,7 +11,7 @@ use schema::exit::Usage;
 use super::manifest::{Manifest, Source};
 use super::tables::{Tables, rows_of};
 
-/// Results folders whose trials belong together.
+/// The results folders to merge. Each folder holds some of the trials of the same experiment.
 #[derive(Debug)]
 pub struct Parts {
     manifests: Vec<(PathBuf, Manifest)>,
@@ -20,10 +20,10 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Reads `dirs`, and checks that they are parts of one experiment by one program.
+    /// Reads `dirs` and checks that they come from the same experiment and the same build.
     ///
     /// # Errors
-    /// The folder that does not fit, and why.
+    /// Names the folder that does not match, and why.
     pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
         let mut parts = Self { manifests: Vec::new(), trials: BTreeMap::new() };
         for dir in dirs {
@@ -38,14 +38,14 @@ impl Parts {
         if let Some((first_dir, first)) = self.manifests.first() {
             let first_dir = first_dir.display();
             if first.definition != manifest.definition {
-                let wrong = format!("its experiment.toml is not that of {first_dir}");
+                let wrong = format!("its experiment.toml differs from that of {first_dir}");
                 return Err(refuse(wrong, "merge parts of one experiment, with the same --set").into());
             }
             let build = |program: &Program| {
                 (program.version.clone(), program.git_revision.clone(), program.debug_build)
             };
             if build(&first.program) != build(&manifest.program) {
-                let wrong = format!("another program wrote it than {first_dir}");
+                let wrong = format!("it was written by a different build than {first_dir}");
                 return Err(refuse(wrong, "run all parts with the same program").into());
             }
         }
@@ -59,7 +59,7 @@ impl Parts {
         Ok(())
     }
 
-    /// The manifest of the first one.
+    /// Returns the manifest of the first part.
     #[must_use]
     pub fn first(&self) -> Option<&Manifest> {
         self.manifests.first().map(|(_, manifest)| manifest)
@@ -98,7 +98,7 @@ impl Parts {
     }
 }
 
-/// Copies a folder with all that is in it.
+/// Copies a folder recursively.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {

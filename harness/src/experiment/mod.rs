@@ -1,14 +1,13 @@
-//! Experiments: many trials that a file spells out, in one folder of results that grows trial by trial.
+//! Experiments: many trials defined in a file and recorded, one at a time, in a single results folder.
 //!
 //! ```text
-//!   definition --cells--> options of each cell --clap--> a trial each, validated --order--> turns
-//!                                                                                             |
-//!   folder (tables, manifest)  <-- a row once it is over --  campaign: one run after the other
+//!   definition --cells--> options of each cell --clap--> a validated trial each --order--> turns
+//!                                                                                            |
+//!   folder (tables, manifest)  <-- a row per finished trial --  campaign: runs them in order
 //! ```
 //!
-//! A cell is a command line of `harness run`: what its options mean is known there and nowhere here. Which trials there
-//! are, their seeds and their order follow from the file alone, so that an experiment that was interrupted goes on where it
-//! stopped.
+//! A cell is a `harness run` command line; this module does not interpret its options. The trials, their
+//! seeds and their order depend only on the file, so an interrupted experiment can resume where it stopped.
 
 pub mod campaign;
 pub mod cells;
@@ -33,43 +32,46 @@ use self::cells::{Options, Turn};
 use self::definition::{Definition, Level};
 use crate::cli::{Known, Part, RunArgs, run_options};
 
-/// Most trials that are run without being asked for.
+/// Maximum number of trials without `--yes`.
 pub const MAX_TRIALS_UNASKED: u64 = 500;
-/// Longest estimate of a whole experiment that is run without being asked for.
+/// Maximum estimated duration of an experiment without `--yes`.
 pub const MAX_ESTIMATE_UNASKED_NS: u64 = 4 * 3600 * 1_000_000_000;
-/// Most trials at all.
+/// Hard limit on the number of trials.
 pub const MAX_TRIALS: u64 = 20_000;
-/// Errors of bad cells that are named in one message.
+/// Maximum number of cell errors listed in one message.
 const MAX_NAMED: usize = 10;
 
-/// One cell: a command line, and what it means.
+/// One combination of settings.
 #[derive(Debug)]
 pub struct Cell {
     pub options: Options,
-    /// What it means, with a seed that is not a trial's.
+    /// The parsed options, with a placeholder seed.
     pub trial: Trial,
-    /// How long one trial of it will take.
+    /// Estimated duration of one trial.
     pub estimate_ns: u64,
 }
 
-/// An experiment with everything that follows from its definition.
+/// An experiment, expanded into cells and trials.
 #[derive(Debug)]
 pub struct Experiment {
     pub definition: Definition,
     pub cells: Vec<Cell>,
-    /// Its trials, in the order in which they are run.
+    /// The experiment's trials, in the order in which they are run.
     pub turns: Vec<Turn>,
-    /// Where it was begun: files that its options name are seen from there.
+    /// The working directory in which the experiment was started. Relative paths in options are resolved
+    /// against this directory.
     pub folder: PathBuf,
     known: Vec<Known>,
 }
 
 impl Experiment {
-    /// Makes every cell and checks all of them. `folder` is where it was begun.
+    /// Builds and validates every cell. Relative paths are resolved against `folder`.
     ///
     /// # Errors
-    /// Too many trials; or what is wrong with cells that are no valid run (the first ten errors).
-    pub fn resolve(definition: Definition, folder: &Path) -> Result<Self, Usage> {
+    /// Fails if there are too many trials or if cells are invalid (lists the first ten errors).
+    pub fn resolve(mut definition: Definition, folder: &Path) -> Result<Self, Usage> {
+        // A definition read from an old manifest may use option names that have since been renamed.
+        definition.rename_former_options();
         let known = run_options();
         let trials = cells::count(&definition).and_then(|cells| cells.checked_mul(definition.repetitions));
         let trials = trials.filter(|trials| *trials <= MAX_TRIALS).ok_or_else(|| {
@@ -91,8 +93,7 @@ impl Experiment {
         }
         if !bad.is_empty() {
             let count: usize = bad.values().map(Vec::len).sum();
-            let mut message =
-                format!("experiment {}: {count} of its cells are no valid run", definition.name);
+            let mut message = format!("experiment {}: {count} of its cells are invalid", definition.name);
             for (error, cells) in bad.iter().take(MAX_NAMED) {
                 let others =
                     if cells.len() > 1 { format!(" and {} more", cells.len() - 1) } else { String::new() };
@@ -104,7 +105,7 @@ impl Experiment {
         if cells.windows(2).any(|pair| factors(&pair[0]) != factors(&pair[1])) {
             let name = &definition.name;
             return Err(Usage(format!(
-                "experiment {name}: workload: its cells have different ones, whose figures fit no table; give it in [fixed]"
+                "experiment {name}: workload: all cells must use the same one; set it in [fixed]"
             )));
         }
         debug_assert!(cells.len() as u64 * definition.repetitions <= trials);
@@ -113,17 +114,17 @@ impl Experiment {
         Ok(Self { definition, cells, turns, folder: folder.to_owned(), known })
     }
 
-    /// Keeps the trials of `part` alone, with their numbers and seeds. A repetition is never divided: stores are compared on the machine
-    /// that ran all of them.
+    /// Keeps only the trials that belong to `part`, one machine's share of the experiment. The trials keep
+    /// their numbers and seeds. All trials of a repetition belong to the same part, so that stores are always
+    /// compared on the same machine.
     ///
     /// # Errors
-    /// If there are more parts than repetitions.
+    /// Fails if there are more parts than repetitions.
     pub fn take(&mut self, part: Part) -> Result<(), Usage> {
         let repetitions = self.definition.repetitions;
         if part.of > repetitions {
-            let wrong = format!(
-                "a part is made of whole repetitions, so that stores are compared on one machine, and there are {repetitions}"
-            );
+            let wrong =
+                format!("each part needs at least one whole repetition, and there are only {repetitions}");
             let remedy = format!("use at most {repetitions} parts, or more --repetitions");
             return Err(Usage::option("--part", part, wrong, remedy));
         }
@@ -131,36 +132,36 @@ impl Experiment {
         Ok(())
     }
 
-    /// The columns of its table of trials.
+    /// Returns the columns of trials.csv.
     #[must_use]
     pub fn columns(&self) -> Vec<String> {
         self.cells.first().map_or_else(Vec::new, |cell| row::columns(&cell.trial, &self.definition.varied()))
     }
 
-    /// Refuses what is so much that it may be a mistake.
+    /// Rejects an experiment that is so large that it may be a mistake.
     ///
     /// # Errors
-    /// More trials, or a longer estimate, than is run without being asked for.
+    /// Fails if the number of trials or the estimated time requires `--yes`.
     pub fn check_size(&self) -> Result<(), Usage> {
         let (trials, estimate) = (self.turns.len() as u64, self.estimate_ns());
         if trials <= MAX_TRIALS_UNASKED && estimate <= MAX_ESTIMATE_UNASKED_NS {
             return Ok(());
         }
         Err(Usage(format!(
-            "experiment {}: {trials} trials, about {}; more than {MAX_TRIALS_UNASKED} trials or {} are run only with --yes",
+            "experiment {}: {trials} trials, about {}; more than {MAX_TRIALS_UNASKED} trials or {} requires --yes",
             self.definition.name,
             show_ns(estimate),
             show_ns(MAX_ESTIMATE_UNASKED_NS),
         )))
     }
 
-    /// How long all trials will take.
+    /// Returns the estimated duration of all trials.
     #[must_use]
     pub fn estimate_ns(&self) -> u64 {
         self.turns.iter().map(|turn| self.cells[turn.cell].estimate_ns).sum()
     }
 
-    /// The command line of a trial, without the program's name.
+    /// Returns the arguments of `harness run` for a trial.
     #[must_use]
     pub fn words(&self, turn: &Turn) -> Vec<String> {
         let mut words = cells::words(&self.cells[turn.cell].options, &self.known);
@@ -168,7 +169,7 @@ impl Experiment {
         words
     }
 
-    /// What a trial runs: its cell, with a seed of its own.
+    /// Returns the trial to run for `turn`: the settings of the turn's cell, with the turn's seed.
     #[must_use]
     pub fn trial(&self, turn: &Turn) -> Trial {
         let mut trial = self.cells[turn.cell].trial.clone();
@@ -176,7 +177,7 @@ impl Experiment {
         trial
     }
 
-    /// What tells a trial from the others, for people.
+    /// Returns a label with the options that distinguish this trial's cell.
     #[must_use]
     pub fn label(&self, turn: &Turn) -> String {
         let options = &self.cells[turn.cell].options;
@@ -202,7 +203,7 @@ mod tests {
         let message = resolve("name = \"x\"\n[factors]\nnodes = [1, 3, 999]\nrounds = [1, \"a\"]")
             .unwrap_err()
             .to_string();
-        assert!(message.starts_with("experiment x: 5 of its cells are no valid run"), "{message}");
+        assert!(message.starts_with("experiment x: 5 of its cells are invalid"), "{message}");
         assert!(message.contains("cell --nodes=1 --rounds=1: --nodes 1: "), "{message}");
         assert!(
             message.contains("cell --nodes=1 --rounds=a and 2 more: invalid value 'a' for '--rounds <N>'"),
@@ -215,7 +216,7 @@ mod tests {
     fn workloads_are_not_mixed() {
         let message =
             resolve("name = \"x\"\n[factors]\nworkload = [\"kv\", \"federated\"]").unwrap_err().to_string();
-        assert!(message.starts_with("experiment x: workload: its cells have different ones"), "{message}");
+        assert!(message.starts_with("experiment x: workload: all cells must use the same one"), "{message}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A row of trials.csv: what a trial was, how it ended, and its summary's figures.
+//! Builds a row of trials.csv: a trial's settings, outcome and summary metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,25 +9,27 @@ use schema::results::{figures_of, plain};
 
 use super::cells::{Options, Turn};
 
-/// Columns that say what every trial was; those of its workload follow.
+/// Settings columns common to all workloads. Workload-specific ones follow.
 const COMMON: [&str; 6] = ["trial", "backend", "payload", "nodes", "link", "fault"];
-/// Columns that tell repetitions apart, and how they ended.
+/// Columns that identify the repetition and give its outcome.
 const END: [&str; 7] = ["repetition", "seed", "started_utc", "outcome", "valid", "reason", "repeat"];
-/// Fields of a summary that say nothing new here.
+/// Fields of a run's summary that are not copied to trials.csv, because the experiment records them
+/// elsewhere.
 const ELSEWHERE: [&str; 6] = ["exit_code", "message", "results", "rounds", "rounds_before", "workload"];
 
-/// The columns of a trial's workload, each with the option that it shows.
+/// Returns the workload-specific columns, each with the option that it shows.
 #[must_use]
 pub fn factors(trial: &Trial) -> Vec<(&'static str, &'static str)> {
     let factors = trial.plan.workload.settings().factors(trial);
     factors.into_iter().map(|factor| (factor.column, factor.option)).collect()
 }
 
-/// Names of the columns, in order, for an experiment with trials like this one that varies the options `varied`.
+/// Returns the column names for an experiment with trials like `trial` that varies the options in `varied`.
 #[must_use]
 pub fn columns(trial: &Trial, varied: &[&str]) -> Vec<String> {
     let factors = factors(trial);
-    // Another system's name is in the column of the backend.
+    // `--peer` needs no column of its own: the name of the other system, such as etcd, goes in the backend
+    // column.
     let shown = |option: &str| option == "peer" || factors.iter().any(|(_, shown)| *shown == option);
     let own = factors.iter().map(|(column, _)| (*column).to_owned());
     let further = varied.iter().filter(|option| !shown(option)).map(|option| column_of(option));
@@ -45,7 +47,7 @@ fn column_of(option: &str) -> String {
     option.replace('-', "_")
 }
 
-/// How a trial ended: with a summary, or without one because it could not be run.
+/// The result of a trial: a summary, or the reason why it could not run.
 #[derive(Debug)]
 pub struct Ended {
     pub started_utc: String,
@@ -58,7 +60,7 @@ impl Ended {
         self.summary.as_ref().map_or(Outcome::Failed, |summary| summary.run().outcome)
     }
 
-    /// Whether nothing speaks against the trial's figures.
+    /// Returns whether the trial's measurements are valid.
     fn valid(&self) -> bool {
         self.summary.as_ref().is_ok_and(|summary| summary.valid())
     }
@@ -73,7 +75,7 @@ impl Ended {
     }
 }
 
-/// The values of [`columns`] for one trial.
+/// Returns the values of [`columns`] for one trial.
 #[must_use]
 pub fn values(columns: &[String], turn: &Turn, cell: &Options, trial: &Trial, ended: &Ended) -> Vec<String> {
     let plan = &trial.plan;
@@ -88,7 +90,7 @@ pub fn values(columns: &[String], turn: &Turn, cell: &Options, trial: &Trial, en
             ("trial", turn.trial.to_string()),
             ("backend", plan.server()),
             ("payload", payload),
-            ("nodes", plan.founders.to_string()),
+            ("nodes", plan.initial_members.to_string()),
             ("fault", faults.join("; ")),
             ("repetition", turn.repetition.to_string()),
             ("seed", turn.seed.to_string()),
@@ -103,9 +105,9 @@ pub fn values(columns: &[String], turn: &Turn, cell: &Options, trial: &Trial, en
     columns.iter().map(|column| row.remove(column).unwrap_or_default()).collect()
 }
 
-/// The fields of a summary, those of nested ones joined by `_`.
+/// Flattens a summary, joining nested field names with `_`.
 fn flat(summary: anyhow::Result<Vec<u8>>) -> BTreeMap<String, String> {
-    // A summary is plain data: it can always be written.
+    // A summary is plain data, so serializing it cannot fail.
     let summary = summary.ok().and_then(|text| serde_json::from_slice(&text).ok());
     let mut summary: serde_json::Value = summary.unwrap_or_default();
     if let Some(fields) = summary.as_object_mut() {
@@ -123,7 +125,7 @@ mod tests {
     use super::*;
     use crate::cli::RunArgs;
 
-    /// The columns of an experiment with these options that varies others; each is there once.
+    /// Returns the columns for the given options and checks that they are unique.
     fn columns_of(words: &[&str], varied: &[&str]) -> String {
         let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
         let trial = RunArgs::of_words(&words, Path::new("")).unwrap().to_trial(0).unwrap();

@@ -1,7 +1,7 @@
-//! The experiments that are part of the program. They are files like any other: `experiments/` in the source tree.
+//! The built-in experiments, embedded from `experiments/` in the source tree.
 
-/// Names and texts, in the order in which they are listed.
-pub const SHIPPED: [(&str, &str); 18] = [
+/// The name and TOML text of each built-in experiment, in the order of `harness experiment list`.
+pub const SHIPPED: [(&str, &str); 19] = [
     ("smoke", include_str!("../../../experiments/smoke.toml")),
     ("fig3", include_str!("../../../experiments/fig3.toml")),
     ("fig4", include_str!("../../../experiments/fig4.toml")),
@@ -18,6 +18,7 @@ pub const SHIPPED: [(&str, &str); 18] = [
     ("kv-peers", include_str!("../../../experiments/kv-peers.toml")),
     ("leaderboard", include_str!("../../../experiments/leaderboard.toml")),
     ("cost", include_str!("../../../experiments/cost.toml")),
+    ("accuracy", include_str!("../../../experiments/accuracy.toml")),
     ("fidelity", include_str!("../../../experiments/fidelity.toml")),
     ("capture-overhead", include_str!("../../../experiments/capture-overhead.toml")),
 ];

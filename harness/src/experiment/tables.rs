@@ -1,7 +1,8 @@
-//! The tables of an experiment's folder: rows of all trials, each file's first column the trial.
+//! The CSV tables of an experiment. Each holds the rows of all trials, with the trial number in the first
+//! column.
 //!
-//! A trial counts once its row in trials.csv is complete, which is written last. What a controller that was killed left
-//! behind it is removed when the folder is opened again. Does not know what the rows say.
+//! A trial is committed once its row in trials.csv, which is written last, is complete. Uncommitted data from
+//! a killed controller is removed when the folder is reopened. This module does not interpret the rows.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -13,9 +14,9 @@ use schema::exit::Usage;
 use schema::files;
 use schema::files::write_whole;
 
-/// The table whose rows say which trials count.
+/// The table that lists the committed trials.
 pub const TRIALS: &str = "trials.csv";
-/// Tables of a single run whose rows are gathered.
+/// Per-run tables whose rows are collected into the experiment's tables.
 const GATHERED: [&str; 7] = [
     "rounds.csv",
     "checkpoints.csv",
@@ -25,60 +26,62 @@ const GATHERED: [&str; 7] = [
     "capture_totals.csv",
     "events.csv",
 ];
-/// The first column everywhere.
+/// The first column of every table.
 const KEY: &str = "trial";
-/// Folder of the single runs' folders.
+/// Subfolder that holds the results folder of each trial.
 const RAW: &str = "trials";
 
-/// The tables, open for more rows.
+/// The tables, open for appending.
 #[derive(Debug)]
 pub struct Tables {
     dir: PathBuf,
     columns: Vec<String>,
     done: BTreeSet<u64>,
-    /// Failed trials among these.
+    /// Finished trials that failed.
     failed: BTreeSet<u64>,
     trials: File,
 }
 
 impl Tables {
-    /// Begins the tables in the new folder `dir`; `columns` are those of trials.csv.
+    /// Creates the tables in the new folder `dir`. `columns` is the header of trials.csv.
     ///
     /// # Errors
-    /// If they cannot be written.
+    /// Fails if they cannot be written.
     pub fn create(dir: &Path, columns: Vec<String>) -> anyhow::Result<Self> {
-        fs::create_dir(dir.join(RAW)).context("cannot make the folder of the trials")?;
+        fs::create_dir(dir.join(RAW)).context("cannot create the trials folder")?;
         write_whole(dir, TRIALS, &line(&columns)?)?;
         Self::open(dir, columns)
     }
 
-    /// Opens the tables of a folder that has some, and removes what belongs to no finished trial.
+    /// Opens existing tables and removes the data of unfinished trials.
     ///
     /// # Errors
-    /// [`Usage`] if another process writes to them, or if trials.csv has other columns; or if something cannot be read or
-    /// written.
+    /// Returns [`Usage`] if another process is writing to them or trials.csv has different columns. Also
+    /// fails on I/O errors.
     pub fn open(dir: &Path, columns: Vec<String>) -> anyhow::Result<Self> {
         let path = dir.join(TRIALS);
         let failed = || format!("cannot use {}", path.display());
+        files::decompress_table(dir, TRIALS)?;
         let trials = OpenOptions::new().read(true).append(true).open(&path).with_context(failed)?;
         let mut tables =
             Self { dir: dir.to_owned(), columns, done: BTreeSet::new(), failed: BTreeSet::new(), trials };
         tables.lock()?;
         tables.read_trials()?;
         for name in GATHERED {
+            files::decompress_table(dir, name)?;
             keep_rows(dir, name, &tables.done)?;
         }
         tables.remove_unfinished()?;
         Ok(tables)
     }
 
-    /// Two controllers never write to the same folder.
+    /// Locks trials.csv, so that two controllers never write to the same folder.
     fn lock(&self) -> anyhow::Result<()> {
         match self.trials.try_lock() {
             Ok(()) => Ok(()),
             Err(fs::TryLockError::WouldBlock) => {
-                let wrong = "another process runs this experiment";
-                Err(refuse(&self.dir, wrong, "wait for its end").into())
+                let wrong = "another process is running this experiment";
+                Err(refuse(&self.dir, wrong, "wait for it to finish").into())
             }
             Err(fs::TryLockError::Error(error)) => {
                 Err(error).with_context(|| format!("{} cannot be locked", self.dir.join(TRIALS).display()))
@@ -91,23 +94,24 @@ impl Tables {
         let mut text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let whole = whole_lines(&text);
         if whole < text.len() {
-            // In place: the lock is on this file.
+            // Truncate the file instead of replacing it, because a new file would not carry this process's
+            // lock.
             self.trials
                 .set_len(whole as u64)
                 .with_context(|| format!("cannot shorten {}", path.display()))?;
             text.truncate(whole);
         }
         let mut reader = csv::Reader::from_reader(text.as_slice());
-        let headers = reader.headers().with_context(|| format!("{} makes no sense", path.display()))?;
+        let headers = reader.headers().with_context(|| format!("cannot parse {}", path.display()))?;
         if !headers.iter().eq(self.columns.iter().map(String::as_str)) {
             let wrong = "its trials.csv has the columns of another version of this program";
             return Err(
-                refuse(&self.dir, wrong, "use the program that wrote it, or begin a new folder").into()
+                refuse(&self.dir, wrong, "use the program that wrote it, or start a new experiment").into()
             );
         }
         let outcome = self.columns.iter().position(|column| column == "outcome");
         for row in reader.records() {
-            let row = row.with_context(|| format!("{} makes no sense", path.display()))?;
+            let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
             let trial =
                 trial_of(&row).with_context(|| format!("{} has a row without a trial", path.display()))?;
             self.done.insert(trial);
@@ -143,7 +147,7 @@ impl Tables {
         &self.done
     }
 
-    /// Trials that are finished but did not complete.
+    /// Returns the numbers of the recorded trials that failed.
     #[must_use]
     pub fn failed(&self) -> &BTreeSet<u64> {
         &self.failed
@@ -155,16 +159,16 @@ impl Tables {
         Self::raw_in(&self.dir, trial)
     }
 
-    /// The same, of the experiment in `dir`.
+    /// Returns the results folder of a trial of the experiment in `dir`.
     #[must_use]
     pub fn raw_in(dir: &Path, trial: u64) -> PathBuf {
         dir.join(RAW).join(trial.to_string())
     }
 
-    /// Gathers the rows of a finished trial from its folder, and then adds `row`, from when on it counts.
+    /// Appends a finished trial's rows to the tables, then commits it by appending `row` to trials.csv.
     ///
     /// # Errors
-    /// If something cannot be read or written: the trial does not count then.
+    /// Fails on I/O errors, in which case the trial is not committed.
     pub fn commit(&mut self, trial: u64, row: &[String], completed: bool) -> anyhow::Result<()> {
         for name in GATHERED {
             self.gather(trial, name).with_context(|| format!("cannot add trial {trial} to {name}"))?;
@@ -212,7 +216,7 @@ pub fn rows_of(dir: &Path) -> anyhow::Result<Vec<(u64, Vec<String>)>> {
     let text = files::table(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let mut reader = csv::Reader::from_reader(&text[..whole_lines(&text)]);
     let row = |row: csv::Result<csv::StringRecord>| {
-        let row = row.with_context(|| format!("{} makes no sense", path.display()))?;
+        let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
         let trial =
             trial_of(&row).with_context(|| format!("{} has a row without a trial", path.display()))?;
         Ok((trial, row.iter().map(str::to_owned).collect()))
@@ -224,7 +228,7 @@ fn refuse(dir: &Path, wrong: &str, remedy: &str) -> Usage {
     Usage::option("--resume", dir.display(), wrong, remedy)
 }
 
-/// Removes rows of other trials than `done`, and a last row that is cut short.
+/// Removes the rows of trials that are not in `done`, and a truncated last row.
 fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()> {
     let path = dir.join(name);
     let text = match files::table(&path) {
@@ -234,7 +238,7 @@ fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()>
     let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(&text[..whole_lines(&text)]);
     let mut kept = Vec::new();
     for (index, row) in reader.records().enumerate() {
-        let row = row.with_context(|| format!("{} makes no sense", path.display()))?;
+        let row = row.with_context(|| format!("cannot parse {}", path.display()))?;
         if index == 0 || trial_of(&row).is_some_and(|trial| done.contains(&trial)) {
             kept.extend(line(&row)?);
         }
@@ -242,7 +246,8 @@ fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()>
     if kept == text { Ok(()) } else { write_whole(dir, name, &kept) }
 }
 
-/// Bytes up to the end of the last line that is whole. No field of ours has a line break in it.
+/// Returns the length of `text` up to the end of its last complete line. Each line is one CSV row, because
+/// fields never contain line breaks.
 fn whole_lines(text: &[u8]) -> usize {
     text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1)
 }
@@ -255,7 +260,7 @@ fn keyed(key: &str, row: &csv::StringRecord) -> anyhow::Result<Vec<u8>> {
     line(std::iter::once(key).chain(row))
 }
 
-/// A line of CSV. Line breaks in a field become spaces.
+/// Encodes one CSV line. Line breaks in a field become spaces.
 fn line<F: AsRef<str>>(fields: impl IntoIterator<Item = F>) -> anyhow::Result<Vec<u8>> {
     let mut writer = csv::Writer::from_writer(Vec::new());
     writer.write_record(fields.into_iter().map(|field| field.as_ref().replace(['\r', '\n'], " ")))?;
@@ -277,7 +282,8 @@ mod tests {
         tables.commit(trial, &[trial.to_string(), outcome.into()], outcome == "completed").unwrap();
     }
 
-    /// Opens tables that were let go of. A child that another test has just forked holds their lock until it executes.
+    /// Reopens the tables, retrying while they are locked: a child that another test has just forked holds
+    /// the lock until it calls exec.
     fn reopened(dir: &Path) -> Tables {
         loop {
             match Tables::open(dir, columns()) {
@@ -310,7 +316,20 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_controller_left_is_removed() {
+    fn an_experiment_with_compressed_tables_can_be_resumed() {
+        let dir = tempfile::tempdir().unwrap();
+        finish(&mut Tables::create(dir.path(), columns()).unwrap(), 1, "completed");
+        for name in [TRIALS, "rounds.csv"] {
+            files::compress_table(dir.path(), name).unwrap();
+        }
+        finish(&mut reopened(dir.path()), 2, "completed");
+        assert_eq!(read(dir.path(), TRIALS), "trial,outcome\n1,completed\n2,completed\n");
+        assert_eq!(read(dir.path(), "rounds.csv").lines().count(), 5);
+        assert!(!dir.path().join("rounds.csv.gz").exists());
+    }
+
+    #[test]
+    fn uncommitted_data_is_removed_on_reopening() {
         for cut in 0.."2,completed\n".len() {
             let dir = tempfile::tempdir().unwrap();
             let mut tables = Tables::create(dir.path(), columns()).unwrap();

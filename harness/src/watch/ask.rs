@@ -1,4 +1,4 @@
-//! Asks nodes how they are, all at once. Whoever does not answer in time has not answered.
+//! Polls the status of all nodes concurrently, with a timeout.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,15 +11,15 @@ use tokio::task::JoinSet;
 
 use super::targets::Target;
 
-/// Longest answer that is read.
+/// Maximum size of a response.
 const MAX_BYTES: usize = 1024 * 1024;
-/// How long a node may take.
+/// Timeout for each request.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a node answered, and when; otherwise why not.
+/// A node's status and when it arrived, or the error.
 pub type Answer = Result<(NodeStatus, Instant), String>;
 
-/// The answers of `targets`, in their order.
+/// Polls `targets` and returns their responses in the same order.
 pub async fn all(targets: &[Target]) -> Vec<Answer> {
     let mut asked = JoinSet::new();
     for (place, target) in targets.iter().enumerate() {
@@ -38,8 +38,8 @@ pub async fn all(targets: &[Target]) -> Vec<Answer> {
 async fn one(at: SocketAddr) -> anyhow::Result<(NodeStatus, Instant)> {
     let answer = ask(at, get(at, STATUS_PATH)?, TIMEOUT).await?;
     ensure!(answer.status.is_success(), "{STATUS_PATH}: {}", answer.status);
-    ensure!(answer.body.len() <= MAX_BYTES, "its answer is too long");
+    ensure!(answer.body.len() <= MAX_BYTES, "the response is too large");
     let status = serde_json::from_slice(&answer.body);
-    let status = status.context("something else than a node of this program answers")?;
+    let status = status.context("the response is not from a harness node")?;
     Ok((status, Instant::now()))
 }

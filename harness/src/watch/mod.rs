@@ -1,12 +1,13 @@
-//! A cluster's nodes as a table in a terminal: asked for their status again and again.
+//! Polls the nodes of a cluster and shows their status as a table.
 //!
 //! ```text
-//!   targets   whom to ask: from a results folder, or addresses
-//!   ask       all nodes at once, each with a time limit
-//!   table     rows in words (pure)
+//!   targets   the nodes to poll, from a results folder or a list of addresses
+//!   ask       polls all nodes concurrently, with a timeout
+//!   table     formats the rows (pure)
 //! ```
 //!
-//! A node that does not answer is a row that says so. Sees nothing but what nodes say; deliberately knows no run and no backend.
+//! An unreachable node is listed with its error. This module uses only the status that nodes report, and is
+//! independent of the run and the backend.
 
 pub mod ask;
 pub mod table;

@@ -1,4 +1,4 @@
-//! What is seen of a cluster: a line on the whole and a row for each node, in words. Pure.
+//! Formats the cluster view: a summary line and one row per node. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -11,28 +11,28 @@ use schema::units::{show_bytes, show_ns};
 use super::ask::Answer;
 use super::targets::Target;
 
-/// Classes of messages in the order of the columns, and what their columns are called.
+/// Message classes and their column headings, in column order.
 const CLASSES: [(&str, &str); 8] = [
     ("election", "election/s"),
     ("heartbeat", "heartbeat/s"),
     ("log", "log/s"),
     ("digest", "digest/s"),
     ("blob", "blob/s"),
-    ("lifeline", "lifeline/s"),
+    ("lifeline", "liveness/s"),
     ("learning_control", "control/s"),
     ("learning_bulk", "parameters/s"),
 ];
-/// Columns before and after those of the classes.
-const FIRST: [&str; 7] = ["node", "role", "epoch", "round", "checkpoint", "holders", "sent/s"];
+/// Headings of the columns before (`FIRST`) and after (`LAST`) the traffic columns of the message classes.
+const FIRST: [&str; 7] = ["node", "role", "epoch", "round", "checkpoint", "replicas", "sent/s"];
 const LAST: [&str; 2] = ["suspicion", "last operations"];
-/// Places of those that a narrow terminal can do without.
+/// Indexes of the columns that may be hidden on a narrow terminal.
 const SPARE: [usize; 2] = [2, 5];
-/// Blanks around what is in a column.
+/// Spaces around the content of a column.
 const PADDING: usize = 2;
-/// From here on a peer is suspected.
+/// Suspicion level, in thousandths, at which a peer counts as suspected.
 const SUSPECTED_MILLI: u64 = 1000;
 
-/// A node as it is shown: what it answered last and before that.
+/// One row of the table: a polled node and the results of the last two polls, from which rates are computed.
 #[derive(Debug, Clone)]
 pub struct Row {
     target: Target,
@@ -42,7 +42,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// A node that was not asked yet.
+    /// Creates the row of a node that has not been polled yet.
     #[must_use]
     pub fn of(target: Target) -> Self {
         Self { target, before: None, now: None, has_answered: false }
@@ -57,7 +57,7 @@ impl Row {
         self.now.as_ref()?.as_ref().ok().map(|(status, _)| status)
     }
 
-    /// Bytes that it sent each second, by class, if it has answered twice.
+    /// Returns the bytes sent per second by class, once the node has responded twice.
     fn rates(&self) -> Option<BTreeMap<String, u64>> {
         let ((now, now_at), (before, before_at)) =
             (self.now.as_ref()?.as_ref().ok()?, self.before.as_ref()?.as_ref().ok()?);
@@ -76,7 +76,9 @@ impl Row {
     }
 }
 
-/// Bytes that a node sent each second since it was `before`, `apart` earlier, by class. Whoever counts from 0 again was started again.
+/// Returns the bytes per second that a node sent in each message class, from two of its statuses. `apart` is
+/// the time between the statuses. If a counter decreased, the node restarted, and the counter is taken to
+/// have started at 0.
 fn rates(now: &NodeStatus, before: &NodeStatus, apart: Duration) -> BTreeMap<String, u64> {
     let apart_ms = apart.as_millis().max(1);
     let rate = |(class, sent): (&String, &u64)| {
@@ -87,13 +89,13 @@ fn rates(now: &NodeStatus, before: &NodeStatus, apart: Duration) -> BTreeMap<Str
     now.sent_bytes.iter().map(rate).collect()
 }
 
-/// How many of `rows` have answered the last time.
+/// Returns how many of `rows` responded to the last poll.
 #[must_use]
 pub fn answering(rows: &[Row]) -> usize {
     rows.iter().filter(|row| row.status().is_some()).count()
 }
 
-/// The view of `rows`, at most `width` characters wide where that is known.
+/// Renders `rows`, at most `width` characters wide if a width is given.
 #[must_use]
 pub fn render(rows: &[Row], width: Option<u16>) -> String {
     let shown: Vec<&Row> = rows.iter().filter(|row| row.is_shown()).collect();
@@ -126,7 +128,8 @@ pub fn render(rows: &[Row], width: Option<u16>) -> String {
     format!("{}\n{}\n{silent}", summary(&shown), table.trim_fmt())
 }
 
-/// Leaves out columns until the others fit: first the last operations, then the classes, whose sum stays.
+/// Hides columns until the table fits: first the last operations, then the per-class rates (their total
+/// stays).
 fn narrow(table: &mut Table, width: usize) {
     let widths: Vec<usize> =
         table.column_max_content_widths().into_iter().map(|width| usize::from(width) + PADDING).collect();
@@ -153,7 +156,7 @@ fn cells(row: &Row, status: &NodeStatus, classes: &[(&str, &str)]) -> Vec<String
         status.epoch.map_or_else(none, |epoch| epoch.counter.to_string()),
         status.round.to_string(),
         status.checkpoint_age_ns.map_or_else(none, |age_ns| format!("{} old", show_ns(age_ns))),
-        status.holders.map_or_else(none, |holders| holders.to_string()),
+        status.replicas.map_or_else(none, |replicas| replicas.to_string()),
     ];
     let rates = row.rates();
     cells.push(rates.as_ref().map_or_else(none, |rates| show_bytes(rates.values().sum())));
@@ -166,7 +169,7 @@ fn cells(row: &Row, status: &NodeStatus, classes: &[(&str, &str)]) -> Vec<String
             if *milli >= SUSPECTED_MILLI {
                 format!("{level:.2}: node {peer} suspected")
             } else {
-                format!("{level:.2} of node {peer}")
+                format!("{level:.2} for node {peer}")
             }
         }
     });
@@ -176,7 +179,8 @@ fn cells(row: &Row, status: &NodeStatus, classes: &[(&str, &str)]) -> Vec<String
     cells
 }
 
-/// The line of a node without figures, which says why there are none.
+/// Formats the line for a node that did not respond or has not been polled yet. The line includes the error,
+/// if any.
 fn silence(row: &Row) -> String {
     let at: SocketAddr = row.target.at;
     let (state, why) = match &row.now {
@@ -189,10 +193,10 @@ fn silence(row: &Row) -> String {
 fn summary(shown: &[&Row]) -> String {
     let known: Vec<&NodeStatus> = shown.iter().filter_map(|row| row.status()).collect();
     let about = known.first().map(|status| format!("{} over {}: ", status.workload, status.backend));
-    // Who knows the newest epoch knows best.
+    // The newest epoch identifies the current aggregator.
     let aggregator = match known.iter().filter_map(|status| status.epoch).max() {
         Some(epoch) => format!("node {} aggregates in epoch {}", epoch.node, epoch.counter),
-        None => "nobody is known to aggregate".into(),
+        None => "no known aggregator".into(),
     };
     format!("{}{} of {} nodes answer; {aggregator}", about.unwrap_or_default(), known.len(), shown.len())
 }
@@ -210,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_says_how_a_node_is_or_why_it_does_not_answer() {
+    fn a_row_shows_the_node_status_or_the_error() {
         let at = Instant::now();
         let status = |log| NodeStatus {
             node: 1,
@@ -219,7 +223,7 @@ mod tests {
             epoch: Some(Epoch { counter: 3, node: NodeId(1) }),
             round: 40,
             checkpoint_age_ns: Some(31_000_000),
-            holders: None,
+            replicas: None,
             sent_bytes: [("log".into(), log), ("blob".into(), 0)].into(),
             suspicion_milli: [(2, 1250), (3, 900)].into(),
             last_took_ns: [("put".into(), 4_000_000)].into(),
@@ -240,7 +244,7 @@ mod tests {
         assert!(lines[3].trim_end().ends_with(" 127.9.9.11:9464: cannot connect"), "{text}");
         let rate = |earlier| rates(&status(5000), &status(earlier), Duration::from_secs(2))["log"];
         assert_eq!((rate(1000), rate(9000)), (2000, 2500), "the second one was started again");
-        assert_eq!((lines.len(), answering(&rows)), (4, 1), "who may come later is no row: {text}");
+        assert_eq!((lines.len(), answering(&rows)), (4, 1), "a node that has not joined has no row: {text}");
         rows[2].take(Ok((status(0), at)));
         let narrow = render(&rows, Some(80));
         assert_eq!(narrow.lines().next().unwrap().split(' ').nth(3), Some("2"));

@@ -1,4 +1,4 @@
-//! Whose metrics are asked for: the nodes of a run under way, by its results folder, or addresses that were named.
+//! Finds the nodes to poll, from the results folder of a run in progress or from a list of addresses.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,18 +12,19 @@ use schema::plan::PlacementKind;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
-    /// Where its metrics are.
+    /// Address of the node's metrics endpoint.
     pub at: SocketAddr,
-    /// The node, if that is known before it answers.
+    /// The ID of the node at this address, if the ID is known before the node responds.
     pub node: Option<NodeId>,
-    /// It may not be there yet: until it has answered once it is no row.
+    /// Whether this address is reserved for a node that may join later. The table hides such a node until it
+    /// first responds.
     pub may_come: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Targets {
     pub all: Vec<Target>,
-    /// What a person should know who gets no answers.
+    /// Advice to show if no node responds.
     pub hint: Option<String>,
 }
 
@@ -34,37 +35,37 @@ impl Targets {
         Self { all: addresses.iter().map(target).collect(), hint: None }
     }
 
-    /// The nodes of the run whose results folder `dir` is, or of the newest one in it.
+    /// Returns the nodes of the run in `dir`, or of the newest run below it.
     ///
     /// # Errors
-    /// By its name, with a remedy.
+    /// Fails if there is no run in progress, or if the run serves no metrics.
     pub fn of_run(dir: &Path) -> Result<Self, Usage> {
         let refuse = |wrong: String, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
-        let another = "name the results folder of a run under way, or addresses with --metrics";
+        let another = "name the results folder of a run in progress, or addresses with --metrics";
         let folder = if dir.join("manifest.json").exists() {
             dir.to_owned()
         } else {
-            newest(dir).ok_or_else(|| refuse("no results folder, and there is none in it".into(), another))?
+            newest(dir).ok_or_else(|| refuse("no results folder found".into(), another))?
         };
         let text = files::bytes(&folder.join("manifest.json"))
             .map_err(|error| refuse(format!("manifest.json cannot be read ({error})"), another))?;
         let manifest: Manifest = serde_json::from_slice(&text)
-            .map_err(|error| refuse(format!("its manifest makes no sense ({error})"), another))?;
+            .map_err(|error| refuse(format!("its manifest is invalid ({error})"), another))?;
         if manifest.outcome != Outcome::Running {
             let folder = folder.file_name().unwrap_or_default().display();
-            return Err(refuse(format!("the run {folder} is over ({})", manifest.message), another));
+            return Err(refuse(format!("the run {folder} has finished ({})", manifest.message), another));
         }
         Self::of_manifest(&manifest)
-            .ok_or_else(|| refuse("its nodes show no metrics".into(), "start the run with --metrics 9464"))
+            .ok_or_else(|| refuse("its nodes serve no metrics".into(), "start the run with --metrics 9464"))
     }
 
     fn of_manifest(manifest: &Manifest) -> Option<Self> {
         let plan = &manifest.trial.plan;
-        let founders = plan.founders();
+        let initial_members = plan.initial_members();
         let target = |(node, at): (NodeId, SocketAddr)| Target {
             at: reachable(at),
             node: Some(node),
-            may_come: !founders.contains(&node),
+            may_come: !initial_members.contains(&node),
         };
         let all = plan.metrics?.all(plan).into_iter().map(target).collect();
         let hint = (plan.placement == PlacementKind::Netns).then(|| {
@@ -75,7 +76,7 @@ impl Targets {
     }
 }
 
-/// Where to reach whoever listens at `at`: at every address is at this machine's own, too.
+/// Replaces a wildcard listen address with loopback.
 fn reachable(at: SocketAddr) -> SocketAddr {
     let ip = match at.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -85,7 +86,7 @@ fn reachable(at: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, at.port())
 }
 
-/// The newest results folder in `dir`: their names begin with the time.
+/// Returns the newest results folder in `dir`. Folder names start with a timestamp.
 fn newest(dir: &Path) -> Option<PathBuf> {
     let folders = fs::read_dir(dir).ok()?.filter_map(Result::ok).map(|entry| entry.path());
     folders.filter(|folder| folder.join("manifest.json").exists()).max()
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_listens_everywhere_is_reached_here() {
+    fn a_wildcard_address_is_reached_on_loopback() {
         let at = |text: &str| reachable(text.parse().unwrap()).to_string();
         assert_eq!(
             (at("0.0.0.0:9"), at("[::]:9"), at("10.0.0.1:9")),
@@ -108,15 +109,12 @@ mod tests {
     fn a_folder_without_a_run_is_refused_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let refused = |dir: &Path| Targets::of_run(dir).unwrap_err().to_string();
-        assert!(
-            refused(dir.path())
-                .contains("no results folder, and there is none in it; name the results folder")
-        );
+        assert!(refused(dir.path()).contains("no results folder found; name the results folder"));
         let run = dir.path().join("20260101T000000Z-host");
         fs::create_dir(&run).unwrap();
         fs::write(run.join("manifest.json"), "{}").unwrap();
         for dir in [dir.path(), run.as_path()] {
-            assert!(refused(dir).contains("its manifest makes no sense"), "{}", refused(dir));
+            assert!(refused(dir).contains("its manifest is invalid"), "{}", refused(dir));
         }
     }
 }

@@ -1,4 +1,4 @@
-"""Checkpoints of a training job that outlive its host. `checkpoint-store serve` replicates them; this is its client."""
+"""Client of `checkpoint-store serve`, which replicates training checkpoints so that a job survives the loss of its host."""
 
 from .errors import (
     DiskFull,

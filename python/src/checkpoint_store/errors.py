@@ -1,4 +1,4 @@
-"""The exceptions of this package. None is an `OSError`, which trainers tend to swallow when they save."""
+"""The exceptions of this package. They do not derive from `OSError`, which trainers often swallow when saving."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ if TYPE_CHECKING:
 
 
 class StoreError(Exception):
-    """Whatever the store refuses or cannot do. Its subclasses say what to do about it."""
+    """Base class of all errors from the store. The subclass indicates how to recover."""
 
 
 class Refused(StoreError, ValueError):
-    """Trying again is of no use before somebody has changed something: `reason` says what."""
+    """The request was rejected, and retrying it unchanged will fail again. `reason` gives the cause."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -25,19 +25,22 @@ class LeaseLost(StoreError):
 
 
 class Leased(StoreError):
-    """Another process holds the job's lease, so a write without it is refused."""
+    """The write was refused because another process holds the job's lease."""
 
 
 class JobFinished(StoreError):
-    """The job is marked as finished. Its lease is not granted until `rollback()` or `forget()`."""
+    """The job is marked as finished.
+
+    No process can acquire its lease until `rollback()` or `forget()` is called.
+    """
 
 
 class NoCheckpoint(StoreError):
-    """The job has no retained checkpoint of that round."""
+    """The job has no retained checkpoint for the requested round."""
 
 
 class NotLeader(StoreError):
-    """This host may not write: another one leads, or nobody does. `leader` is what the daemon knows of it."""
+    """This host may not write because it is not the leader. `leader` is the daemon's view of the current leader."""
 
     def __init__(self, message: str, leader: Leader | None = None) -> None:
         super().__init__(message)
@@ -45,7 +48,7 @@ class NotLeader(StoreError):
 
 
 class OldRound(StoreError):
-    """The store has this round or a later one, `newest`. Rounds of a job only grow."""
+    """The store already has this round or a later one (`newest`). A job's round numbers must increase."""
 
     def __init__(self, message: str, newest: int | None = None) -> None:
         super().__init__(message)
@@ -61,12 +64,12 @@ class DiskFull(StoreError):
 
 
 class Unavailable(StoreError):
-    """Too few hosts answered in time. A write may have happened or not; repeating the same one is safe."""
+    """Too few hosts responded in time. A write may or may not have been applied; repeating it is safe."""
 
 
 class NotReady(Unavailable):
-    """The daemon runs, but has not joined its cluster yet. The message says what it waits for."""
+    """The daemon is running but has not joined its cluster yet. The message says what it is waiting for."""
 
 
 class NoDaemon(Unavailable):
-    """Nobody listens at the store's URL."""
+    """No daemon is listening at the store's URL."""

@@ -22,7 +22,7 @@ END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
 
 @dataclass(frozen=True)
 class Body:
-    """The body of one request. `pieces` yields `length` bytes in all, and can be consumed once."""
+    """A request body. `pieces` yields `length` bytes in total, and can be consumed once."""
 
     content_type: str
     length: int
@@ -30,7 +30,7 @@ class Body:
 
 
 def read(path: Path) -> Body:
-    """A file, or a folder as an archive. Reading raises `OSError` before the last piece if a file has changed."""
+    """Stream a file, or a folder as an archive. Raises `OSError` before the last piece if a file has changed."""
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
         _require_regular(path, status)
@@ -65,7 +65,7 @@ def _require_unchanged(path: Path, before: os.stat_result) -> None:
 
 
 def _walk(folder: Path) -> Iterator[tuple[Path, os.stat_result]]:
-    """The files below `folder`, in a fixed order, so that a repeated put sends the same bytes."""
+    """Yield the files below `folder` in a fixed order, so that a repeated put sends the same bytes."""
     for path in sorted(folder.iterdir()):
         status = path.lstat()
         if stat.S_ISDIR(status.st_mode):
@@ -79,7 +79,8 @@ def _read_file(path: Path, status: os.stat_result) -> Iterator[bytes]:
     with path.open("rb") as file:
         for start in range(0, status.st_size, PIECE_BYTES):
             piece = file.read(min(PIECE_BYTES, status.st_size - start))
-            # The daemon commits as soon as the body is complete, so the check has to come first.
+            # Check that the file is unchanged before yielding the piece: the daemon commits the checkpoint as
+            # soon as it has received the last piece.
             _require_unchanged(path, status)
             yield piece
 
@@ -105,7 +106,7 @@ def _read_folder(folder: Path, files: list[tuple[Path, os.stat_result]]) -> Iter
 
 
 def _require_replaceable(path: Path, folder: bool) -> None:
-    """Fail before the transfer if the rename would fail after it."""
+    """Raise if the download could not be renamed to `path`, so that it fails before any transfer."""
     if not folder and path.is_dir():
         raise IsADirectoryError(errno.EISDIR, "the checkpoint is a file, and cannot replace a folder", str(path))
     if folder and os.path.lexists(path) and (path.is_symlink() or not path.is_dir() or any(path.iterdir())):
@@ -121,7 +122,10 @@ def _write_file(path: Path, pieces: Iterable[bytes]) -> int:
 
 
 def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
-    """Create every file here rather than with `extractall`, which has no safe filter before Python 3.11.4."""
+    """Unpack the tar stream `pieces` into the new `folder`, and return the total size of the files.
+
+    Does not use `extractall`, which cannot reject unsafe paths before Python 3.11.4.
+    """
     folder.mkdir()
     size, stream = 0, _Reader(pieces)
     with tarfile.open(fileobj=stream, mode="r|", bufsize=PIECE_BYTES, encoding="utf-8") as archive:
@@ -138,7 +142,7 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
 
 
 class _Reader(io.RawIOBase):
-    """Pieces of bytes as a file."""
+    """Exposes an iterable of byte strings as a readable file."""
 
     def __init__(self, pieces: Iterable[bytes]) -> None:
         self._pieces = (piece for piece in pieces if piece)

@@ -1,5 +1,8 @@
 # mypy: disable-error-code="import-not-found", allow-subclassing-any
-"""A Hugging Face Trainer that survives its host: `train(trainer, job="plates")` in place of `trainer.train()`."""
+"""Lets a Hugging Face Trainer resume on another host when its own host fails.
+
+Call `train(trainer, job="plates")` in place of `trainer.train()`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ from .training import turn
 __all__ = ["train"]
 
 STATE_FILE = "trainer_state.json"
-# Without one of these, the Trainer silently starts that part of training again.
+# Files that a checkpoint must contain. If one is missing, the Trainer silently resets the corresponding
+# state, such as the optimizer, instead of failing.
 REQUIRED_FILES = (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state.pth")
 
 
@@ -56,7 +60,10 @@ def train(trainer: Trainer, job: str | Store | None = None, *, progress_timeout_
 
 
 class _NothingLeft(Exception):
-    """Ends `Trainer.train()` once it has loaded the checkpoint. Told to stop in any other way, it trains one more step."""
+    """Raised to leave `Trainer.train()` after it has loaded the checkpoint, if nothing is left to train.
+
+    With any other way of stopping, the Trainer would train one more step.
+    """
 
 
 class _Uploader(TrainerCallback):
@@ -78,7 +85,7 @@ class _Uploader(TrainerCallback):
         if best is not None:
             if best != self._round:
                 self._pinned = self._download(best)
-            # The recorded path is that of another host.
+            # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
             state["best_model_checkpoint"] = str(self._folder(best)) if best in (self._round, self._pinned) else None
             (folder / STATE_FILE).write_text(json.dumps(state))
         return folder
@@ -95,7 +102,7 @@ class _Uploader(TrainerCallback):
         self._store.progress()
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        # A job that is stopped early has to leave its last step, too.
+        # A job that is stopped early must also save its last step.
         if control.should_training_stop and state.global_step > self._round:
             control.should_save = True
         self._before_save(control)
@@ -110,15 +117,15 @@ class _Uploader(TrainerCallback):
             self._store.wait()
 
     def _before_save(self, control: TrainerControl) -> None:
-        """The Trainer rewrites or deletes older folders when it saves or stops, and an evaluation can lead to both."""
+        """Wait for the upload if the Trainer is about to save, stop or evaluate: it may then rewrite or delete older folders."""
         if control.should_save or control.should_evaluate or control.should_training_stop:
             self._store.wait()
 
     def _pin(self, best: int | None) -> None:
-        """Pin the best checkpoint before a newer one can displace it."""
+        """Pin the checkpoint of round `best`, so that the store keeps it when newer ones are added."""
         if best is None or best == self._pinned or best > self._round:
             return
-        # Either may have been removed by an operator, which is no reason to stop training.
+        # An operator may have removed the new or the previous best checkpoint. Training continues anyway.
         with suppress(NoCheckpoint):
             self._store.pin(best)
             previous, self._pinned = self._pinned, best

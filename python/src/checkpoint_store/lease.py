@@ -1,4 +1,7 @@
-"""The lease of a job. The daemon holds it for this process for as long as one connection stays open."""
+"""The lease of a job: the exclusive right to write its checkpoints.
+
+The daemon holds the lease on behalf of this process while the connection that requested it stays open.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def _close_in_child() -> None:
-    """A forked child, such as a DataLoader worker, would otherwise keep the lease after its parent has died."""
+    """Close the lease sockets in a forked child, such as a DataLoader worker, so that the lease ends with the parent."""
     for sock in list(_sockets):
         # `close()` would be deferred until the response is closed, and `shutdown()` would end the parent's lease.
         if sock.fileno() >= 0:
@@ -39,7 +42,7 @@ class Lease:
     """The right to write a job's checkpoints, from `Store.acquire()`. Leaving its `with` block releases it.
 
     `token` is the fencing token: each holder of a job's lease has a larger one than all before it.
-    `inherited` says that the lease belongs to `checkpoint-store run`, which also releases it.
+    `inherited` is true if the lease belongs to `checkpoint-store run`, which also releases it.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Lease:
 
     @classmethod
     def from_environment(cls, job: str, transport: Transport, flush: Callable[[], None]) -> Lease | None:
-        """The lease that `checkpoint-store run` holds for this process, if it is for this job."""
+        """Return the lease that `checkpoint-store run` holds for this process, if it is for this job."""
         token = os.environ.get("CHECKPOINT_STORE_LEASE")
         if not token or os.environ.get("CHECKPOINT_STORE_JOB") != job:
             return None
@@ -95,11 +98,13 @@ class Lease:
                             announced = True
                     raise Unavailable(f"{transport.url} ended the wait for the lease of job {job!r}")
                 except BaseException:
-                    # A stored traceback, as after Ctrl-C in a notebook, must not keep the claim open.
+                    # Close the connection explicitly. A stored traceback, as after Ctrl-C in a notebook,
+                    # would otherwise keep it open, and the daemon would keep requesting the lease.
                     states.close()
                     raise
             except NotReady:
-                # The daemon runs, but waits for other hosts or for its refill.
+                # The daemon is still waiting for other hosts or rebuilding its store. Keep waiting, without a
+                # time limit.
                 deadline = Deadline(transport.timeout_s)
                 time.sleep(RETRY_PAUSE_S)
             except Unavailable as error:
@@ -107,7 +112,10 @@ class Lease:
 
     @property
     def held(self) -> bool:
-        """False once the lease is known to have ended. The store fences writes even before that."""
+        """Whether this process still holds the lease, as far as it knows.
+
+        The lease may have ended unnoticed. The store then rejects this process's writes anyway.
+        """
         return self._lost is None and not self.released
 
     def check(self) -> None:
@@ -150,7 +158,7 @@ class Lease:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        # A failed background save has been logged, and must not replace the exception that is on its way.
+        # A failed background save has been logged, and must not replace the exception that is propagating.
         with suppress(*((StoreError, OSError) if kind else ())):
             self.release()
 
@@ -174,6 +182,6 @@ class Lease:
 def _states(transport: Transport, job: str, body: dict[str, Any], sock: socket.socket) -> Generator[dict[str, Any], None, None]:
     with transport.open("POST", f"/v1/jobs/{job}/lease", body, SILENCE_S, sock=sock) as lines:
         for line in lines:
-            # A last line without its end was cut off.
+            # A last line without a newline was truncated.
             if line.endswith(b"\n"):
                 yield json.loads(line)

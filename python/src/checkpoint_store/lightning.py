@@ -1,5 +1,7 @@
 # mypy: disable-error-code="import-not-found", allow-subclassing-any
-"""A Lightning job that survives its host: `fit(trainer, model, loader, job="plates")` in place of `trainer.fit(model, loader)`.
+"""Lets a Lightning job resume on another host when its own host fails.
+
+Call `fit(trainer, model, loader, job="plates")` in place of `trainer.fit(model, loader)`.
 
 Lightning's own resumption does not reproduce an uninterrupted run, and correcting it takes private attributes of its loops.
 """
@@ -71,22 +73,28 @@ class _Saver:
     def save(self, trainer: Trainer, between_epochs: bool) -> None:
         if trainer.global_step <= self.round:
             return
-        # `save_checkpoint()` ignores a PermissionError, and may return before an asynchronous plugin has written the file.
+        # Build the checkpoint directly instead of calling `save_checkpoint()`, which ignores a
+        # PermissionError and may return before an asynchronous plugin has written the file.
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         checkpoint[KEY] = {"random": random_state(), "between_epochs": between_epochs}
         if between_epochs:
             loop = checkpoint["loops"]["fit_loop"]
-            # The next epoch is counted as ready before its first hook is called.
+            # Lightning has already counted the next epoch as ready. Undo that, because the epoch has not
+            # started.
             for counters in loop["epoch_progress"].values():
                 counters["ready"] = counters["started"]
-            # Lightning would ignore the state of an exhausted loader, or run an empty epoch with it.
+            # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would ignore
+            # the state of an exhausted loader, or run an empty epoch with it.
             checkpoint[KEY]["loaders"] = loop["state_dict"].pop("combined_loader", [])
         save_in_background(self.store, trainer.global_step, checkpoint)
         self.round = trainer.global_step
 
 
 class _First(Callback):
-    """Saves before other callbacks prepare an epoch. At the end of the previous one, ReduceLROnPlateau has not been stepped yet."""
+    """Saves a checkpoint at the start of each epoch, before all other callbacks run.
+
+    The end of the previous epoch would be too early: ReduceLROnPlateau has not been stepped by then.
+    """
 
     def __init__(self, saver: _Saver) -> None:
         self._saver = saver
@@ -96,7 +104,10 @@ class _First(Callback):
 
 
 class _Last(Checkpoint):
-    """Lightning calls subclasses of `Checkpoint` after all other callbacks."""
+    """Restores the loader and random state, reports progress, and saves mid-epoch and final checkpoints.
+
+    Derives from `Checkpoint` because Lightning calls such callbacks after all others.
+    """
 
     def __init__(self, saver: _Saver) -> None:
         self._saver = saver
@@ -118,9 +129,11 @@ class _Last(Checkpoint):
         if self._restored["between_epochs"]:
             if self._restored["loaders"]:
                 loaders._load_state_dicts(self._restored["loaders"])
-                # A loader applies its state to the next iterator, which is the exhausted one of the previous epoch.
+                # Create and discard one iterator. A loader applies the restored state to its next iterator,
+                # and that state describes the exhausted iterator of the previous epoch.
                 iter(loaders)
-            # Make the next epoch an ordinary one. Its iterator is then created anew, from the restored generators.
+            # Clear Lightning's restart flags, so that the next epoch creates a new iterator from the restored
+            # random generators.
             for part in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
                 part.on_iteration_done()
         set_random_state(self._restored["random"])
@@ -128,12 +141,14 @@ class _Last(Checkpoint):
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int) -> None:
         saver = self._saver
         loop: Any = trainer.fit_loop
-        # Otherwise ReduceLROnPlateau is not stepped at the end of an epoch that was resumed halfway.
+        # Clear Lightning's restart flag. While it is set, ReduceLROnPlateau is not stepped at the end of an
+        # epoch that was resumed halfway.
         loop._restarting = False
         saver.store.progress()
         if saver.every_n_steps is None or trainer.global_step // saver.every_n_steps == saver.round // saver.every_n_steps:
             return
-        # Resuming from here would skip an epoch, lose accumulated gradients, or skip a validation. A later step is saved instead.
+        # Postpone the save at the last batch, during gradient accumulation and just before a validation.
+        # Resuming from such a step would skip an epoch, lose the gradients or skip the validation.
         validates = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
         if not (trainer.is_last_batch or loop._should_accumulate() or validates):
             saver.save(trainer, between_epochs=False)

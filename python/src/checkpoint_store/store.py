@@ -1,4 +1,4 @@
-"""The client of `checkpoint-store serve`: one job's checkpoints, and who may write them."""
+"""Client of `checkpoint-store serve`: reads and writes one job's checkpoints, and manages its lease."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ _log = logging.getLogger("checkpoint_store")
 
 @dataclass(frozen=True)
 class Leader:
-    """Who leads. `epoch` and `node` are None while nobody does; `here` says whether it is this host."""
+    """The cluster's leader. `epoch` and `node` are None while there is none; `here` is true if it is this host."""
 
     epoch: str | None
     node: int | None
@@ -56,7 +56,7 @@ class Leader:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """What a job wrote last: the round, the epoch that wrote it, and the bytes."""
+    """A job's newest checkpoint: its round, the epoch that wrote it, and its bytes."""
 
     round: int
     epoch: str
@@ -185,7 +185,7 @@ class Store:
             raise error
 
     def latest(self) -> Checkpoint | None:
-        """The newest checkpoint, in memory, or None if the job has none. For a folder, use `download()`."""
+        """Return the newest checkpoint in memory, or None if the job has none. For a folder, use `download()`."""
 
         def receive(response: HTTPResponse, _: Deadline) -> Checkpoint:
             round, epoch = int(response.headers["checkpoint-round"]), response.headers["checkpoint-epoch"]
@@ -220,7 +220,7 @@ class Store:
             return None
 
     def history(self) -> list[CheckpointInfo]:
-        """The checkpoints that the store retains of this job, newest first."""
+        """Return the job's retained checkpoints, newest first."""
         self.wait()
         try:
             return [_info(entry) for entry in json.loads(self._transport.request("GET", f"{self._path}/checkpoints"))]
@@ -238,7 +238,7 @@ class Store:
         self._change("PUT", f"/checkpoints/{_round(round)}/pin")
 
     def unpin(self, round: int) -> None:
-        """Leave a checkpoint to the retention policy again."""
+        """Undo `pin()`, so that the retention policy may delete the checkpoint of `round` again."""
         self._change("DELETE", f"/checkpoints/{_round(round)}/pin")
 
     def rollback(self, round: int) -> None:
@@ -254,11 +254,17 @@ class Store:
     # Leadership of the cluster. Most jobs use a lease instead.
 
     def lead(self) -> Leader:
-        """Make this host the leader, and write in its epoch from now on."""
+        """Make this host the cluster's leader.
+
+        Later writes carry this leader's epoch (its term), and are rejected once another epoch has started.
+        """
         return self._write_in(self._leadership("POST", "/v1/leader/claim", {}))
 
     def wait_until_leading(self) -> Leader:
-        """Wait, for as long as it takes, until this host leads. Then write in its epoch."""
+        """Block until this host is the cluster's leader.
+
+        Later writes carry this leader's epoch (its term), and are rejected once another epoch has started.
+        """
         deadline = Deadline(self.timeout_s)
         while True:
             try:
@@ -268,23 +274,24 @@ class Store:
                         leader = _leader(json.loads(line))
                         if leader.here:
                             return self._write_in(leader)
-                    raise Unavailable(f"{self.url} no longer says who leads")
+                    raise Unavailable(f"{self.url} stopped reporting the leader")
             except NotReady:
-                # The daemon runs, but waits for other hosts or for its refill.
+                # The daemon is still waiting for other hosts or rebuilding its store. Keep waiting, without a
+                # time limit.
                 deadline = Deadline(self.timeout_s)
                 time.sleep(RETRY_PAUSE_S)
             except Unavailable as error:
                 self._transport.pause(error, deadline)
 
     def step_down(self, to: int | None = None) -> Leader:
-        """Let another host lead: node `to`, or whichever the store picks. Nothing happens if this one does not."""
+        """Transfer leadership to node `to`, or to a node that the store picks. Does nothing if this host is not the leader."""
         try:
             return self._leadership("POST", "/v1/leader/step-down", {"to": to} if to else {})
         except NotLeader:
             return self.leader()
 
     def leader(self) -> Leader:
-        """Who leads now."""
+        """Return the current leader."""
         return self._leadership("GET", "/v1/leader")
 
     def _write_in(self, leader: Leader) -> Leader:
@@ -301,7 +308,10 @@ class Store:
         return self._lease
 
     def _drop_lease(self) -> None:
-        """The stream would report the revocation a moment later, too late for an immediate `acquire()`."""
+        """Release the lease locally after a request that revoked it.
+
+        The daemon reports the revocation too, but too late for an `acquire()` that follows immediately.
+        """
         if self._lease is not None:
             self._lease.release()
 
@@ -310,7 +320,10 @@ class Store:
         self._transport.request(method, self._path + path, body)
 
     def _prepare_put(self, round: int | Literal["next"], data: Data, metric: float | None) -> Callable[[], CheckpointInfo]:
-        """Check everything that needs no request, so that a background save fails early."""
+        """Validate the arguments and the lease locally, and return a function that sends the write.
+
+        A background save thus raises these errors in the calling thread, before it starts.
+        """
         name = round if round == "next" else _round(round)
         if not isinstance(data, (bytes, bytearray, memoryview, os.PathLike)):
             raise Refused(f"a checkpoint cannot be a {type(data).__name__}: pass bytes, or a file or folder as a pathlib.Path")
@@ -331,7 +344,7 @@ class Store:
         return _info(json.loads(self._transport.request("PUT", path, data)))
 
     def _read_path(self, round: int | None) -> str:
-        """With the lease's token, the daemon never answers with an outdated checkpoint."""
+        """Return the URL path for a read. It includes the lease's token, so that the daemon never returns a stale checkpoint."""
         path = f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}"
         self.wait()
         if self._lease is None or self._lease.released:
@@ -375,7 +388,7 @@ def _leader(answer: dict[str, Any]) -> Leader:
 
 
 def _error_of(status: int, body: bytes) -> StoreError:
-    """The error that a JSON answer describes."""
+    """Convert a JSON error response to an exception."""
     try:
         answer: dict[str, Any] = json.loads(body)
         code, reason = answer["error"], answer["reason"]

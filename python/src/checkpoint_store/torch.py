@@ -1,5 +1,8 @@
 # mypy: disable-error-code="import-not-found"
-"""A PyTorch loop that survives its host: `for epoch in resumable(range(100), "plates", model=model, optimizer=optimizer):`."""
+"""Lets a PyTorch training loop resume on another host when its own host fails.
+
+Usage: `for epoch in resumable(range(100), "plates", model=model, optimizer=optimizer):`
+"""
 
 from __future__ import annotations
 
@@ -64,7 +67,7 @@ def _restore(store: Store, objects: dict[str, Any]) -> int:
         about = f"round {saved.round} of job {store.job!r}"
         remedy = f'use another job name, or delete its checkpoints with Store("{store.job}").forget()'
         try:
-            # Whoever can write to the store must not be able to run code here.
+            # Load with `weights_only`, so that a malicious checkpoint cannot run code on this host.
             state = torch.load(path, map_location="cpu", weights_only=True)
             states = state["objects"]
         except (pickle.UnpicklingError, IsADirectoryError, EOFError, RuntimeError, LookupError, TypeError) as error:

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="import-not-found"
-"""What the adapters for PyTorch, Lightning and Hugging Face have in common."""
+"""Code shared by the PyTorch, Lightning and Hugging Face adapters."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def turn(store: Store, processes: int, progress_timeout_s: float | None) -> Iter
     Yields False, without a lease, if the job is finished already: the block should then load its result and not train.
     """
     if processes > 1:
-        # One rank would get the lease, and wait for ever for the others, which wait for the lease.
+        # Distributed training would deadlock: one process would get the lease and wait for the other
+        # processes, while they wait for the lease.
         raise Refused(
             f"this adapter supports one training process, not {processes}: "
             "use one device, or remove the adapter and start the launcher with `checkpoint-store run`"
@@ -52,12 +53,13 @@ def turn(store: Store, processes: int, progress_timeout_s: float | None) -> Iter
 
 
 def save_in_background(store: Store, round: int, state: dict[str, Any]) -> None:
-    """Serialize `state` now, because training goes on to change its tensors in place, and upload it in the background."""
-    # Waiting first keeps only one serialized copy.
+    """Serialize `state` now, because training changes its tensors in place, and upload it in the background."""
+    # Wait for the previous upload first, so that only one serialized copy exists at a time.
     store.wait()
     # Saving to a growing buffer in memory takes almost twice as long as saving to a file.
     staged = _UnnamedFile()
-    # Not by its path: ext4 starts writing a file to disk when it is closed after being opened with truncation.
+    # Pass the open file rather than its path. Reopening would truncate the file, and ext4 starts writing a
+    # truncated file to disk when it is closed.
     torch.save(state, staged.file)
     staged.file.flush()
     store.put_in_background(round, staged)
@@ -75,7 +77,7 @@ class _UnnamedFile:
 
 
 def random_state() -> dict[str, Any]:
-    """The state of the global random generators, in types that `torch.load(weights_only=True)` accepts."""
+    """Return the state of the global random generators, in types that `torch.load(weights_only=True)` accepts."""
     state: dict[str, Any] = {"python": random.getstate(), "torch": torch.get_rng_state()}
     if "numpy" in sys.modules:
         name, keys, *rest = sys.modules["numpy"].random.get_state()

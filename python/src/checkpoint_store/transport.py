@@ -26,19 +26,20 @@ DEFAULT_URL = "http://127.0.0.1:9465"
 RETRY_PAUSE_S = 0.25
 # How often the daemon is asked for progress while a response is late, and how long it has to answer.
 PROGRESS_POLL_S = 1.0
-# The daemon repeats the current line of a stream every 5 s. Three missing ones mean that it hangs.
+# Timeout for streaming responses. The daemon repeats the stream's last line every 5 s, so after three missed
+# lines it is considered hung.
 SILENCE_S = 15.0
 
 
 class Deadline:
-    """When to give up, on the monotonic clock. Progress postpones it."""
+    """A deadline on the monotonic clock that is extended while a transfer makes progress."""
 
     def __init__(self, timeout_s: float) -> None:
         self.at = time.monotonic() + timeout_s
         self._furthest_bytes = 0
 
     def postponed_by(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Pass a body through. Time does not count while the transfer gets further than every earlier attempt."""
+        """Yield `pieces`, extending the deadline while the transfer is further along than every earlier attempt."""
         position, left_s = 0, self.at - time.monotonic()
         for piece in pieces:
             position += len(piece)
@@ -80,11 +81,11 @@ class Transport:
         self._has_answered = False
 
     def request(self, method: str, path: str, body: Payload = None) -> bytes:
-        """The body of the response."""
+        """Send a request and return the response body."""
         return self.exchange(method, path, body, lambda response, _: response.read())
 
     def exchange(self, method: str, path: str, body: Payload, receive: Callable[[HTTPResponse, Deadline], _T]) -> _T:
-        """Ask until `receive` has a complete answer. Every request of this interface may be repeated."""
+        """Retry the request until `receive` gets a complete response. Every request of this API is safe to repeat."""
         deadline = Deadline(self.timeout_s)
         while True:
             try:
@@ -96,24 +97,25 @@ class Transport:
                 self.pause(error, deadline)
 
     def pieces(self, response: HTTPResponse) -> Iterator[bytes]:
-        """The body of `response`. Raises `Unavailable` if it is cut off."""
+        """Yield the body of `response`. Raises `Unavailable` if it is truncated."""
         with self._network_errors():
             while piece := response.read(files.PIECE_BYTES):
                 yield piece
-            # With a size, `read` reports a lost connection as the end of the body.
+            # When `read` is given a size, it does not raise on a lost connection but returns no bytes. So
+            # check whether part of the body is still missing.
             if response.length:
                 raise IncompleteRead(b"", response.length)
 
     def pause(self, error: Unavailable, deadline: Deadline) -> None:
-        """Wait a moment before the next try, or give up."""
-        # A daemon that has answered before is restarting. One that never has was not started: waiting does not help.
+        """Sleep before the next attempt, or raise if retrying is pointless or the deadline has passed."""
+        # Retry only if the daemon has responded before and may be restarting. Otherwise it was probably never started.
         never_there = isinstance(error, NoDaemon) and not self._has_answered
         if never_there or time.monotonic() + RETRY_PAUSE_S > deadline.at:
             raise error
         time.sleep(RETRY_PAUSE_S)
 
     def _progress(self) -> int | None:
-        """The daemon's transfer counter, or None if it cannot be read."""
+        """Return the daemon's transfer counter, or None if it cannot be read."""
         try:
             with self.open("GET", "/v1/progress", None, PROGRESS_POLL_S) as response:
                 return int(json.loads(response.read())["progress"])
@@ -145,10 +147,10 @@ class Transport:
         try:
             yield
         except (OSError, HTTPException) as error:
-            raise Unavailable(f"{self.url} did not answer to the end: {error!r}") from error
+            raise Unavailable(f"{self.url} did not send a complete response: {error!r}") from error
 
     def connect(self, timeout_s: float) -> socket.socket:
-        """A new connection to the daemon."""
+        """Open a connection to the daemon."""
         try:
             if not isinstance(self._address, str):
                 sock = socket.create_connection(self._address, timeout_s)
@@ -162,8 +164,8 @@ class Transport:
             raise Refused(f"no permission to connect to {self.url}: run as the user of `checkpoint-store serve`") from error
         except OSError as error:
             raise NoDaemon(
-                f"nobody listens at {self.url}: start `checkpoint-store serve` on this host, "
-                "or set CHECKPOINT_STORE_URL to where it listens"
+                f"no daemon is listening at {self.url}: start `checkpoint-store serve` on this host, "
+                "or set CHECKPOINT_STORE_URL to its address"
             ) from error
 
     @contextmanager
@@ -185,7 +187,7 @@ class Transport:
             if deadline is not None:
                 connection.sock = _PatientSocket(connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline))
                 pieces = deadline.postponed_by(pieces)
-            # The daemon may refuse a body before it has read all of it. Its answer can be read all the same.
+            # The daemon may reject a body before it has read all of it. Its response is still readable.
             with suppress(BrokenPipeError, ConnectionResetError):
                 connection.request(method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)})
             with connection.getresponse() as response:
@@ -196,7 +198,7 @@ class Transport:
 
 
 class _LocalError(Exception):
-    """Carries an error of the local file system past the handlers that would retry it as a network error."""
+    """Wraps an `OSError` of the local file system, so that it is not retried as a network error."""
 
     def __init__(self, error: OSError) -> None:
         self.error = error

@@ -29,7 +29,7 @@ torch.set_num_threads(1)
 
 
 class Killed(Exception):
-    """Ends a job in a test that runs it in its own process."""
+    """Simulates a kill when the job runs inside the test process."""
 
 
 def kill_at(victim: int) -> OnStep:

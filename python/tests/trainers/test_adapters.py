@@ -44,7 +44,7 @@ class Adapter(DaemonTest):
         return steps, self.train(store, steps.append, **options)
 
     def check_resumes(self, kills: dict[int, int], **options: Any) -> None:
-        """Killed before a step (key), the job resumes with a step (value), and ends like one without an adapter."""
+        """Check that a job killed before each step in `kills` resumes at the mapped step and matches a run without an adapter."""
         steps, weights = self.steps_and_weights(None, **options)
         for victim, first in kills.items():
             with self.subTest(victim=victim, **options):
@@ -92,7 +92,7 @@ class TorchTest(Adapter):
     def test_a_fenced_trainer_stops(self) -> None:
         self.check_fenced()
 
-    def test_training_goes_on_during_a_save_and_does_not_change_it(self) -> None:
+    def test_training_continues_during_a_save_and_does_not_change_it(self) -> None:
         model = torch.nn.Linear(1, 1)
         self.proxy.uploads.clear()
         for step in resumable(range(2), self.store, model=model):
@@ -189,7 +189,7 @@ class LightningTest(Adapter):
         self.check_fenced()
 
     def test_saves_do_not_depend_on_lightnings_writer(self) -> None:
-        """It ignores a PermissionError, and its asynchronous form can remove the old checkpoint before the new one exists."""
+        """Lightning's writer ignores a PermissionError, and in asynchronous mode can delete the old checkpoint too early."""
         denied = PermissionError(errno.EACCES, "denied")
         with patch("fsspec.core.url_to_fs", side_effect=denied), self.assertRaises(Killed):
             self.train(self.store, kill_at(9), plugins=[AsyncCheckpointIO()], enable_checkpointing=False)

@@ -1,4 +1,4 @@
-//! Shared code of the benches on clusters and on sockets.
+//! Code shared by the cluster and socket benches.
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
@@ -8,39 +8,41 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use quinn::{Connection, Endpoint};
 use replication::{
-    Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Payload, Phase, Scheme, Settings, Slot, StoreConfig,
-    Window,
+    Checkpoint, CheckpointId, ElectionTimeout, Epoch, Metadata, NodeId, Payload, Phase, Scheme, Settings,
+    Slot, StoreConfig,
 };
 use tokio::runtime::Runtime;
 
-pub(crate) const WINDOW: Window = Window { from_ms: 1000, to_ms: 2000 };
+pub(crate) const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 1000, to_ms: 2000 };
 pub(crate) const HEARTBEAT_MS: u64 = 100;
 pub(crate) const PUT_TIMEOUT_MS: u64 = 10_000;
 
-/// As many threads as the smallest machine has cores.
+/// Builds a runtime with two threads, the core count of the smallest target machine.
 pub(crate) fn runtime() -> Runtime {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime")
 }
 
-/// A port that is free.
+/// Returns a loopback address with port 0, so that the system picks a free port.
 pub(crate) fn loopback() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 0))
 }
 
-/// Raft among `nodes`, all of them voters.
+/// Returns a Raft configuration in which all `nodes` vote.
 pub(crate) fn raft(nodes: BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Raft).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Scheme::Raft)
+        .with_payload(payload)
+        .with_election_timeout(ELECTION_TIMEOUT)
+        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed: 1, ..StoreConfig::new(settings, nodes) }
 }
 
-/// What the aggregator of `epoch` writes after a round.
+/// Returns the checkpoint that the aggregator of `epoch` writes after `round`.
 pub(crate) fn checkpoint(epoch: Epoch, round: u64, bytes: Bytes) -> Checkpoint {
     let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
     Checkpoint::new(id, bytes, Metadata::new())
 }
 
-/// On a bare connection to [`read_streams`].
+/// Sends `bytes` over a plain quinn connection to [`read_streams`], and waits for the reply.
 pub(crate) async fn send(connection: &Connection, bytes: Bytes) {
     let (mut send, mut receive) = connection.open_bi().await.expect("a stream");
     send.write_chunk(bytes).await.expect("sent");
@@ -48,7 +50,7 @@ pub(crate) async fn send(connection: &Connection, bytes: Bytes) {
     receive.read_to_end(1).await.expect("answered");
 }
 
-/// Reads every stream of the first connection, of at most `bytes`, to its end and answers one byte.
+/// Accepts one connection, reads each of its streams (at most `bytes` long), and replies with one byte.
 pub(crate) async fn read_streams(server: Endpoint, bytes: usize) {
     let connection = server.accept().await.expect("a connection").await.expect("a handshake");
     while let Ok((mut send, mut receive)) = connection.accept_bi().await {

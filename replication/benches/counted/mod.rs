@@ -1,9 +1,9 @@
-//! Paths whose instructions `scripts/bench-gate` counts. It runs each by its name under Callgrind, which counts what
-//! [`counted_by_callgrind`] calls: not the set-up, nor what is dropped in the end.
+//! Support for the instruction counts of `scripts/bench-gate`. The script runs each path by name under
+//! Callgrind, which counts only the code called by [`counted_by_callgrind`], excluding setup and teardown.
 
 use std::hint::black_box;
 
-/// A name, and what makes the input and calls [`count`].
+/// A bench's name, and a function that builds its input and calls [`count`].
 pub(crate) type Path = (&'static str, fn());
 
 #[inline(never)]
@@ -11,14 +11,14 @@ fn counted_by_callgrind(path: &mut dyn FnMut()) {
     path();
 }
 
-/// Runs a path on its input.
+/// Runs `path` on `input` inside the counted region.
 pub(crate) fn count<Input, Output>(input: Input, path: fn(Input) -> Output) {
     let (mut input, mut output) = (Some(input), None);
     counted_by_callgrind(&mut || output = black_box(&mut input).take().map(path));
     black_box(output);
 }
 
-/// Runs the path that the command line names; without a name it tells all of them.
+/// Runs the path named on the command line, or lists all paths if none is named.
 pub(crate) fn main(paths: &[Path]) {
     let name = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     for (path, run) in paths {

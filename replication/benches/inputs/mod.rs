@@ -9,21 +9,21 @@ use replication::transport::frame::{self, Status};
 use replication::transport::{Class, Frame};
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
-/// Bytes of the job's model.
+/// Size of the job's model, in bytes.
 pub(crate) const CHECKPOINT_BYTES: usize = 248_024;
 
-/// Bytes of the largest body that a bench decodes.
+/// Limit on the body that a bench decodes, in bytes.
 pub(crate) const MAX_BODY_BYTES: u64 = 16 * 1024 * 1024;
 
 /// Size of a received chunk, as quinn delivers them from full datagrams of 1,452 bytes.
 const PIECE_BYTES: usize = 1_414;
 
-/// The job's parameters, encoded.
+/// Returns pseudorandom bytes of the size of the job's model.
 pub(crate) fn model() -> Bytes {
     parameters(1, CHECKPOINT_BYTES)
 }
 
-/// Checkpoints of that many bytes, in order.
+/// Returns `count` consecutive checkpoints of `bytes` bytes each.
 pub(crate) fn checkpoints(count: u64, bytes: usize) -> Vec<Checkpoint> {
     (1..=count).map(|round| Checkpoint::new(id(round), parameters(round, bytes), metadata(round))).collect()
 }
@@ -37,13 +37,13 @@ fn metadata(round: u64) -> Metadata {
     Metadata::from([("round".to_owned(), round.to_string()), ("train_loss".to_owned(), "1.25".to_owned())])
 }
 
-/// A frame with a head of 64 bytes and a body of `bytes` bytes.
+/// Returns a frame with a head of 64 bytes and a body of `body_bytes` bytes.
 pub(crate) fn framed(body_bytes: usize) -> Frame {
     let frame = Frame::new(3, parameters(2, 64));
     if body_bytes == 0 { frame } else { frame.with_segment(parameters(3, body_bytes)) }
 }
 
-/// The same frame as it arrives.
+/// Returns the encoding of [`framed`], split into the pieces in which it is received.
 pub(crate) fn pieces(body_bytes: usize) -> Vec<Bytes> {
     let buffers = frame::encode(Status::Request, Class::Log, &framed(body_bytes), MAX_BODY_BYTES);
     let whole = Bytes::from(buffers.expect("within limits").concat());
@@ -53,22 +53,22 @@ pub(crate) fn pieces(body_bytes: usize) -> Vec<Bytes> {
         .collect()
 }
 
-/// The message that replicates one checkpoint of the job's size, bytes included.
+/// Returns the message that replicates one checkpoint of the job's size, including its bytes.
 pub(crate) fn inline() -> Proposal {
     Proposal::of(&checkpoints(1, CHECKPOINT_BYTES), true)
 }
 
-/// The message that replicates the names of 64 checkpoints.
+/// Returns the message that replicates the records of 64 checkpoints, without their bytes.
 pub(crate) fn digests() -> Proposal {
     Proposal::of(&checkpoints(64, 8), false)
 }
 
-/// A cluster of `nodes` nodes that announce checkpoints of the job's size.
+/// Returns a cluster of `nodes` nodes that announce checkpoints of the job's size.
 pub(crate) fn neighbourhood(nodes: u64) -> Neighbourhood {
     Neighbourhood::new(nodes, CHECKPOINT_BYTES as u64)
 }
 
-/// One that has taken note of them.
+/// Like [`neighbourhood`], with the announcements already processed.
 pub(crate) fn noted(nodes: u64) -> Neighbourhood {
     neighbourhood(nodes).with_announcements()
 }

@@ -1,5 +1,5 @@
 //! The layer between a backend and its transport. It stamps every message with the sender's cluster and
-//! [`Mark`], keeps other clusters out, and answers peers that are starting.
+//! [`Mark`], rejects messages from other clusters, and answers peers that are starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -24,16 +24,19 @@ use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
 use crate::wire;
 
-/// Table with one row: the [`Standing`].
+/// Name of the database table whose only row is this node's [`Standing`]: empty, rolled back or a member.
 const STANDING: &str = "admission";
-/// Table of the highest mark of each peer.
+/// Name of the database table that records, for each peer, the highest `Mark` seen in that peer's messages.
 const WITNESSED: &str = "admission_witnessed";
 
-/// Precedes the head of every frame. `None` from a node that is not admitted.
+/// Identifies the sender's cluster and the progress of its store. A stamp precedes the head of every frame. A
+/// node that is not admitted yet sends `None` instead.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Stamp {
     cluster: ClusterId,
-    /// Left out until the sender has asked which mark the receiver saw before, so as not to overwrite that.
+    /// The progress counter of the sender's store. After a start, the sender omits it until the receiver has
+    /// reported which mark it last saw from the sender. Otherwise the new mark could overwrite the evidence
+    /// that the sender's store was rolled back.
     mark: Option<Mark>,
 }
 
@@ -41,12 +44,12 @@ pub(super) struct State {
     pub(super) standing: Standing,
     pub(super) incarnation: u32,
     pub(super) admitted: bool,
-    /// What this node waits for, once that was reported.
+    /// The last reported reason why this node is waiting.
     pub(super) waiting: Option<AdmissionState>,
     /// Peers that have confirmed that this store was not rolled back.
     pub(super) confirmed: BTreeSet<NodeId>,
     witnessed: BTreeMap<NodeId, Mark>,
-    /// Peers that have turned a request away. They get no bulk data.
+    /// Peers that have rejected a request. No bulk data is sent to them.
     excluded: BTreeSet<NodeId>,
     /// The last problem that was reported about each peer.
     problems: BTreeMap<NodeId, AdmissionState>,
@@ -64,7 +67,8 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    /// Loads the standing of `storage`. An empty one gets `ticket`.
+    /// Creates the gate and loads the membership status of `storage`. If the store is empty, saves `ticket`
+    /// as the random number that identifies the store until it is admitted.
     pub(super) async fn open(
         site: &Site,
         storage: Storage,
@@ -73,7 +77,8 @@ impl Gate {
     ) -> Result<Arc<Self>, StorageError> {
         let standing = match storage.load(STANDING)?.first() {
             Some((_, standing)) => storage.decode(standing)?,
-            // Written by an earlier version, or by `Survivor::seed`.
+            // A store with data but no saved standing counts as a member. An earlier version of this program,
+            // or `Survivor::seed`, wrote it.
             None if storage.is_claimed()? || !storage.dump(backend.tables())?.is_empty() => {
                 Standing::Member(Default::default())
             }
@@ -119,7 +124,8 @@ impl Gate {
         Mark { incarnation: self.state().incarnation, commits: self.storage.commits() }
     }
 
-    /// Commits `standing` together with `rows`. Peers see it only once it is durable.
+    /// Writes `standing` and `rows` to disk in one transaction. The new standing is reported to peers only
+    /// after that write is durable.
     pub(super) async fn commit(&self, standing: Standing, rows: Batch) -> Result<(), StorageError> {
         self.storage.write(standing_row(rows, &standing));
         self.storage.flush().await?;
@@ -129,7 +135,7 @@ impl Gate {
         Ok(())
     }
 
-    /// Reports what this node waits for, if that has changed.
+    /// Reports why this node is waiting, if the reason has changed.
     pub(super) fn report(&self, state: AdmissionState) {
         if self.state().waiting.replace(state.clone()).as_ref() != Some(&state) {
             self.observe(StoreEvent::Admission { state });
@@ -137,7 +143,7 @@ impl Gate {
         }
     }
 
-    /// Reports a problem of `peer`, unless it is known already.
+    /// Emits an event about an admission problem with `peer`, unless the same problem was already reported.
     fn report_peer(&self, peer: NodeId, problem: AdmissionState) {
         let mut state = self.state();
         let news = state.admitted && !state.problems.values().any(|known| *known == problem);
@@ -181,7 +187,7 @@ impl Gate {
         }
         state.excluded.remove(&peer);
         state.problems.remove(&peer);
-        // These rows cost no fsync of their own: they become durable with the next write.
+        // These rows need no extra fsync: they become durable with the next write.
         if own.invited.remove(&peer).is_some() {
             self.storage.write(standing_row(Batch::default(), &state.standing));
         }
@@ -207,14 +213,15 @@ impl Gate {
         Ok((response, self.witness(peer, stamp)))
     }
 
-    /// A copy of this store with every write so far.
+    /// Flushes this node's store and returns a copy of the backend's tables, from which a peer can rebuild
+    /// its own store.
     pub(super) async fn donor(&self) -> Result<Donor, StorageError> {
         self.storage.flush().await?;
         Ok(Donor { tables: self.storage.dump(self.backend.tables())?, leads: self.state().leads })
     }
 
     fn on_survey(&self, from: NodeId, waiting: Option<AdmissionState>) -> Frame {
-        // The remedy is a command on an intact host, so it is reported there too.
+        // The operator has to run the recovery command on an intact host, so report the problem there too.
         if let Some(problem @ AdmissionState::NoQuorum { intact, .. }) = &waiting
             && intact.contains(&self.transport.local())
         {
@@ -230,7 +237,7 @@ impl Gate {
     }
 }
 
-/// The cluster into which `storage` was admitted.
+/// Returns the cluster to which `storage` was admitted.
 pub(crate) fn cluster_of(storage: &Storage) -> Result<Option<ClusterId>, StorageError> {
     Ok(match storage.load(STANDING)?.first().map(|(_, standing)| storage.decode(standing)).transpose()? {
         Some(Standing::Member(Cluster { id, .. }) | Standing::RolledBack(_, id)) => Some(id),
@@ -238,10 +245,12 @@ pub(crate) fn cluster_of(storage: &Storage) -> Result<Option<ClusterId>, Storage
     })
 }
 
-/// Adds to `rows` that `storage` belongs to a recovered cluster, which fences the old one.
+/// Adds a row to `rows` that gives `storage` a new cluster id of the next generation, as part of a disaster
+/// recovery. Nodes that still have the old id can no longer take part.
 pub(crate) fn next_generation(storage: &Storage, rows: Batch) -> Result<Batch, StorageError> {
     let old = cluster_of(storage)?.unwrap_or_default();
-    // Survivors that are recovered independently must not take each other for members.
+    // Part of the id is random, so that two nodes that were recovered independently end up in different
+    // clusters.
     let random = crate::transport::identity::secret().map_err(|error| storage.damaged(error.to_string()))?;
     let id = old.recovered(u32::from_le_bytes(std::array::from_fn(|index| random[index])));
     Ok(standing_row(rows, &Standing::Member(Cluster { id, ..Cluster::default() })))
@@ -274,14 +283,15 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    /// Starts to serve. The transport owns the result, and drops it with the backend's handler when it closes.
+    /// Starts serving requests. The transport owns the inbox, and drops it and the backend's handler when it
+    /// closes.
     pub(super) fn serve(gate: &Arc<Gate>) -> Weak<Self> {
         let inbox = Arc::new(Self { gate: gate.clone(), backend: OnceLock::new() });
         gate.transport.serve(inbox.clone());
         Arc::downgrade(&inbox)
     }
 
-    /// Waits for the backend during an ordinary start. Returns `None` if that will take longer.
+    /// Waits for the backend's handler during a normal start. Returns `None` if admission is blocked.
     async fn backend(&self) -> Option<&Arc<dyn Handler>> {
         let decided = || self.backend.get().is_some() || self.gate.state().waiting.is_some();
         self.gate.changes.until(|| decided().then(|| self.backend.get())).await
@@ -304,22 +314,25 @@ impl Handler for Inbox {
             wire::ADMISSION_TABLES => {
                 Frame::default().with_segment(wire::encode(&gate.donor().await.map_err(unreadable)?))
             }
-            // A node that is being refilled is not a member yet.
+            // Serve checkpoint bytes without a stamp: a node that is rebuilding its store needs them before
+            // it is a member.
             wire::BLOB_PULL if stamp.is_none() => backend.handle(from, request).await?,
             _ if gate.witness(from, stamp) => backend.handle(from, request).await?,
-            // The stamp tells the sender why.
+            // Reject the request with an empty response. Its stamp shows the sender that this node is in
+            // another cluster, or is not admitted yet.
             _ => Frame::default(),
         };
         Ok(gate.stamp(from, response))
     }
 }
 
-/// The transport of a backend, on which nodes that are not members of its cluster are unreachable. Before admission, it
-/// carries only the pulls of a refill.
+/// The transport that is passed to a backend. Nodes outside this node's cluster appear unreachable. Until
+/// this node is admitted, the transport only fetches the checkpoint bytes that are needed to rebuild the
+/// store.
 pub(super) struct Gated {
     pub(super) gate: Arc<Gate>,
     pub(super) inbox: Weak<Inbox>,
-    /// Aborted when the backend drops its transport.
+    /// Background tasks of admission. They are aborted when the backend drops this transport.
     pub(super) _tasks: JoinSet<()>,
 }
 
@@ -371,7 +384,7 @@ impl Transport for Gated {
         if excluded.is_empty() {
             return transport.progress(peer);
         }
-        // A refill does nothing for the backend's transfers.
+        // Refill traffic to excluded peers must not count as progress of the backend's transfers.
         let peers = peer.map_or_else(|| transport.peers(), |peer| vec![peer]);
         peers
             .into_iter()

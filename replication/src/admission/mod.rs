@@ -1,18 +1,18 @@
 //! Keeps a node from voting until its store can be trusted. Call [`admit`] before [`open`](crate::open).
 //!
-//! Every protocol here assumes that a node remembers its votes and writes. A node whose disk was replaced, or
-//! restored from a backup, does not, and cannot tell that by itself. So a starting node asks its peers first:
+//! All protocols in this crate assume that a node remembers its votes and writes. That is not true of a node
+//! whose disk was replaced or restored from a backup, and the node cannot detect this by itself. A starting
+//! node therefore asks its peers first:
 //!
-//! | its store | its peers | what it does |
+//! | local store | peers | action |
 //! |---|---|---|
-//! | empty | all reachable and empty | bootstraps a cluster |
-//! | empty, or older than a peer has seen it | a quorum is intact | copies their state, then starts |
-//! | the same | no quorum is intact | waits, and changes nothing |
-//! | intact | | starts |
+//! | empty | all reachable and empty | bootstrap a cluster |
+//! | empty or rolled back | a quorum is intact | copy their state (a *refill*), then start |
+//! | empty or rolled back | no quorum is intact | wait, and change nothing |
+//! | intact | | start |
 //!
-//! ```text
-//!   standing   the decisions (pure)        gate   stamps messages, and answers starting peers
-//! ```
+//! A store counts as rolled back if a peer has seen a later state of it. The submodule `standing` makes these
+//! decisions; `gate` stamps messages and answers starting peers.
 
 mod gate;
 mod standing;
@@ -42,37 +42,42 @@ use crate::transfer::{PullError, Transfers, stall_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// How long running peers may take to connect, and to reply. Longer round trips extend it.
+/// How long a starting node waits for running peers to connect, and for each reply. The timeout is extended
+/// on links with long round trips.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause before peers are asked again, unless one connects.
+/// Initial delay before a node that is waiting for admission queries its peers again. The node queries them
+/// earlier if another peer connects.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause grows up to this while a node waits. Each attempt at a refill copies the tables of all peers.
+/// Upper limit of the delay between admission attempts. The delay grows while a node waits, because each
+/// attempt to refill its store copies the tables of all peers.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// When a node may form a cluster.
+/// The condition under which a node may form a new cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bootstrap {
-    /// When all nodes are reachable and empty.
+    /// Form a new cluster only if all nodes are reachable and all their stores are empty.
     #[default]
     Unanimous,
-    /// When a majority is reachable, and all of those are empty. The operator vouches that the others are too.
+    /// Form a new cluster if a majority is reachable and all reachable stores are empty. The operator must be
+    /// sure that the stores of the unreachable nodes are empty too.
     Majority,
     /// Disaster recovery: when a majority is reachable but too few stores are intact, this node forms a new cluster
     /// from the intact ones. Writes that none of them has are lost, and all other old stores are fenced.
     Recover,
 }
 
-/// Waits until this node may take part in its cluster, and refills its store first if necessary. Returns the site to
-/// pass to [`open`](crate::open). `nonce` must be a fresh random number.
+/// Waits until this node may take part in its cluster, and refills its store first if necessary. Returns the
+/// site to pass to [`open`](crate::open). `nonce` must be a fresh random number.
 ///
-/// All nodes of a cluster must call this, concurrently, or none. It has no timeout: [`StoreEvent::Admission`] says
-/// what it waits for. Without storage or without replicas it returns `site` unchanged.
+/// Either all nodes of a cluster call this function, concurrently, or none does. There is no timeout;
+/// [`StoreEvent::Admission`] reports what the node is waiting for. If the node has no storage or the backend
+/// has no replicas, `site` is returned unchanged.
 ///
 /// # Errors
-/// The storage cannot be read or written.
+/// Fails if the storage cannot be read or written.
 pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64) -> Opening<Site> {
     let (refill, initial) = (config.refill(), config.nodes.clone());
     Box::pin(async move {
@@ -90,7 +95,7 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
             fetched: BTreeMap::new(),
         };
         let blobs = node.transfers.blobs().clone();
-        // A refill may need the space of what it replaces.
+        // Collect garbage meanwhile: a refill may need the disk space of the chunks that it replaces.
         tokio::select! {
             biased;
             admitted = node.apply(&initial, bootstrap, site.joins) => admitted?,
@@ -108,15 +113,17 @@ struct Applicant {
     gate: Arc<Gate>,
     timers: Timers,
     transfers: Arc<Transfers>,
-    /// The mark with which the store was opened or refilled. No peer may have seen a higher one before.
+    /// The progress counter of the store at the time it was opened or refilled. If a peer has seen a higher
+    /// value from this node before, the store was rolled back.
     mark: Mark,
     nonce: u64,
-    /// Checkpoint bytes for the refill. They are kept between attempts.
+    /// The checkpoint bytes fetched so far to rebuild the store. They are kept, so that a retry need not
+    /// fetch them again.
     fetched: BTreeMap<Digest, PinnedBlob>,
 }
 
 impl Applicant {
-    /// Surveys the peers until this node is admitted.
+    /// Repeatedly asks the peers for their status and acts on the answers, until this node is admitted.
     async fn apply(
         &mut self,
         initial: &BTreeSet<NodeId>,
@@ -158,7 +165,7 @@ impl Applicant {
         }
     }
 
-    /// Returns whether this node is admitted after `step`.
+    /// Carries out `step`. Returns whether this node is admitted as a result.
     async fn perform(&mut self, step: Step, survey: &Survey<'_>) -> Result<bool, StorageError> {
         let waiting = match step {
             Step::Start(cluster) => {
@@ -211,13 +218,15 @@ impl Applicant {
         Ok(recovered)
     }
 
-    /// Why `donors` do not suffice for a refill, if they do not.
+    /// Returns the reason why `donors` are not sufficient for a refill, or `None` if they are.
     fn obstacle(&self, survey: &Survey<'_>, cluster: ClusterId, donors: &Donors) -> Option<AdmissionState> {
         let Some(seed) = self.seed(donors, &BTreeSet::new()).filter(|seed| seed.complete) else {
             return Some(survey.no_quorum(cluster));
         };
-        // An unreachable node may still count a vote or an acknowledgement of the lost store. Its election has timed
-        // out once the survey is settled, and it commits nothing if another node leads.
+        // An unreachable node may still be counting a vote or an acknowledgement that this node sent before
+        // it lost its store. The refill is safe despite that if two conditions hold: this node has waited
+        // long enough for such an election to time out (`settled`), and a reachable node is the leader, so
+        // that the unreachable node cannot commit.
         let unreachable = survey.unreachable();
         let safe = unreachable.is_empty() || (survey.settled && includes_leader(donors, seed.epoch_counter));
         (!safe).then_some(AdmissionState::NoLeader { unreachable })
@@ -228,7 +237,8 @@ impl Applicant {
         seed.inspect_err(|error| tracing::warn!(%error, "a peer sent a malformed store")).ok()
     }
 
-    /// Replaces the store by one that is built from `donors`. Returns false, with nothing changed, if a donor fails.
+    /// Replaces this node's store with one built from `donors`, the copies of the peers' stores. Returns
+    /// false and changes nothing if a donor fails.
     async fn refill(
         &mut self,
         survey: &Survey<'_>,
@@ -250,9 +260,11 @@ impl Applicant {
         Ok(true)
     }
 
-    /// Builds the seed and fetches its bytes; `None` if a donor fails.
+    /// Computes the content of the rebuilt store (the seed) from the peers' stores, and fetches the bytes of
+    /// its checkpoints. Returns `None` if one of these peers fails.
     ///
-    /// Bytes that no donor has any more are left out: a newer checkpoint has replaced them since the tables were read.
+    /// A checkpoint is skipped if no peer has its bytes any more. That happens when a newer checkpoint has
+    /// replaced it since the peers' tables were read.
     async fn download(&mut self, donors: &Donors) -> Result<Option<Seed>, StorageError> {
         let mut lacking = BTreeSet::new();
         loop {
@@ -276,7 +288,7 @@ impl Applicant {
         }
     }
 
-    /// Fetches the bytes of `record`. Fails with [`PullError::NotHere`] only if all donors say so.
+    /// Fetches the bytes of `record`. Fails with [`PullError::NotHere`] only if every donor lacks them.
     async fn fetch(&self, record: &Record, donors: &Donors) -> Result<PinnedBlob, PullError> {
         if let Some(own) = self.transfers.blobs().incoming(record.digest) {
             // The database of a rolled-back store may be older than its chunk file.
@@ -287,7 +299,7 @@ impl Applicant {
         }
         let mut sources: Vec<_> =
             donors.iter().filter(|(node, _)| **node != self.gate.transport.local()).collect();
-        // The leader's link is the busiest.
+        // Ask the leader last, because its link is the busiest.
         sources.sort_by_key(|(_, donor)| donor.leads.is_some());
         let mut failure = PullError::NotHere;
         for (source, _) in sources {
@@ -302,7 +314,7 @@ impl Applicant {
         Err(failure)
     }
 
-    /// The tables of all members of `cluster`; `None` if one of them does not send them.
+    /// Fetches the tables of all members of `cluster`. Returns `None` if any member fails to send them.
     async fn donors(&self, survey: &Survey<'_>, cluster: ClusterId) -> Option<Donors> {
         let copy = |peer| async move {
             let response = self.transfer(peer, Frame::new(wire::ADMISSION_TABLES, Vec::new())).await?;
@@ -325,7 +337,7 @@ impl Applicant {
         Some(self.timers.transfer(Some(peer), stall_timeout(0), response).await.ok()?.ok()?.0)
     }
 
-    /// The reports of those `peers` that answer.
+    /// Asks `peers` for the status of their stores, and returns the reports of the peers that respond.
     async fn ask(&self, peers: Vec<NodeId>) -> BTreeMap<NodeId, Report> {
         let request = &Frame::new(wire::ADMISSION_SURVEY, wire::encode(&self.gate.state().waiting));
         let ask = |peer| async move {
@@ -336,12 +348,13 @@ impl Applicant {
         join_all(peers.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Asks each peer that was unreachable at the start once it connects. Fails the node if it turns out that its
-    /// store was rolled back.
+    /// Repeats the rollback check with each peer that was unreachable at startup, as soon as that peer
+    /// connects. If the reports show that this node's store was rolled back, reports a fatal failure of this
+    /// node.
     async fn check_with_late_peers(self) {
         let supervisor = &self.gate.supervisor;
         let mut connected = self.gate.transport.connected();
-        // Tells the other peers that this node is admitted.
+        // The stamp on this request informs the other peers that this node is admitted.
         let confirmed = self.gate.state().confirmed.iter().copied().collect();
         self.ask(confirmed).await;
         let mut witnesses = 0;
@@ -374,7 +387,7 @@ impl Applicant {
         };
         match self.gate.commit(Standing::RolledBack(self.nonce, cluster), Batch::default()).await {
             Ok(()) => supervisor
-                .fail(&format!("{}; restart the node to have it refilled", AdmissionState::RolledBack)),
+                .fail(&format!("{}; restart the node to refill the store", AdmissionState::RolledBack)),
             Err(error) => supervisor.fail(&error.to_string()),
         }
     }

@@ -1,4 +1,5 @@
-//! What a store knows about its place in the cluster, and what a starting node concludes from its peers. Pure.
+//! A store's membership status, and the decision that a starting node makes from its peers' reports. This
+//! module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,8 @@ use crate::settings::majority_of;
 /// A random number that identifies a store until it is admitted.
 pub(super) type Ticket = u64;
 
-/// Tells apart clusters of the same hosts: every bootstrap and every recovery makes a new one.
+/// Distinguishes clusters that ran on the same hosts. Every bootstrap and every disaster recovery creates a
+/// new id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterId {
     /// Number of disaster recoveries.
@@ -21,13 +23,13 @@ pub struct ClusterId {
 }
 
 impl ClusterId {
-    /// The id after a disaster recovery.
+    /// Returns the id that follows this one after a disaster recovery.
     pub(super) fn recovered(self, nonce: u32) -> Self {
         Self { generation: self.generation.saturating_add(1), nonce }
     }
 }
 
-/// How far a node's store has come. It only decreases if the store is lost or rolled back.
+/// A progress counter of a node's store. It decreases only if the store is lost or rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Mark {
     /// Number of times that the store was refilled.
@@ -38,15 +40,17 @@ pub(super) struct Mark {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cluster {
     pub(super) id: ClusterId,
-    /// The stores that took part in the bootstrap or recovery, and have not been seen as members yet. They have
-    /// never voted in this cluster, so they need no quorum to join it.
+    /// The nodes that took part in the bootstrap or recovery but have not been seen as members yet, each with
+    /// the ticket of its store. These nodes have never voted in this cluster, so they can join without a
+    /// quorum of intact peers.
     pub(super) invited: BTreeMap<NodeId, Ticket>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Standing {
     Empty(Ticket),
-    /// The store is an old copy of one from this cluster.
+    /// The store belongs to this cluster but is out of date, for example because it was restored from a
+    /// backup.
     RolledBack(Ticket, ClusterId),
     Member(Cluster),
 }
@@ -72,7 +76,7 @@ impl Standing {
 pub(super) struct Report {
     pub(super) protocol: String,
     pub(super) standing: Standing,
-    /// The highest mark that the peer has seen of the node that asks.
+    /// The highest progress counter (`Mark`) that the peer has seen in messages from the starting node.
     pub(super) witnessed: Option<Mark>,
 }
 
@@ -101,18 +105,19 @@ pub(super) struct Survey<'a> {
     pub(super) local: NodeId,
     pub(super) protocol: &'a str,
     pub(super) standing: Standing,
-    /// The mark with which this node started.
+    /// The progress counter of this node's store when the node started.
     pub(super) mark: Mark,
     /// All other nodes.
     pub(super) peers: BTreeSet<NodeId>,
     pub(super) reports: BTreeMap<NodeId, Report>,
     pub(super) byzantine_nodes: usize,
-    /// Whether every running peer has had time to connect.
+    /// Whether this node has waited long enough for every running peer to connect.
     pub(super) settled: bool,
 }
 
 impl Survey<'_> {
-    /// `joins` is [`Site::joins`](crate::Site::joins), and `nonce` a random number.
+    /// Decides the node's next step. `joins` is [`Site::joins`](crate::Site::joins), and `nonce` is a random
+    /// number.
     pub(super) fn decide(&self, bootstrap: Bootstrap, joins: bool, nonce: u64) -> Step {
         let unreachable = self.unreachable();
         let heard_enough = self.settled || unreachable.is_empty();
@@ -171,7 +176,8 @@ impl Survey<'_> {
             return Step::Wait(AdmissionState::Empty { unreachable });
         }
         let invited = self.tickets();
-        // Nodes that get here at the same time choose the same id.
+        // Derive the cluster id from the ticket of the node with the lowest id, so that nodes that bootstrap
+        // concurrently choose the same cluster id.
         let lowest = invited.range(..self.local).next().map_or(ticket, |(_, ticket)| *ticket);
         Step::Start(Cluster { id: ClusterId { generation: 0, nonce: lowest as u32 }, invited })
     }
@@ -180,23 +186,24 @@ impl Survey<'_> {
         self.peers.iter().copied().filter(|peer| !self.reports.contains_key(peer)).collect()
     }
 
-    /// The peers with an intact store of cluster `id`.
+    /// Returns the peers that have an intact store of cluster `id`.
     pub(super) fn members_of(&self, id: ClusterId) -> Vec<NodeId> {
         let is_member = |report: &Report| report.standing.cluster().is_some_and(|cluster| cluster.id == id);
         self.reports.iter().filter(|(_, report)| is_member(report)).map(|(peer, _)| *peer).collect()
     }
 
-    /// The state to report if the members of cluster `id` cannot refill this node.
+    /// Returns the state to report if the members of cluster `id` cannot refill this node.
     pub(super) fn no_quorum(&self, id: ClusterId) -> AdmissionState {
         AdmissionState::NoQuorum { intact: self.members_of(id), unreachable: self.unreachable() }
     }
 
-    /// The incarnation of this store after a refill.
+    /// Returns the incarnation number that this store gets after a refill: one more than the highest number
+    /// known to this node or to the members of cluster `id`.
     pub(super) fn next_incarnation(&self, id: ClusterId) -> u32 {
         self.witnessed(id).unwrap_or(self.mark).max(self.mark).incarnation.saturating_add(1)
     }
 
-    /// The highest mark of this node that an honest member of cluster `id` has seen.
+    /// Returns the highest mark of this node that at least one non-Byzantine member of cluster `id` has seen.
     fn witnessed(&self, id: ClusterId) -> Option<Mark> {
         let mut marks: Vec<Mark> =
             self.members_of(id).iter().filter_map(|peer| self.reports[peer].witnessed).collect();
@@ -212,7 +219,9 @@ impl Survey<'_> {
         self.reports.values().filter_map(|report| report.standing.cluster())
     }
 
-    /// The most recently recovered cluster of the peers, preferably one with an honest member.
+    /// Chooses among the clusters that the peers belong to. Prefers a cluster that more peers report than can
+    /// be Byzantine, then the most recently recovered cluster, then the cluster with the most reachable
+    /// members.
     fn newest_cluster(&self) -> Option<ClusterId> {
         let ids: BTreeSet<ClusterId> = self.clusters().map(|cluster| cluster.id).collect();
         ids.into_iter().max_by_key(|id| {
@@ -221,7 +230,8 @@ impl Survey<'_> {
         })
     }
 
-    /// Cluster `id`, with the invitations that no member has seen used.
+    /// Returns cluster `id` as its reachable members report it. A node stays in `invited` only if all these
+    /// members still list it there.
     fn cluster(&self, id: ClusterId) -> Cluster {
         let mut views = self.clusters().filter(|cluster| cluster.id == id);
         let mut invited = views.next().map(|view| view.invited.clone()).unwrap_or_default();

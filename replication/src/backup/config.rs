@@ -1,28 +1,29 @@
-//! Parameters of the primary-backup backend, and which of them can work together.
+//! Configuration of the primary-backup backend and its validation.
 
 use super::Backup;
 use crate::config::{ConfigError, Resolved};
 
-/// Nodes take over from each other in ascending order. The window is the election timeout of the first successor.
+/// The resolved configuration. Nodes succeed each other in ascending order of id. The configured election
+/// timeout applies to the first successor; later ones wait longer.
 pub(super) type BackupConfig = Resolved<Backup>;
 
 impl BackupConfig {
-    /// How many checkpoints of a slot a node may know: the aggregator has the last one that was acknowledged beside the one that
-    /// it writes.
+    /// Returns how many records a node keeps per slot. At least two: the aggregator needs the last
+    /// acknowledged checkpoint while it writes the next.
     pub(super) fn known(&self) -> usize {
         self.retained.max(2)
     }
 
-    /// Checks that the parameters can work together.
+    /// Checks the number of backups and the timers.
     ///
     /// # Errors
-    /// The contradiction.
+    /// `backups` is 0 or not less than the number of nodes, or the timers are inconsistent.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         let nodes = self.nodes.len() as u32;
         if self.backups == 0 || self.backups >= nodes {
             return Err(ConfigError::OutOfRange { what: "backups", count: self.backups, nodes });
         }
-        self.window.validate(self.heartbeat_ms)
+        self.election_timeout.validate(self.heartbeat_ms)
     }
 }
 

@@ -1,9 +1,9 @@
-//! Failover decisions: which epoch is current, and when this node takes over. Pure functions of events and
-//! time.
+//! Failover decisions: which epoch is current, and when this node starts its own. Pure functions of events
+//! and time.
 //!
 //! The successors of an aggregator are the other nodes in ascending order of their ids, starting after the
-//! aggregator and wrapping around. Nobody votes: every node accepts a higher epoch when it learns of one.
-//! This module knows neither checkpoints nor the network.
+//! aggregator and wrapping around. There is no voting: every node accepts a higher epoch when it learns of
+//! one. This module is independent of checkpoints and the network.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,30 +13,31 @@ use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 
 use crate::checkpoint::{Epoch, NodeId};
-use crate::config::Window;
-use crate::lifeline::ELECTION_ATTEMPTS;
+use crate::config::ElectionTimeout;
+use crate::liveness::ELECTION_ATTEMPTS;
 
-/// What a node does next if nothing else happens.
+/// A node's next action, unless an event occurs first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action {
-    /// It leads: it sends heartbeats to its peers.
+    /// Send heartbeats to the peers, as the aggregator.
     Lead,
-    /// It waits, at most until this time.
+    /// Wait for an event, at most until the given time.
     Wait(Option<Instant>),
-    /// It is the lowest node of a new cluster and has enough backups: it starts the first epoch.
-    Found,
-    /// It has heard nothing from the aggregator for its whole timeout: it takes over.
-    TakeOver,
+    /// Start the first epoch: this is the lowest node of a new cluster, and enough backups are connected.
+    Bootstrap,
+    /// Start a failover: the election timeout has expired.
+    FailOver,
 }
 
 /// The result of [`Election::observe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Observed {
-    /// The epoch has ended; this one is current.
+    /// The observed epoch has ended. Contains the current one.
     Stale(Epoch),
     /// The epoch is the current one.
     Known,
-    /// The epoch is new and becomes the current one. It replaces this one, if this life knew any.
+    /// The epoch is new and becomes current. Contains the previous one, if one was seen since the last
+    /// restart.
     New(Option<Epoch>),
 }
 
@@ -46,21 +47,22 @@ pub(super) struct Election {
     nodes: BTreeSet<NodeId>,
     local: NodeId,
     backups: usize,
-    window: Window,
-    /// The factor by which measured round trips lengthen the window.
+    election_timeout: ElectionTimeout,
+    /// The factor by which measured round trips lengthen the election timeout.
     scale: f64,
     rng: ChaCha8Rng,
-    /// The highest epoch that this node has seen, in this life or an earlier one.
+    /// The highest epoch that this node has seen, including before a restart.
     epoch: Option<Epoch>,
-    /// Whether this life has seen or started it.
+    /// Whether this node has seen or started `epoch` since its last restart.
     seen: bool,
-    /// Whether nodes have a disk, so that all of them may have had earlier lives.
+    /// Whether nodes have a disk, in which case the whole cluster may have restarted.
     durable: bool,
-    /// When the last message of the aggregator arrived, or the last attempt to take over ended.
+    /// When the last message from the aggregator arrived, or the last failover attempt ended.
     last_contact: Instant,
-    /// How long after that the first successor suspects the aggregator.
+    /// How long after `last_contact` the first successor suspects the aggregator.
     timeout: Duration,
-    /// After a lifeline has reported a crash: the length of a turn, and how many turns remain.
+    /// Set after the liveness connection reports a crash. Successors then attempt a failover in short turns,
+    /// without waiting for the election timeout. Holds the length of a turn and the number of turns left.
     crash_turns: Option<(Duration, u32)>,
 }
 
@@ -69,7 +71,7 @@ impl Election {
         nodes: BTreeSet<NodeId>,
         local: NodeId,
         backups: u32,
-        window: Window,
+        election_timeout: ElectionTimeout,
         rng: ChaCha8Rng,
         now: Instant,
     ) -> Self {
@@ -80,7 +82,7 @@ impl Election {
             nodes,
             local,
             backups,
-            window,
+            election_timeout,
             scale: 1.0,
             rng,
             epoch,
@@ -102,14 +104,14 @@ impl Election {
         self.nodes = nodes;
     }
 
-    /// Restores the highest epoch that an earlier life has seen.
+    /// Restores the highest epoch that this node saw before it restarted.
     pub(super) fn restored(self, epoch: Option<Epoch>) -> Self {
         Self { epoch, durable: true, ..self }
     }
 
-    /// How many peers have to respond before this node starts an epoch: enough to be its backups. A restarted
-    /// node that has seen no aggregator needs more, so that at least one of them holds each acknowledged
-    /// checkpoint: all nodes may have been down.
+    /// Returns how many peers must respond before this node starts an epoch. Normally this is the number of
+    /// backups. A restarted node that has seen no aggregator may need more: all nodes may have been down, so
+    /// it must reach a replica of every acknowledged checkpoint.
     pub(super) fn needed(&self) -> usize {
         if self.durable && !self.seen {
             self.backups.max(self.nodes.len().saturating_sub(1 + self.backups))
@@ -138,12 +140,12 @@ impl Election {
         beyond.chain(self.nodes.range(..node)).copied().filter(move |other| *other != node)
     }
 
-    /// The nodes that can hold a checkpoint, in order of preference.
+    /// Returns the connected nodes that can be this node's backups, in order of succession.
     pub(super) fn candidates(&self, connected: &[NodeId]) -> Vec<NodeId> {
         self.after(self.local).filter(|node| connected.contains(node)).collect()
     }
 
-    /// How many connected nodes take over before this one.
+    /// Returns how many connected nodes precede this one in the order of succession.
     fn rank(&self, connected: &[NodeId]) -> u32 {
         let before_local = |node: &NodeId| *node != self.local;
         let ahead: Vec<NodeId> = match self.epoch {
@@ -153,10 +155,12 @@ impl Election {
         ahead.iter().filter(|node| connected.contains(node)).count() as u32
     }
 
-    /// Each successor has the whole window to itself, so that they do not compete.
+    /// Returns when this node starts a failover. Each successor is delayed by the width of the election
+    /// timeout range, so that successors do not compete.
     fn deadline(&self, connected: &[NodeId]) -> Instant {
-        let width = Duration::from_millis(self.window.to_ms - self.window.from_ms);
-        // Turns after a crash follow the round trips already.
+        let width = Duration::from_millis(self.election_timeout.to_ms - self.election_timeout.from_ms);
+        // After a reported crash, do not scale the delay: the length of a turn already accounts for
+        // round-trip times.
         let (width, scale) = self.crash_turns.map_or((width, self.scale), |(turn, _)| (turn, 1.0));
         self.last_contact + (self.timeout + width * self.rank(connected)).mul_f64(scale)
     }
@@ -169,28 +173,29 @@ impl Election {
             return Action::Wait(None);
         }
         if self.epoch.is_none() && self.nodes.first() == Some(&self.local) {
-            return Action::Found;
+            return Action::Bootstrap;
         }
         let deadline = self.deadline(connected);
-        if now < deadline { Action::Wait(Some(deadline)) } else { Action::TakeOver }
+        if now < deadline { Action::Wait(Some(deadline)) } else { Action::FailOver }
     }
 
-    /// A lifeline has reported a crash: the successors take turns of this length, starting now.
+    /// Records that the liveness connection reported the aggregator's crash. The first successor attempts a
+    /// failover at `now`, and each later successor one `turn` after the previous one.
     pub(super) fn report_crash(&mut self, now: Instant, turn: Duration) {
         (self.last_contact, self.timeout) = (now, Duration::ZERO);
         self.crash_turns = Some((turn, ELECTION_ATTEMPTS - 1));
     }
 
-    /// Whether the turns after a reported crash are still running.
+    /// Returns whether a crash was reported recently, so that this node still uses short failover delays.
     pub(super) fn has_reported_crash(&self) -> bool {
         self.crash_turns.is_some()
     }
 
-    /// Restarts the election timer: the aggregator sent a message, or an attempt to take over ended. Draws a
-    /// new timeout. After a reported crash the timeout is one turn instead, because messages of the crashed
-    /// aggregator may still arrive.
+    /// Restarts the election timer with a new random timeout, after a message from the aggregator or a
+    /// failover attempt. For the first few restarts after a reported crash, the timeout is one short turn
+    /// instead, so that delayed messages from the crashed aggregator do not postpone the failover.
     pub(super) fn restart_timer(&mut self, now: Instant) {
-        let Window { from_ms, to_ms } = self.window;
+        let ElectionTimeout { from_ms, to_ms } = self.election_timeout;
         self.last_contact = now;
         if let Some((turn, left)) = self.crash_turns.filter(|(_, left)| *left > 0) {
             (self.timeout, self.crash_turns) = (turn, Some((turn, left - 1)));
@@ -200,18 +205,19 @@ impl Election {
         self.timeout = Duration::from_micros(self.rng.random_range(from_ms * 1000..to_ms * 1000));
     }
 
-    /// Time since the last message of the aggregator or the last attempt to take over, in nanoseconds.
+    /// Returns the time since the last message from the aggregator or the last failover attempt, in
+    /// nanoseconds.
     pub(super) fn silence_ns(&self, now: Instant) -> u64 {
         u64::try_from(now.saturating_duration_since(self.last_contact).as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Whether this node considers the aggregator alive, or leads itself.
     pub(super) fn has_aggregator(&self, now: Instant) -> bool {
-        let lease = Duration::from_millis(self.window.from_ms * 3 / 4).mul_f64(self.scale);
+        let lease = Duration::from_millis(self.election_timeout.from_ms * 3 / 4).mul_f64(self.scale);
         self.leads() || (self.seen && !self.has_reported_crash() && now < self.last_contact + lease)
     }
 
-    /// Records an epoch that a peer has named. The highest one is current.
+    /// Records an epoch reported by a peer. The highest epoch is current.
     pub(super) fn observe(&mut self, epoch: Epoch, now: Instant) -> Observed {
         match self.epoch {
             Some(current) if epoch < current => return Observed::Stale(current),
@@ -219,14 +225,15 @@ impl Election {
             _ => {}
         }
         if epoch.node == self.local {
-            // This node started it in an earlier life, so it has no aggregator any more.
+            // This node started the epoch before it restarted, so the epoch no longer has an aggregator.
             (self.epoch, self.seen) = (Some(epoch), false);
             return Observed::Known;
         }
         Observed::New(self.follow(epoch, now))
     }
 
-    /// Starts an epoch of this node. Returns the one that was current.
+    /// Makes this node the aggregator of `epoch`. Returns the previous epoch, if one was seen since the last
+    /// restart.
     pub(super) fn start(&mut self, epoch: Epoch, now: Instant) -> Option<Epoch> {
         self.follow(epoch, now)
     }
@@ -246,11 +253,11 @@ mod tests {
 
     use super::*;
 
-    const WINDOW: Window = Window { from_ms: 300, to_ms: 600 };
+    const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 300, to_ms: 600 };
 
     fn election(local: u64, backups: u32, now: Instant) -> Election {
         let nodes = (1..=5).map(NodeId).collect();
-        Election::new(nodes, NodeId(local), backups, WINDOW, ChaCha8Rng::seed_from_u64(local), now)
+        Election::new(nodes, NodeId(local), backups, ELECTION_TIMEOUT, ChaCha8Rng::seed_from_u64(local), now)
     }
 
     fn epoch(counter: u64, node: u64) -> Epoch {
@@ -271,24 +278,24 @@ mod tests {
         assert!(!second.has_aggregator(now));
         let connected = others(3);
         assert_eq!(second.next_action(now, &connected), Action::Wait(Some(now + turn)), "node 2 comes first");
-        assert_eq!(second.next_action(now + turn, &connected), Action::TakeOver);
+        assert_eq!(second.next_action(now + turn, &connected), Action::FailOver);
         for _ in 1..ELECTION_ATTEMPTS {
             second.restart_timer(now);
             assert_eq!(second.next_action(now, &connected), Action::Wait(Some(now + 2 * turn)));
         }
         second.restart_timer(now);
-        assert!(!second.has_reported_crash() && second.has_aggregator(now), "then the window applies again");
+        assert!(!second.has_reported_crash() && second.has_aggregator(now), "the normal timeout is back");
         second.report_crash(now, turn);
         second.observe(epoch(2, 2), now);
         assert!(!second.has_reported_crash(), "another node has taken over");
     }
 
     #[test]
-    fn the_lowest_node_founds_the_cluster_once_it_has_backups() {
+    fn the_lowest_node_bootstraps_the_cluster_once_it_has_backups() {
         let now = Instant::now();
         let lowest = election(1, 2, now);
         assert_eq!(lowest.next_action(now, &[NodeId(4)]), Action::Wait(None));
-        assert_eq!(lowest.next_action(now, &[NodeId(4), NodeId(5)]), Action::Found);
+        assert_eq!(lowest.next_action(now, &[NodeId(4), NodeId(5)]), Action::Bootstrap);
         assert!(matches!(election(2, 2, now).next_action(now, &others(2)), Action::Wait(Some(_))));
         assert_eq!(lowest.next_epoch(), epoch(1, 1));
     }
@@ -306,7 +313,7 @@ mod tests {
                     successor.next_action(at(turn + 299), &others(local)),
                     Action::Wait(Some(_))
                 ));
-                assert_eq!(successor.next_action(at(turn + 600), &others(local)), Action::TakeOver);
+                assert_eq!(successor.next_action(at(turn + 600), &others(local)), Action::FailOver);
             }
         }
         let mut third = election(2, 2, now);
@@ -314,7 +321,7 @@ mod tests {
         let without_5 = [1, 3, 4].map(NodeId);
         assert_eq!(
             third.next_action(at(900), &without_5),
-            Action::TakeOver,
+            Action::FailOver,
             "a node that is not connected has no turn"
         );
     }
@@ -343,16 +350,17 @@ mod tests {
         assert!(!aggregator.leads() && !aggregator.has_aggregator(now));
         assert_eq!(aggregator.observe(epoch(3, 1), now), Observed::Known, "its own epoch, named by peers");
         assert!(!aggregator.leads() && aggregator.next_epoch() == epoch(4, 1));
-        // On two nodes of five, on three of five.
+        // A restarted node must reach a replica of every write, and enough backups of its own. Among five
+        // nodes, it needs 3 peers with one backup, 2 peers with two backups, and 3 peers with three backups.
         assert_eq!((back(2, 1).needed(), back(2, 2).needed(), back(2, 3).needed()), (3, 2, 3));
         let late = now + Duration::from_secs(9);
         assert_eq!(back(2, 1).next_action(late, &[NodeId(4), NodeId(5)]), Action::Wait(None));
-        assert_eq!(back(2, 1).next_action(late, &[3, 4, 5].map(NodeId)), Action::TakeOver);
+        assert_eq!(back(2, 1).next_action(late, &[3, 4, 5].map(NodeId)), Action::FailOver);
         let mut other = back(2, 1);
         assert_eq!(other.observe(epoch(3, 1), now), Observed::New(None), "its aggregator is alive");
         assert_eq!(other.needed(), 1);
         let mut first = election(1, 1, now).restored(None);
-        assert_eq!(first.next_action(now, &[2, 3, 4].map(NodeId)), Action::Found);
+        assert_eq!(first.next_action(now, &[2, 3, 4].map(NodeId)), Action::Bootstrap);
         first.start(epoch(1, 1), now);
         assert_eq!(first.next_action(now, &[]), Action::Lead);
     }

@@ -1,5 +1,5 @@
-//! Runs the election: as aggregator this node sends heartbeats, otherwise it takes over when the aggregator
-//! fails.
+//! The election task: sends heartbeats while this node is the aggregator, and starts a failover when another
+//! aggregator fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::node::{EPOCH, Node};
 use crate::acknowledged::{Acknowledged, Query};
 use crate::checkpoint::{Checkpoint, Epoch, NodeId, Record, Slot};
 use crate::event::StoreEvent;
-use crate::lifeline::{self, Follower};
+use crate::liveness::{self, Follower};
 use crate::members;
 use crate::transport::{Class, Frame};
 use crate::wire;
@@ -25,48 +25,49 @@ use crate::wire;
 /// Why a node starts an epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reason {
-    Founding,
+    Bootstrap,
     Suspicion,
-    /// The aggregator asked it to take over.
-    HandOver,
+    /// The aggregator transferred leadership to this node.
+    LeadershipTransfer,
 }
 
-pub(super) async fn run(node: Arc<Node>, mut lifeline: Follower) {
+pub(super) async fn run(node: Arc<Node>, mut liveness: Follower) {
     let mut changes = node.transport.connected();
     let mut had_quorum = false;
     loop {
         changes.mark_unchanged();
         let peers = node.connected();
-        let shortest = Duration::from_millis(node.config.window.from_ms);
+        let shortest = Duration::from_millis(node.config.election_timeout.from_ms);
         let scale = node.timers.election_scale(shortest, node.current().map(|epoch| epoch.node));
-        let (action, hand_over) = {
+        let (action, requested) = {
             let mut state = node.state();
             state.election.set_scale(scale);
             let has_quorum = peers.len() >= state.election.needed();
-            // Silence while too few peers were connected is no evidence of a failure.
+            // Restart the election timer once enough peers are connected. The aggregator's silence before
+            // that is no evidence of a failure.
             if has_quorum && !had_quorum {
                 state.election.restart_timer(Instant::now());
             }
             had_quorum = has_quorum;
             (
                 state.election.next_action(Instant::now(), &peers),
-                std::mem::take(&mut state.hand_over_requested),
+                std::mem::take(&mut state.leadership_transfer_requested),
             )
         };
-        lifeline.follow(node.current());
+        liveness.follow(node.current());
         let reason = match action {
             Action::Lead => {
                 lead(&node).await;
                 continue;
             }
-            Action::Found => Some(Reason::Founding),
-            Action::TakeOver => Some(Reason::Suspicion),
-            Action::Wait(_) if hand_over => Some(Reason::HandOver),
+            Action::Bootstrap => Some(Reason::Bootstrap),
+            Action::FailOver => Some(Reason::Suspicion),
+            Action::Wait(_) if requested => Some(Reason::LeadershipTransfer),
             Action::Wait(_) => None,
         };
         if let Some(reason) = reason {
-            let started = take_over(&node, &peers, reason).await;
-            if !started && reason == Reason::Founding {
+            let started = fail_over(&node, &peers, reason).await;
+            if !started && reason == Reason::Bootstrap {
                 // The peers are not ready yet.
                 tokio::time::sleep(Duration::from_millis(node.config.heartbeat_ms)).await;
             }
@@ -82,18 +83,19 @@ pub(super) async fn run(node: Arc<Node>, mut lifeline: Follower) {
             biased;
             () = node.changed.notified() => {}
             changed = changes.changed() => if changed.is_err() { return },
-            epoch = lifeline.ended() => {
+            epoch = liveness.ended() => {
                 let now = Instant::now();
                 let silence_ns = Some(node.state().election.silence_ns(now));
-                node.observer.observe(StoreEvent::Suspected { epoch: Some(epoch), silence_ns, lifeline: true });
-                node.state().election.report_crash(now, lifeline::stagger(node.transport.as_ref()));
+                let event = StoreEvent::Suspected { epoch: Some(epoch), silence_ns, connection_closed: true };
+                node.observer.observe(event);
+                node.state().election.report_crash(now, liveness::stagger(node.transport.as_ref()));
             }
             () = due => {}
         }
     }
 }
 
-/// Sends heartbeats to all peers until this node does not lead any more.
+/// Sends heartbeats to all peers until this node no longer leads.
 async fn lead(node: &Arc<Node>) {
     let mut heartbeats = JoinSet::new();
     let mut interval = tokio::time::interval(Duration::from_millis(node.config.heartbeat_ms));
@@ -107,7 +109,7 @@ async fn lead(node: &Arc<Node>) {
         let epoch = node.state().election.epoch();
         let Some(epoch) = epoch.filter(|epoch| epoch.node == node.local()) else { return };
         while heartbeats.try_join_next().is_some() {}
-        // Nodes that are about to join need them, too.
+        // Include non-members: joining nodes need heartbeats too.
         let connected = node.transport.connected().borrow().clone();
         for peer in connected {
             heartbeats.spawn(exchange_heartbeat(node.clone(), peer, epoch));
@@ -117,7 +119,7 @@ async fn lead(node: &Arc<Node>) {
 
 async fn exchange_heartbeat(node: Arc<Node>, peer: NodeId, epoch: Epoch) {
     let Some(response) = send_heartbeat(&node, peer, epoch).await else { return };
-    // Fails if this node knows a still higher epoch.
+    // Adopt the peer's epoch if it is higher. An error only means that this node knows a still higher epoch.
     let _ = node.observe(response.epoch);
     let members = node.state().members.clone();
     if response.epoch == epoch && response.members < members.place() {
@@ -138,55 +140,57 @@ pub(super) async fn send_heartbeat(node: &Node, peer: NodeId, epoch: Epoch) -> O
 /// The status and the records of each peer that has responded.
 type Answers = BTreeMap<NodeId, (Status, Vec<Record>)>;
 
-/// Starts an epoch with the checkpoints that this node and its peers hold. Does not if too few peers respond,
-/// or if one of them has just heard from the aggregator. Returns whether the epoch has started.
-async fn take_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
+/// Starts an epoch with the checkpoints that this node and its peers hold, unless too few peers respond or
+/// one of them has just heard from the aggregator. Returns whether the epoch has started.
+async fn fail_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
     let (before, needed, silence_ns) = {
         let state = node.state();
-        // After a reported crash the suspicion has been observed already.
+        // After a reported crash, the `Suspected` event has already been emitted.
         let reported = state.election.has_reported_crash();
         let silence_ns = (!reported).then(|| state.election.silence_ns(Instant::now()));
         (state.election.epoch(), state.election.needed(), silence_ns)
     };
     if reason == Reason::Suspicion && silence_ns.is_some() {
-        node.observer.observe(StoreEvent::Suspected { epoch: before, silence_ns, lifeline: false });
+        node.observer.observe(StoreEvent::Suspected { epoch: before, silence_ns, connection_closed: false });
     }
     let silent = before.filter(|_| reason == Reason::Suspicion).map(|epoch| epoch.node);
     let answers = query_peers(node, peers, silent).await;
     node.state().election.restart_timer(Instant::now());
     let highest = answers.values().filter_map(|(status, _)| status.epoch).max();
     if highest > before {
-        // The timer has restarted, so its aggregator has a whole timeout to send a heartbeat.
+        // The timer was just restarted, so the newer epoch's aggregator has a full timeout to send a
+        // heartbeat.
         let _ = highest.map(|epoch| node.observe(epoch));
         return false;
     }
-    // Its members may have to be asked, too.
+    // A newer membership may include nodes that were not asked, so retry with it.
     let newest = answers.values().map(|(status, _)| &status.members).max_by_key(|members| members.place());
     if newest.is_some_and(|newest| node.install(newest)) {
         return false;
     }
     let has_aggregator = answers.values().any(|(status, _)| status.has_aggregator);
-    if answers.len() < needed || (has_aggregator && reason != Reason::HandOver) {
+    if answers.len() < needed || (has_aggregator && reason != Reason::LeadershipTransfer) {
         return false;
     }
     let reported: Vec<Record> = answers.values().flat_map(|(_, records)| records.clone()).collect();
     let merged = merge(&node.state().acknowledged, node.config.known(), &reported);
-    // Workers' slots are fetched on demand.
+    // Fetch the newest checkpoint of each slot before leading. Workers' slots are skipped, and fetched on
+    // demand.
     let inherited: Vec<&Record> = merged
         .slots()
         .filter(|slot| !matches!(slot, Slot::Worker { .. }))
         .filter_map(|slot| merged.newest(slot))
         .collect();
-    // Until the new epoch refers to them.
+    // Pin the fetched bytes until the new epoch refers to them.
     let mut pinned = Vec::new();
     for newest in inherited {
         let has = |(_, records): &&(Status, Vec<Record>)| records.contains(newest);
-        let holders: Vec<NodeId> =
+        let replicas: Vec<NodeId> =
             answers.iter().filter(|(_, answer)| has(answer)).map(|(peer, _)| *peer).collect();
-        match node.transfers.fetch(newest, &holders).await {
+        match node.transfers.fetch(newest, &replicas).await {
             Ok(blob) => pinned.push(blob),
             Err(error) => {
-                tracing::warn!(%error, id = %newest.id, "no peer serves the newest checkpoint: not taking over yet");
+                tracing::warn!(%error, id = %newest.id, "failover postponed: checkpoint unavailable");
                 return false;
             }
         }
@@ -200,8 +204,8 @@ async fn take_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
 }
 
 /// Asks `peers` for their status. The suspected aggregator, `silent`, is asked only if nodes have a disk,
-/// because it may have restarted with its checkpoints. It gets no more than a heartbeat interval after the
-/// others.
+/// because it may have restarted with its checkpoints. Once all other peers have answered, this function
+/// waits at most one more heartbeat interval for `silent`.
 async fn query_peers(node: &Node, peers: &[NodeId], silent: Option<NodeId>) -> Answers {
     let durable = node.archive.is_durable();
     let mut asked: FuturesUnordered<_> = peers
@@ -234,8 +238,7 @@ async fn query_peers(node: &Node, peers: &[NodeId], silent: Option<NodeId>) -> A
     answers
 }
 
-/// Merges the records of several nodes into one history. Of two records that conflict, the one of the later
-/// epoch stays.
+/// Merges the records of several nodes into one history. On a conflict, the later epoch wins.
 pub(super) fn merge(own: &Acknowledged, retained: usize, reported: &[Record]) -> Acknowledged {
     let mut records: Vec<Record> = own.records().chain(reported).cloned().collect();
     records.sort_by_key(|record| record.id);
@@ -253,9 +256,9 @@ async fn start_epoch(node: &Node, before: Option<Epoch>, reported: &[Record]) ->
     let members = node.state().members.renewed(next);
     node.archive.save_state(EPOCH, &next);
     node.archive.save_state(members::STATE_KEY, &members);
-    // After a restart this node must not start the same epoch again.
+    // Persist the epoch before starting it, so that this node does not reuse it after a restart.
     if let Err(error) = node.archive.flush_state().await {
-        tracing::warn!(%error, "not taking over: the epoch is not durable");
+        tracing::warn!(%error, "failover aborted: cannot persist the epoch");
         return false;
     }
     let state = &mut *node.state();
@@ -279,7 +282,8 @@ async fn start_epoch(node: &Node, before: Option<Epoch>, reported: &[Record]) ->
     true
 }
 
-/// The newest checkpoints may be on fewer nodes than guaranteed: copies them to the backups of this epoch.
+/// Copies the newest checkpoints to this epoch's backups, since a failover may leave them with too few
+/// replicas.
 async fn restore(node: &Node) {
     let slots: Vec<Slot> = node.state().acknowledged.slots().collect();
     let inherited = slots.into_iter().filter(|slot| !matches!(slot, Slot::Worker { .. }));
@@ -295,7 +299,7 @@ async fn restore_slot(node: &Node, slot: Slot) {
     let timeout = node.put_timeout(checkpoint.blob().size());
     match node.timers.transfer(None, timeout, node.spread(epoch, &checkpoint, Source::There, false)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::info!(%error, %id, "not restored"),
+        Ok(Err(error)) => tracing::info!(%error, %id, "cannot copy the checkpoint to the backups"),
         Err(_) => tracing::warn!(%id, "too few backups to restore the newest checkpoint"),
     }
 }

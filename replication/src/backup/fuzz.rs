@@ -13,7 +13,7 @@ pub(crate) fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BACKUP_HEARTBEAT => stable(frame, again::<Heartbeat>),
         wire::BACKUP_MEMBERS => stable(frame, again::<MembersUpdate>),
         wire::BACKUP_STORE => stable(frame, again::<StoreRequest>),
-        wire::BACKUP_HAND_OVER => stable(frame, again::<Epoch>),
+        wire::BACKUP_TRANSFER_LEADERSHIP => stable(frame, again::<Epoch>),
         wire::BACKUP_READ => stable(frame, again::<Query>),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
     }

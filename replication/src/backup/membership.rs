@@ -1,17 +1,18 @@
 //! Membership changes: the aggregator adds or removes one node at a time.
 //!
 //! A configuration is replicated like a checkpoint: it takes effect once the aggregator and `backups` other
-//! members of the previous configuration have it, on disk if they have one. A successor asks as many nodes as
-//! its own configuration requires, so it learns of a newer one from at least one of them, and then asks as
-//! many as that one requires. A new node becomes a backup only after its configuration has taken effect.
+//! members of the previous configuration have it, on disk if they have one. A successor queries as many nodes
+//! as its own configuration requires. At least one of them knows of any newer configuration, and the
+//! successor then repeats the query under that one. A new node becomes a backup only after its configuration
+//! has taken effect.
 //!
 //! Before a node is removed, every acknowledged checkpoint is copied to `backups` other nodes, because the
-//! leaving node may be one of its holders. Meanwhile that node does not count as a holder. A cluster never
+//! leaving node may be one of its replicas. Meanwhile that node does not count as a replica. A cluster never
 //! shrinks below the aggregator and its backups.
 //!
-//! There is no consensus here either: two aggregators of a partition may each change the members. When they
-//! meet, the configuration of the higher epoch stays. A node that had joined the other side asks again by
-//! itself.
+//! Membership changes use no consensus either: during a partition, two aggregators may each change the
+//! members. When the partition heals, the configuration of the higher epoch wins. A node that joined the
+//! losing side rejoins automatically.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ use crate::members::{self, Answer, Members, Place, Request, Step, step};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// Until this is dropped, the leaving node does not count as a holder.
+/// Guard that keeps the leaving node from counting as a replica until it is dropped.
 struct Leaving<'a>(&'a Node);
 
 impl<'a> Leaving<'a> {
@@ -61,8 +62,8 @@ impl Node {
         true
     }
 
-    /// Handles the members that the current aggregator sends. Returns the place of the configuration that is
-    /// durable here.
+    /// Adopts the members that the current aggregator sent, if they are newer, and flushes them. Returns the
+    /// [`Place`] (epoch and version) of the configuration that is now durable on this node.
     pub(super) async fn on_members_update(&self, members: &Members) -> Result<Place, StoreError> {
         self.install(members);
         let place = self.state().members.place();
@@ -80,12 +81,13 @@ impl Node {
         matches!(wire::decode(&answer.head), Ok(Ok::<Place, StoreError>(known)) if known == place)
     }
 
-    /// Fewest members of a configuration: the aggregator and its backups.
+    /// Returns the minimum number of members: the aggregator and its backups.
     fn needed(&self) -> u32 {
         self.config.backups + 1
     }
 
-    /// Members that respond now, this one included. A crashed node stays connected for a while.
+    /// Returns the members that answer a heartbeat, including this node. Being connected is not enough, since
+    /// a crashed node stays connected for a while.
     async fn answering(self: &Arc<Self>, epoch: Epoch) -> BTreeSet<NodeId> {
         let responses = self
             .connected()
@@ -96,7 +98,7 @@ impl Node {
         alive.into_iter().chain([self.local()]).collect()
     }
 
-    /// Checks that this node, which leads, may leave, before it hands over.
+    /// Checks that this aggregator may leave, before it transfers leadership.
     pub(super) async fn may_leave(self: &Arc<Self>, epoch: Epoch) -> Result<(), StoreError> {
         let alive = self.answering(epoch).await;
         match step(&self.state().members, (self.local(), Request::Leave), (&alive, true), |_| self.needed()) {
@@ -105,13 +107,14 @@ impl Node {
         }
     }
 
-    /// Handles a request to join or leave.
+    /// On the aggregator, performs the next step of the request of node `from` to join or leave. Any other
+    /// node answers with the current epoch, so that the sender can ask the aggregator.
     pub(super) async fn on_membership(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
         // One change at a time; other nodes repeat their request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
         let (current, leads, before) = {
             let state = self.state();
-            let leads = state.election.leads() && !state.handing_over;
+            let leads = state.election.leads() && !state.transferring_leadership;
             (state.election.epoch(), leads, state.members.clone())
         };
         let Some(epoch) = current.filter(|_| leads) else { return Answer::Elsewhere(current) };
@@ -120,7 +123,8 @@ impl Node {
         } else {
             self.transport.connected().borrow().iter().copied().chain([self.local()]).collect()
         };
-        // A new node holds no checkpoints before it is chosen as a backup.
+        // A joining node always counts as caught up, because it needs no checkpoints until it is chosen as a
+        // backup.
         match step(&before, (from, request), (&alive, true), |_| self.needed()) {
             Step::Done => Answer::Done,
             Step::Wait => Answer::UnderWay,
@@ -149,15 +153,16 @@ impl Node {
     async fn replicate_without(&self, epoch: Epoch, gone: NodeId) -> Result<(), StoreError> {
         let records: Vec<Record> = self.state().acknowledged.records().cloned().collect();
         let mut sources = self.connected();
-        // Prefers the leaving node as a source: it has the checkpoints of which it is a holder.
+        // Prefer the leaving node as a source: it has the checkpoints that need a new replica.
         sources.sort_by_key(|node| *node != gone);
         for record in records {
             let Record { id, bytes, .. } = record;
             let parameters = match self.transfers.fetch(&record, &sources).await {
                 Ok(parameters) => parameters,
-                // Either it was never acknowledged, or more nodes were lost than the backend tolerates.
+                // Skip an old checkpoint that no node serves. Either it was never acknowledged, or more nodes
+                // were lost than the backend tolerates.
                 Err(error) if !self.is_newest(id) => {
-                    tracing::info!(%error, %id, "no node serves it");
+                    tracing::info!(%error, %id, "skipping an old checkpoint that no node serves");
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -189,7 +194,8 @@ impl Node {
             .filter(|peer| next.contains(*peer))
             .map(|peer| self.send_members(peer, epoch, next.clone()))
             .collect();
-        // All other nodes, also the new one, learn of it with the heartbeats once it has taken effect.
+        // Wait for only `backups` confirmations. The other nodes, including a new one, learn of the change
+        // through later heartbeats.
         let confirmed = sent.filter(|confirms| std::future::ready(*confirms));
         let enough = confirmed.take(self.config.backups as usize).count().await;
         let same = {
@@ -205,7 +211,7 @@ impl Node {
         self.archive.flush_state().await.is_ok()
     }
 
-    /// The request of this node to join, if it is not a member and does not want to leave.
+    /// Returns this node's join request, if it is not a member and is not leaving.
     pub(super) fn join_request(&self, replaces: Option<NodeId>) -> Option<Request> {
         let state = self.state();
         let gone = replaces.filter(|gone| state.members.contains(*gone));

@@ -1,19 +1,19 @@
 //! Primary-backup replication: the aggregator stores each checkpoint on the next nodes in a fixed order.
 //!
 //! ```text
-//!   BackupStore    the contract: put, latest, get, aggregator, step_down
-//!   election       which epoch is current, who takes over and when: pure
-//!   failover       the task that sends heartbeats as aggregator, or takes over from a failed one
-//!   writing        one write: its bytes to the required number of backups
+//!   BackupStore    implements `CheckpointStore`
+//!   election       pure decisions: which epoch is current, which node leads next and when
+//!   failover       the task that sends heartbeats as aggregator, or replaces a failed one
+//!   writing        one write: sends the bytes to the required number of backups
 //!   membership     nodes that join and leave     node           the shared state
 //!   network        messages and their handlers
 //! ```
 //!
-//! This is the cheap control arm, without consensus. A node takes over with a higher epoch if it suspects the
+//! This backend is the cheap baseline without consensus. A node starts a higher epoch if it suspects the
 //! aggregator, reaches enough backups, and none of them has heard from the aggregator. The highest known
-//! epoch is current. A partition can therefore have two aggregators that both acknowledge writes, if both
-//! sides have enough nodes. After the partition, the writes of the lower epoch are superseded. [`Guarantees`]
-//! says so. Nodes that hold no checkpoints read from the aggregator.
+//! epoch is current. If both sides of a partition have enough nodes, there can therefore be two aggregators
+//! that both acknowledge writes. When the partition heals, the writes of the lower epoch are superseded;
+//! [`Guarantees`] reflects this. Nodes that hold no checkpoints read from the aggregator.
 
 mod config;
 mod election;
@@ -47,11 +47,11 @@ pub use self::settings::{BACKUP, Backup};
 use crate::acknowledged::{Acknowledged, Query};
 use crate::archive::{Archive, Opened};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::forward;
-use crate::lifeline::Follower;
+use crate::liveness::Follower;
 use crate::members::{self, Members};
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
@@ -59,10 +59,14 @@ use crate::transfer::{Transfers, stall_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
+/// One node's checkpoint store under primary-backup replication, configured by [`Backup`].
+///
+/// A write is acknowledged once the aggregator and [`Backup::backups`] other nodes store it. There is no
+/// consensus, so a network partition can lose acknowledged writes; see the [module documentation](self).
 pub struct BackupStore {
     node: Arc<Node>,
-    /// The newest checkpoint of each slot that was returned. Nothing older is returned later, whoever leads.
-    /// Bytes that are in memory stay with it, since all their holders may be cut off by then.
+    /// The newest checkpoint returned for each slot, which keeps reads monotonic across failovers. Bytes that
+    /// are in memory are kept with it, since all replicas may be unreachable at the next read.
     returned: Mutex<BTreeMap<Slot, (Record, Option<Blob>)>>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
 }
@@ -97,13 +101,13 @@ impl BackupStore {
         config.validate()?;
         let transfers = Transfers::open(&site)?;
         let timers = transfers.timers().clone();
-        let Site { transport, observer, storage, lifeline, joins, replaces, .. } = site;
+        let Site { transport, observer, storage, liveness, joins, replaces, .. } = site;
         let (local, mut config) = (transport.local(), config);
         if !config.nodes.contains(&local) {
             return Err(ConfigError::NotANode(local));
         }
         if joins {
-            // Only the founders remain.
+            // Remove the joining node, so that the configuration lists only the initial members.
             config.nodes.remove(&local);
         }
         let rng = ChaCha8Rng::seed_from_u64(config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -111,10 +115,10 @@ impl BackupStore {
         let names: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
         let cluster = format!("{backups} backups among nodes {}", names.join(", "));
         let Opened { archive, rows } = Archive::open(storage, transfers.blobs(), local, &cluster).await?;
-        let begins = || if joins { Members::unknown() } else { Members::founding(nodes) };
+        let begins = || if joins { Members::unknown() } else { Members::initial(nodes) };
         let members: Members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(begins);
         let nodes = members.nodes().clone();
-        let mut election = Election::new(nodes, local, backups, config.window, rng, Instant::now());
+        let mut election = Election::new(nodes, local, backups, config.election_timeout, rng, Instant::now());
         if archive.is_durable() {
             election = election.restored(archive.load_state(node::EPOCH)?);
         }
@@ -122,8 +126,8 @@ impl BackupStore {
             election,
             acknowledged: Acknowledged::of_rows(config.known(), rows),
             pending: BTreeSet::new(),
-            handing_over: false,
-            hand_over_requested: false,
+            transferring_leadership: false,
+            leadership_transfer_requested: false,
             proposed: members.place().1,
             members,
             leaving: None,
@@ -147,14 +151,14 @@ impl BackupStore {
         transport.serve(Arc::new(network::Inbox(node.clone())));
         let mut tasks = JoinSet::new();
         tasks.spawn(transfers.maintain());
-        tasks.spawn(failover::run(node.clone(), Follower::new(lifeline, local)));
+        tasks.spawn(failover::run(node.clone(), Follower::new(liveness, local)));
         if joins {
             tasks.spawn(membership::join(node.clone(), replaces));
         }
         Ok(Arc::new(Self { node, returned: Mutex::default(), tasks: tokio::sync::Mutex::new(tasks) }))
     }
 
-    /// Bytes of the checkpoints in this node's chunk store.
+    /// Returns the size of the checkpoints in this node's chunk store, in bytes.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.node.transfers.blobs().total_bytes()
@@ -171,7 +175,8 @@ impl BackupStore {
         self.node.timers.transfer(None, timeout, writing).await.unwrap_or(late)
     }
 
-    /// Reads the record from the aggregator or, if that does not respond, from this node.
+    /// Asks the aggregator for the record that matches `query`. Falls back to this node's own records if the
+    /// aggregator does not respond.
     async fn find(&self, query: Query) -> Result<Option<Record>, StoreError> {
         let known = || self.node.find(query);
         let asked = match self.node.current() {
@@ -197,7 +202,8 @@ impl BackupStore {
             let Some(record) = self.find(query).await? else { return Ok(None) };
             let id = record.id;
             match self.fetch(record).await {
-                // Its holders may have given up the bytes for those of a newer checkpoint.
+                // The replicas may have dropped the bytes in favour of a newer checkpoint, so look it up
+                // again.
                 Err(StoreError::Missing { .. }) if missing != Some(id) => missing = Some(id),
                 read => return read.map(Some),
             }
@@ -205,13 +211,14 @@ impl BackupStore {
     }
 
     async fn fetch(&self, record: Record) -> Result<Checkpoint<PinnedBlob>, StoreError> {
-        // The aggregator has the bytes, and its backups come next in the order.
+        // Ask the aggregator for the bytes first, then its successors in order, since the first successors
+        // are its backups.
         let (local, connected) = (self.node.local(), self.node.connected());
         let first = self.node.current().map_or(local, |epoch| epoch.node);
         let order: Vec<NodeId> =
             std::iter::once(first).chain(self.node.state().election.after(first)).collect();
-        let holders: Vec<NodeId> = order.into_iter().filter(|node| connected.contains(node)).collect();
-        let blob = self.node.transfers.fetch(&record, &holders).await?;
+        let replicas: Vec<NodeId> = order.into_iter().filter(|node| connected.contains(node)).collect();
+        let blob = self.node.transfers.fetch(&record, &replicas).await?;
         Ok(Checkpoint::of_record(record, blob))
     }
 }
@@ -221,7 +228,7 @@ struct Transfer<'a>(&'a Node);
 
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
-        self.0.state().handing_over = false;
+        self.0.state().transferring_leadership = false;
     }
 }
 
@@ -250,7 +257,8 @@ impl CheckpointStore for BackupStore {
     }
 
     fn provide(&self, blob: Blob) {
-        // The aggregator decides whether this node has to hold them.
+        // Keep the bytes in memory without storing them. They are stored only if the aggregator picks this
+        // node as a backup for the checkpoint.
         self.node.provided.send_replace(Some(blob));
     }
 
@@ -291,7 +299,7 @@ impl CheckpointStore for BackupStore {
         }
     }
 
-    fn held(&self) -> Option<Held> {
+    fn held(&self) -> Option<HeldCheckpoint> {
         self.node.held()
     }
 
@@ -324,8 +332,8 @@ impl CheckpointStore for BackupStore {
         let election = &state.election;
         let watched = election.epoch().map(|epoch| epoch.node).filter(|node| *node != self.node.local());
         let silence = Duration::from_nanos(election.silence_ns(Instant::now()));
-        // The first successor suspects the aggregator before the window ends.
-        let timeout = Duration::from_millis(self.node.config.window.to_ms);
+        // The first successor suspects the aggregator within the maximum election timeout.
+        let timeout = Duration::from_millis(self.node.config.election_timeout.to_ms);
         watched.map(|node| Suspicion::of(node, silence, timeout)).into_iter().collect()
     }
 
@@ -339,18 +347,20 @@ impl CheckpointStore for BackupStore {
             };
             let mut successors = state.election.candidates(&connected);
             successors.retain(|node| to.is_none_or(|to| to == *node));
-            state.handing_over = true;
+            state.transferring_leadership = true;
             (epoch, successors)
         };
         let _transfer = Transfer(&self.node);
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let mut aggregator = self.aggregator();
-        let timeout =
-            self.node.timers.reply_timeout(Duration::from_millis(2 * self.node.config.window.to_ms));
-        let handing_over = async {
-            let frame = Frame::new(wire::BACKUP_HAND_OVER, wire::encode(&epoch));
-            let mut asked = Err(unavailable("no connected node can take over".into()));
-            // Who leaves refuses.
+        let timeout = self
+            .node
+            .timers
+            .reply_timeout(Duration::from_millis(2 * self.node.config.election_timeout.to_ms));
+        let transferring_leadership = async {
+            let frame = Frame::new(wire::BACKUP_TRANSFER_LEADERSHIP, wire::encode(&epoch));
+            let mut asked = Err(unavailable("no connected node can become the leader".into()));
+            // A node that is leaving refuses, so try the successors in order.
             for to in successors {
                 let answer = self.node.transport.request(to, Class::Election, frame.clone()).await;
                 asked = answer.map(drop).map_err(|error| unavailable(error.to_string()));
@@ -360,11 +370,11 @@ impl CheckpointStore for BackupStore {
             }
             asked?;
             let taken = aggregator.wait_for(|now| *now > Some(epoch)).await;
-            let taken = taken.map_err(|_| StoreError::Closed { reason: "while handing over".into() })?;
-            taken.ok_or_else(|| unavailable("no node took over".into()))
+            let taken = taken.map_err(|_| StoreError::Closed { reason: "transfer interrupted".into() })?;
+            taken.ok_or_else(|| unavailable("no other node became the leader".into()))
         };
-        let late = Err(unavailable(format!("no node took over in {timeout:?}")));
-        tokio::time::timeout(timeout, handing_over).await.unwrap_or(late)
+        let late = Err(unavailable(format!("the leadership transfer timed out after {timeout:?}")));
+        tokio::time::timeout(timeout, transferring_leadership).await.unwrap_or(late)
     }
 
     async fn leave(&self) -> Result<(), StoreError> {
@@ -384,8 +394,9 @@ impl CheckpointStore for BackupStore {
     fn guarantees(&self) -> Guarantees {
         let (nodes, backups) = (self.node.state().members.len() as u32, self.node.config.backups);
         Guarantees {
-            acknowledged: Guarantee::Holders { holders: backups + 1 },
-            // The remaining nodes must be enough backups for the successor.
+            acknowledged: Guarantee::Replicas { replicas: backups + 1 },
+            // Losses are limited by the number of backups, and also by the need for a successor with
+            // `backups` live peers.
             tolerated_losses: backups.min(nodes.saturating_sub(1 + backups)),
             linear: false,
             minority_refuses: false,

@@ -21,27 +21,28 @@ use crate::transfer::Transfers;
 use crate::transport::{Frame, Handler, Refusal};
 use crate::wire;
 
-/// Largest valid epoch counter. It leaves room to count on from every counter that a peer sends.
+/// Largest valid epoch counter, so that incrementing a counter from a peer cannot overflow.
 const MAX_COUNTER: u64 = u64::MAX / 2;
 
 /// Where a backup gets the bytes of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Source {
-    /// From the message if they are small, otherwise from the aggregator.
+    /// Small checkpoints are attached to the request. The backup fetches larger ones from the aggregator.
     Here,
-    /// From the caller of `put`, which sends them to all nodes: the backup waits for them.
+    /// The caller of `put` sends the bytes to all nodes, and the backup waits for them.
     Carried,
-    /// From the aggregator, unless the backup has them already.
+    /// The backup fetches the bytes from the aggregator, unless it already has them.
     There,
 }
 
-/// The head of a [`wire::BACKUP_STORE`].
+/// The aggregator's request that a backup store a checkpoint: the head of a [`wire::BACKUP_STORE`] frame.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct StoreRequest {
     pub(super) epoch: Epoch,
     pub(super) record: Record,
     pub(super) source: Source,
-    /// The checkpoint is acknowledged, and may be older than the newest one of the backup.
+    /// Whether the request adds a replica of an already acknowledged checkpoint. The backup then accepts it
+    /// even if it holds a newer one.
     pub(super) fills: bool,
 }
 
@@ -53,14 +54,15 @@ pub(super) struct Heartbeat {
     pub(super) members: Place,
 }
 
-/// The head of a [`wire::BACKUP_MEMBERS`].
+/// The aggregator's message with the current members: the head of a [`wire::BACKUP_MEMBERS`] frame.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MembersUpdate {
     pub(super) epoch: Epoch,
     pub(super) members: Members,
 }
 
-/// The response to a [`wire::BACKUP_ENQUIRE`]. The records of the node are in the body.
+/// A node's response to a [`wire::BACKUP_ENQUIRE`], which a successor sends before a failover. The frame's
+/// body lists the node's checkpoint records.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Status {
     pub(super) epoch: Option<Epoch>,
@@ -77,7 +79,7 @@ fn answer<T: Serialize>(answer: &T) -> Frame {
 }
 
 impl Inbox {
-    /// Only the node of an epoch may send messages in its name.
+    /// Checks that `from` is the aggregator of `epoch` and that the epoch is in range.
     fn authentic(&self, epoch: Epoch, from: NodeId) -> Result<(), Refusal> {
         if epoch.node != from {
             Err(self.refuse(from, format!("node {from} may not speak as node {}", epoch.node)))
@@ -151,7 +153,7 @@ impl Inbox {
         answer(&Status { epoch, members, has_aggregator }).with_segment(wire::encode(&records))
     }
 
-    fn hand_over(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
+    fn transfer_leadership(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
         let epoch: Epoch = wire::decode(&request.head)?;
         self.authentic(epoch, from)?;
         if self.0.on_aggregator_epoch(epoch).is_err() {
@@ -160,7 +162,7 @@ impl Inbox {
         if self.0.leaves.load(Ordering::Relaxed) {
             return Err(Refusal("this node is leaving the cluster".into()));
         }
-        self.0.state().hand_over_requested = true;
+        self.0.state().leadership_transfer_requested = true;
         self.0.changed.notify_one();
         Ok(Frame::default())
     }
@@ -190,7 +192,7 @@ impl Handler for Inbox {
             wire::BACKUP_HEARTBEAT => self.heartbeat(from, &request),
             wire::BACKUP_STORE => self.store(from, request).await,
             wire::BACKUP_ENQUIRE => Ok(self.status()),
-            wire::BACKUP_HAND_OVER => self.hand_over(from, &request),
+            wire::BACKUP_TRANSFER_LEADERSHIP => self.transfer_leadership(from, &request),
             wire::BACKUP_READ => self.read(&request),
             wire::FORWARD_PUT => self.forwarded(from, request).await,
             wire::BACKUP_MEMBERS => self.members(from, &request).await,

@@ -1,4 +1,4 @@
-//! One node's state, shared by its tasks, and its updates: a new epoch, a new checkpoint.
+//! The state that a node's tasks share, and its updates for new epochs and checkpoints.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -13,7 +13,7 @@ use super::config::BackupConfig;
 use super::election::{Election, Observed};
 use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::archive::Archive;
-use crate::checkpoint::{Blob, CheckpointId, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Blob, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
 use crate::members::Members;
@@ -28,33 +28,33 @@ pub(super) struct State {
     pub(super) election: Election,
     /// The records that this node holds, as aggregator or as backup.
     pub(super) acknowledged: Acknowledged,
-    /// Writes of its own epoch that are not acknowledged yet.
+    /// Writes of this node's epoch that are not acknowledged yet.
     pub(super) pending: BTreeSet<CheckpointId>,
-    /// This node is handing over, and acknowledges no writes meanwhile.
-    pub(super) handing_over: bool,
-    /// The aggregator has asked this node to take over.
-    pub(super) hand_over_requested: bool,
+    /// This node is transferring leadership, and acknowledges no writes meanwhile.
+    pub(super) transferring_leadership: bool,
+    /// The aggregator has asked this node to become the leader.
+    pub(super) leadership_transfer_requested: bool,
     pub(super) members: Members,
-    /// Highest version of the configurations that this node has made, so that no two share a place.
+    /// Highest configuration version that this node has proposed, so that no version is used twice.
     pub(super) proposed: u64,
-    /// A node that is about to leave. It does not count as a holder.
+    /// A node that is about to leave. It does not count as a replica.
     pub(super) leaving: Option<NodeId>,
     pub(super) closed: bool,
 }
 
-/// What the tasks of a node share.
+/// The state and handles shared by a node's tasks.
 pub(super) struct Node {
     pub(super) config: BackupConfig,
     pub(super) transport: Arc<dyn Transport>,
     pub(super) transfers: Arc<Transfers>,
     pub(super) timers: Timers,
-    /// The last bytes that the caller has provided.
+    /// The bytes last passed to `provide`. They are stored only if this node becomes a backup for them.
     pub(super) provided: watch::Sender<Option<Blob>>,
     pub(super) archive: Archive,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
     pub(super) state: Mutex<State>,
-    /// Held during a change of the membership, so that there is one at a time.
+    /// Serializes membership changes.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// This node wants to leave the cluster.
     pub(super) leaves: AtomicBool,
@@ -93,24 +93,25 @@ impl Node {
 
     /// How long a live peer may take to respond to a small message.
     pub(super) fn response_timeout(&self) -> Duration {
-        self.timers.reply_timeout(Duration::from_millis(self.config.window.from_ms))
+        self.timers.reply_timeout(Duration::from_millis(self.config.election_timeout.from_ms))
     }
 
     pub(super) fn put_timeout(&self, bytes: u64) -> Duration {
         Duration::from_millis(self.config.min_put_timeout_ms).max(stall_timeout(bytes))
     }
 
-    /// Records an epoch that a peer has named.
+    /// Records an epoch reported by a peer.
     ///
     /// # Errors
-    /// The current epoch, if the named one has ended.
+    /// Returns the current epoch if the reported one has ended.
     pub(super) fn observe(&self, epoch: Epoch) -> Result<(), Epoch> {
         let mut state = self.state();
         match state.election.observe(epoch, Instant::now()) {
             Observed::Stale(current) => Err(current),
             Observed::Known => Ok(()),
             Observed::New(before) => {
-                let yields = before.filter(|before| before.node == self.local() && !state.handing_over);
+                let yields =
+                    before.filter(|before| before.node == self.local() && !state.transferring_leadership);
                 if let Some(yields) = yields {
                     self.observer.observe(StoreEvent::RivalAggregators { stays: epoch, yields });
                 }
@@ -123,22 +124,23 @@ impl Node {
 
     /// Publishes `epoch` as the current one. Called under the lock, so that epochs are published in order.
     pub(super) fn publish(&self, state: &mut State, epoch: Epoch) {
-        (state.handing_over, state.hand_over_requested) = (false, false);
+        (state.transferring_leadership, state.leadership_transfer_requested) = (false, false);
         self.aggregator.send_replace(Some(epoch));
         self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(epoch) });
         self.changed.notify_one();
     }
 
-    /// Handles an epoch that its own aggregator has named, which is thereby alive.
+    /// Records `epoch` from a message that the epoch's aggregator sent. The message counts as a heartbeat, so
+    /// this also restarts the election timer.
     pub(super) fn on_aggregator_epoch(&self, epoch: Epoch) -> Result<(), Epoch> {
         self.observe(epoch)?;
         self.state().election.restart_timer(Instant::now());
         Ok(())
     }
 
-    /// Stores the record of a checkpoint whose bytes are here, for the aggregator of `epoch`. Returns once it
-    /// is durable. With `fills` the checkpoint is known to be acknowledged, and may be older than the newest
-    /// one here.
+    /// Stores a checkpoint's record as a backup for the aggregator of `epoch`, and returns once it is
+    /// durable. The bytes must already be on this node. If `fills` is set, the checkpoint is already
+    /// acknowledged, and is accepted even if this node holds a newer one.
     pub(super) async fn store(&self, record: Record, epoch: Epoch, fills: bool) -> Result<(), StoreError> {
         self.insert(record, epoch, fills)?;
         Ok(self.archive.flush().await?)
@@ -159,7 +161,7 @@ impl Node {
             released.extend(state.acknowledged.replace_older(id, self.config.retained));
         }
         self.archive.save(&state.acknowledged, [id.slot]);
-        // Only after the rows that refer to them are gone.
+        // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
         for digest in released {
             self.transfers.blobs().release(digest);
         }
@@ -183,7 +185,7 @@ impl Node {
         acknowledged.records().filter(|record| !pending.contains(&record.id)).cloned().collect()
     }
 
-    /// The nodes that get the bytes of a checkpoint which this one writes.
+    /// Returns the backups that receive the checkpoints written by this node.
     pub(super) fn receivers(&self) -> Vec<NodeId> {
         let (connected, state) = (self.connected(), self.state());
         let mut receivers = state.election.candidates(&connected);
@@ -192,13 +194,13 @@ impl Node {
         receivers
     }
 
-    pub(super) fn held(&self) -> Option<Held> {
+    pub(super) fn held(&self) -> Option<HeldCheckpoint> {
         let State { acknowledged, pending, .. } = &*self.state();
         let blobs = self.transfers.blobs();
         let here = |record: &&Record| !pending.contains(&record.id) && blobs.holds(record.digest);
         acknowledged
             .newest_first(Slot::Global)
             .find(here)
-            .map(|record| Held { id: record.id, digest: record.digest })
+            .map(|record| HeldCheckpoint { id: record.id, digest: record.digest })
     }
 }

@@ -1,4 +1,5 @@
-//! Rebuilds a lost store: the highest epoch of all donors, and their checkpoints, merged as in a failover.
+//! Rebuilds a lost store from the stores of other nodes (the donors). Takes their highest epoch, and merges
+//! their checkpoints as a failover does.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +35,7 @@ impl Refill for BackupConfig {
         seed.keep(CHECKPOINTS, merged.records().cloned(), self.known());
 
         let members = seed.keep_members(donors, &self.nodes)?;
-        // The primary is a replica of every write.
+        // The aggregator alone suffices as a donor, because it is a replica of every write.
         seed.complete = intersects_quorums(donors, &members, self.backups as usize + 1)
             || includes_leader(donors, seed.epoch_counter);
         Ok(seed)

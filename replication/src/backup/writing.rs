@@ -17,18 +17,19 @@ use crate::transfer::{Transfers, processing_time, provision_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// After this many heartbeat intervals, and the time to process the bytes, a stalled backup is not waited for
-/// alone: the next node is asked, too.
+/// If a backup stalls for this many heartbeat intervals, plus the time to process the bytes, the request is
+/// also sent to the next node.
 const HEDGE_HEARTBEATS: u64 = 4;
 
 impl Node {
     /// How long a backup waits for bytes that the caller sends to all nodes, before it requests them.
     pub(super) fn carrier_timeout(&self, bytes: u64) -> Duration {
-        Duration::from_millis(self.config.window.to_ms) + provision_timeout(bytes, self.connected().len() + 1)
+        Duration::from_millis(self.config.election_timeout.to_ms)
+            + provision_timeout(bytes, self.connected().len() + 1)
     }
 
-    /// Takes the bytes of `digest` if they have arrived or the caller has provided them, or either happens before
-    /// transfers stall for `timeout`.
+    /// Waits for the bytes of `digest` to arrive or to be provided by the caller. Returns `None` if transfers
+    /// stall for `timeout` first.
     pub(super) async fn take_provided(&self, digest: Digest, timeout: Duration) -> Option<PinnedBlob> {
         let blobs = self.transfers.blobs();
         let mut provided = self.provided.subscribe();
@@ -64,37 +65,39 @@ impl Node {
         let timeout = self.put_timeout(record.bytes);
         let digest = record.digest;
         let late = |reason: String| Err(StoreError::Unavailable { reason });
-        let holders = tokio::select! {
+        let replicas = tokio::select! {
             biased;
-            holders = self.hold_and_spread(epoch, &checkpoint, source) => holders?,
+            replicas = self.hold_and_spread(epoch, &checkpoint, source) => replicas?,
             _ = aggregator.wait_for(|now| *now != Some(epoch)) => {
-                return late("this node lost its leadership meanwhile".into());
+                return late("this node lost its leadership during the write".into());
             }
             () = self.timers.stalled(None, timeout) => {
                 return late(format!("fewer than {} backups within {timeout:?}", self.config.backups));
             }
         };
         let mut state = self.state();
-        if state.closed || state.handing_over || state.election.epoch() != Some(epoch) {
-            return late("this node lost its leadership meanwhile".into());
+        if state.closed || state.transferring_leadership || state.election.epoch() != Some(epoch) {
+            return late("this node lost its leadership during the write".into());
         }
-        // A leaving node does not count as a holder. The caller tries again.
-        let staying = holders.iter().filter(|node| Some(**node) != state.leaving).count();
+        // Fail the write if it has enough replicas only by counting a node that is leaving. The caller
+        // retries.
+        let staying = replicas.iter().filter(|node| Some(**node) != state.leaving).count();
         if staying <= self.config.backups as usize {
             return late("one of the backups is leaving".into());
         }
         state.pending.remove(&id);
-        // Enough nodes have it, so that nobody needs the one before.
+        // The checkpoint is replicated, so older ones can be dropped.
         let released = state.acknowledged.replace_older(id, self.config.retained);
         if !released.is_empty() {
             self.archive.save(&state.acknowledged, [id.slot]);
         }
         released.into_iter().for_each(|digest| self.transfers.blobs().release(digest));
-        let guarantee = Guarantee::Holders { holders: holders.len() as u32 };
-        Ok(Receipt { id, digest, guarantee, holders: holders.into_iter().collect() })
+        let guarantee = Guarantee::Replicas { replicas: replicas.len() as u32 };
+        Ok(Receipt { id, digest, guarantee, replicas: replicas.into_iter().collect() })
     }
 
-    /// The aggregator counts as a holder once the checkpoint is durable here.
+    /// Flushes the checkpoint locally while sending it to the backups. The aggregator counts as a replica
+    /// only once its own copy is durable.
     async fn hold_and_spread(
         &self,
         epoch: Epoch,
@@ -102,12 +105,12 @@ impl Node {
         source: Source,
     ) -> Result<BTreeSet<NodeId>, StoreError> {
         let held = async { Ok::<_, StoreError>(self.archive.flush().await?) };
-        let ((), holders) = futures_util::try_join!(held, self.spread(epoch, checkpoint, source, false))?;
-        Ok(holders)
+        let ((), replicas) = futures_util::try_join!(held, self.spread(epoch, checkpoint, source, false))?;
+        Ok(replicas)
     }
 
-    /// Checks that `from` may write this checkpoint now, and inserts it as pending; false if it is
-    /// acknowledged already.
+    /// Checks that `from` may write this checkpoint now, and inserts it as pending. Returns false if it is
+    /// already acknowledged.
     fn begin(&self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<bool, StoreError> {
         let id = checkpoint.id();
         let mut state = self.state();
@@ -125,8 +128,8 @@ impl Node {
         if !state.election.leads() || (from != id.epoch.node && !own_slot) {
             return Err(StoreError::NotAggregator { current });
         }
-        if state.handing_over {
-            return Err(StoreError::Unavailable { reason: "this node is handing over".into() });
+        if state.transferring_leadership {
+            return Err(StoreError::Unavailable { reason: "a leadership transfer is in progress".into() });
         }
         let record = checkpoint.record().clone();
         let (digest, bytes) = (record.digest, record.bytes);
@@ -138,15 +141,15 @@ impl Node {
             self.archive.save(&state.acknowledged, [id.slot]);
             self.observer.observe(crate::StoreEvent::Applied { id, digest, bytes });
         }
-        // Only after the rows that refer to them are gone.
+        // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
         for digest in released {
             self.transfers.blobs().release(digest);
         }
         Ok(state.pending.contains(&id))
     }
 
-    /// Sends the checkpoint to nodes in order of succession until enough of them hold it. Returns all holders.
-    /// Repeats requests to nodes that have not responded for as long as the caller waits.
+    /// Sends the checkpoint to nodes in order of succession until enough of them hold it, and returns the
+    /// replicas. Retries unresponsive nodes for as long as the caller waits.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a backup knows a higher epoch.
@@ -158,7 +161,7 @@ impl Node {
         fills: bool,
     ) -> Result<BTreeSet<NodeId>, StoreError> {
         let wanted = self.config.backups as usize + 1;
-        let mut holders = BTreeSet::from([self.local()]);
+        let mut replicas = BTreeSet::from([self.local()]);
         let mut timeout = Duration::from_millis(self.config.heartbeat_ms * HEDGE_HEARTBEATS)
             + processing_time(checkpoint.blob().size());
         if source == Source::Carried {
@@ -171,15 +174,15 @@ impl Node {
                 (state.election.candidates(&connected), state.leaving)
             };
             let stays = |node: &NodeId| Some(*node) != leaving;
-            holders.retain(stays);
+            replicas.retain(stays);
             let mut next = candidates
                 .into_iter()
-                .filter(|node| !holders.contains(node) && stays(node))
+                .filter(|node| !replicas.contains(node) && stays(node))
                 .collect::<Vec<_>>()
                 .into_iter();
             let mut asked = FuturesUnordered::new();
-            let mut missing = wanted - holders.len();
-            while holders.len() < wanted {
+            let mut missing = wanted - replicas.len();
+            while replicas.len() < wanted {
                 asked.extend(
                     next.by_ref()
                         .take(missing)
@@ -188,13 +191,14 @@ impl Node {
                 if asked.is_empty() {
                     break;
                 }
-                // Who is asked in place of another one does not wait for bytes that may be carried to that one only.
+                // Backups that are asked later must fetch the bytes from the aggregator, because the caller
+                // of `put` may send them only to the backups that were chosen first.
                 if source == Source::Carried {
                     source = Source::There;
                 }
                 missing = match self.timers.transfer(None, timeout, asked.next()).await {
                     Ok(Some((node, Ok(())))) => {
-                        holders.insert(node);
+                        replicas.insert(node);
                         0
                     }
                     Ok(Some((_, Err(fenced @ StoreError::Fenced { .. })))) => return Err(fenced),
@@ -202,8 +206,8 @@ impl Node {
                     Ok(_) | Err(_) => 1,
                 };
             }
-            if holders.len() >= wanted {
-                return Ok(holders);
+            if replicas.len() >= wanted {
+                return Ok(replicas);
             }
             // Nodes that are asked again may have the bytes already.
             source = Source::There;
@@ -232,7 +236,7 @@ impl Node {
             Err(error) => Err(unavailable(error.to_string())),
         };
         if let Err(StoreError::Fenced { current: Some(current), .. }) = &answer {
-            // Fails if this node knows a still higher epoch.
+            // Adopt the backup's higher epoch. An error only means that this node knows a still higher epoch.
             let _ = self.observe(*current);
         }
         (backup, answer)

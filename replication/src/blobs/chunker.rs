@@ -12,26 +12,27 @@ use crate::checkpoint::{Anchor, MAX_CHUNK_BYTES};
 /// Size of a tensor's chunks, and the size that FastCDC aims at.
 const CHUNK_BYTES: usize = 128 * 1024;
 
-/// Cuts one file. The cuts depend on its bytes, not on the portions in which they arrive.
+/// Cuts one file into chunks. The boundaries depend on its content, not on how the input is split into
+/// buffers.
 #[derive(Debug, Default)]
 pub(super) struct Chunker {
     path: String,
     layout: Layout,
     /// Offset of the next chunk in the file.
     offset: u64,
-    /// The last tensor that has begun, and the number of chunks since.
+    /// Name of the most recent tensor. `count` is the number of chunks since its start.
     tensor: Vec<u8>,
     count: u64,
 }
 
 impl Chunker {
-    /// A chunker for the file `path` of a folder.
+    /// Creates a chunker for the file `path` of a folder.
     pub(super) fn new(path: &str) -> Self {
         Self { path: path.into(), ..Self::default() }
     }
 
-    /// Returns the size and anchor of the chunk at the start of `data`, the bytes that are not cut yet. Returns `None`
-    /// if it needs more data. `at_end` says that the file has no more.
+    /// Returns the size and anchor of the next chunk, or `None` if more data is needed. `data` holds the
+    /// bytes not yet cut; `at_end` is true if it reaches the end of the file.
     pub(super) fn cut(&mut self, data: &[u8], at_end: bool) -> Option<(usize, Anchor)> {
         let known = self.layout.scan(data, self.offset);
         let sees_enough =
@@ -76,7 +77,7 @@ mod tests {
 
     const TENSORS: [(&str, usize); 4] = [("a", 300_000), ("tiny", 100), ("b", 5000), ("c", 131_072)];
 
-    /// The chunks of `file` if it arrives in portions of `step` bytes.
+    /// Returns the chunks of `file` when it is fed in steps of `step` bytes.
     fn chunks_in_steps(file: &[u8], step: usize) -> Vec<Chunk> {
         let (mut chunker, mut chunks, mut cut) = (Chunker::default(), Vec::new(), 0);
         for arrived in (0..file.len()).step_by(step).chain([file.len()]) {
@@ -92,7 +93,7 @@ mod tests {
 
     fn chunks(file: &[u8]) -> Vec<Chunk> {
         let whole = chunks_in_steps(file, usize::MAX);
-        assert_eq!(chunks_in_steps(file, 1009), whole, "the portions matter");
+        assert_eq!(chunks_in_steps(file, 1009), whole, "the chunks depend on the step size");
         whole
     }
 
@@ -107,7 +108,7 @@ mod tests {
         [&(header.len() as u64).to_le_bytes()[..], &header, &data].concat()
     }
 
-    /// An archive like those of `torch.save` if it has a `folder`, otherwise like those of `numpy.savez`.
+    /// Builds an archive as `torch.save` does if `folder` is set, otherwise as `numpy.savez` does.
     fn zip(folder: Option<&str>, padding: u8) -> Vec<u8> {
         let mut file = Vec::new();
         for (seed, (name, bytes)) in (0..).zip([("data.pkl", 50)].into_iter().chain(TENSORS)) {
@@ -144,7 +145,8 @@ mod tests {
         }
     }
 
-    /// Other cuts would make every host send and store whole checkpoints after an upgrade of fastcdc.
+    /// Guards against an upgrade of fastcdc that moves the chunk boundaries. After such an upgrade, no stored
+    /// chunk could be reused, and every host would send and store whole checkpoints again.
     #[test]
     fn the_cuts_of_plain_bytes_are_pinned_and_survive_an_insertion() {
         let file = parameters(1, 1_000_000);

@@ -1,7 +1,10 @@
-//! What a chunk store holds, and why. Pure: it queues the rows to write and the space to free.
+//! The in-memory index of a chunk store. It lists the blobs and chunks, and counts the references to each.
+//! The index does no I/O itself: it queues the database rows to write and the ranges of the chunk file to
+//! free.
 //!
-//! A blob is kept while a checkpoint refers to it or while it is pinned. Handles, writes in progress ("staged") and
-//! fallbacks hold pins. A chunk is kept while a blob or an upload has it.
+//! A blob is kept while a checkpoint refers to it or while it is pinned. A blob is pinned by an open handle,
+//! by a write in progress (the blob is then "staged"), or as the fallback of a slot whose newest blob has not
+//! arrived yet. A chunk is kept while a blob or an upload refers to it.
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,22 +23,25 @@ use crate::storage::{Batch, Storage};
 pub(super) const PLAIN: &str = "blobs";
 /// Table of the manifests of complete blobs, by digest.
 pub(super) const MANIFESTS: &str = "manifests";
-/// Table of the digest and size of durable chunks, by their offset as 8 bytes in network order.
+/// Name of the table that lists the durable chunks. The key is a chunk's offset in the chunk file (8 bytes,
+/// big-endian); the value is its digest and size.
 pub(super) const CHUNKS: &str = "chunks";
 
 /// How long bytes that no checkpoint refers to are kept after their last use.
 pub(crate) const GRACE: Duration = Duration::from_secs(600);
 
-/// Staged bytes above which the oldest blobs are dropped. The newest write of each slot is kept in any case.
+/// Limit on the total size of staged blobs, which are kept for writes that are not acknowledged yet. Above
+/// the limit the oldest are dropped, but never the blob of the newest write to a slot.
 const MAX_STAGED_BYTES: u64 = 64 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) enum Content {
     /// Complete, and in memory.
     Bytes(Bytes),
-    /// Being received by a store without a disk.
+    /// The blob is being received into memory, because the store has no disk.
     Assembling { buffer: BytesMut, missing: BTreeSet<u32> },
-    /// In the chunk file. All chunks before `present` were there when it was last checked.
+    /// The blob's bytes are in the chunk file. Its first `present` chunks are known to be stored, so the next
+    /// check for completeness can skip them.
     Chunks { present: usize },
 }
 
@@ -44,12 +50,13 @@ pub(super) struct Entry {
     pub(super) manifest: Option<Arc<Manifest>>,
     pub(super) content: Content,
     pins: u32,
-    /// Whether it has a row. A blob in the chunk file gets one when all its chunks are durable.
+    /// Whether the blob has a row in the database. A blob in the chunk file gets its row once all its chunks
+    /// are durable.
     saved: bool,
 }
 
 impl Entry {
-    /// Whether this node has had all bytes. Some may have been damaged since.
+    /// Returns whether this node has received all bytes. Some may have been damaged since.
     fn is_complete(&self) -> bool {
         self.saved || matches!(self.content, Content::Bytes(_))
     }
@@ -64,22 +71,25 @@ impl Entry {
 
 #[derive(Debug)]
 struct StoredChunk {
-    /// `None` until it is written, and after it was found damaged.
+    /// Position of the chunk in the chunk file. `None` until the chunk is written, and after it was found
+    /// damaged.
     offset: Option<u64>,
     bytes: u32,
     references: u32,
-    /// The value of `checks` when it was last written or chosen to be verified.
+    /// The value of `Index::checks` when this chunk was last written or selected for verification. Chunks
+    /// with the lowest value are verified first.
     checked: u64,
 }
 
 /// Why a blob that no checkpoint refers to may be needed soon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
-    /// This write has not been decided.
+    /// The blob belongs to this write, which has been neither acknowledged nor superseded yet.
     Write(CheckpointId),
-    /// The caller expects a write.
+    /// The application supplied the blob in advance, and expects a write that refers to it.
     Provided,
-    /// It was on disk at the start. This node may have promised it to a leader.
+    /// The blob was found on disk at start-up. Before the restart, this node may have confirmed to a leader
+    /// that it stores the blob.
     Recovered,
 }
 
@@ -96,15 +106,17 @@ pub(super) struct Index {
     on_disk: bool,
     blobs: BTreeMap<Digest, Entry>,
     chunks: BTreeMap<Digest, StoredChunk>,
-    /// The blobs of retained checkpoints, whether or not they are here, each with the last of these checkpoints.
+    /// The digests that retained checkpoints refer to, each with the id of the last such checkpoint. Includes
+    /// blobs that are not stored on this node.
     referred: BTreeMap<Digest, CheckpointId>,
     /// The newest checkpoint of each slot.
     newest: BTreeMap<Slot, (CheckpointId, Digest)>,
-    /// Oldest first.
+    /// The blobs that are kept for writes that are not acknowledged yet, oldest first.
     staged: VecDeque<Staged>,
-    /// The last complete blob of slots whose newest one is not here yet. Most of its chunks may be needed again.
+    /// For each slot whose newest blob has not arrived yet, the last blob that this node has completely. That
+    /// blob is kept because the newest one probably reuses most of its chunks.
     fallbacks: BTreeMap<Slot, Digest>,
-    /// Chunks of the last transfer that was given up, and until when they are kept for the next one.
+    /// Chunks of the last abandoned transfer, and until when they are kept for reuse.
     leftovers: Option<(Vec<Chunk>, Instant)>,
     /// Counts the calls of [`due_for_check`](Self::due_for_check).
     checks: u64,
@@ -113,7 +125,8 @@ pub(super) struct Index {
     pub(super) rows: Batch,
     /// Chunks that were written since the last sync, with their offsets.
     pub(super) unsynced: Vec<(Chunk, u64)>,
-    /// Ranges that may be reused once `rows` are durable.
+    /// Ranges of the chunk file that are no longer in use. They may be reused once the changes in `rows` are
+    /// durable.
     pub(super) garbage: Vec<Range<u64>>,
 }
 
@@ -122,7 +135,7 @@ fn chunk_key(offset: u64) -> Vec<u8> {
 }
 
 impl Index {
-    /// The index of a disk with a chunk file of `length` bytes. `chunks` are ordered by offset.
+    /// Rebuilds the index of a disk with a chunk file of `length` bytes. `chunks` must be ordered by offset.
     pub(super) fn recovered(
         length: u64,
         chunks: Vec<(Chunk, u64)>,
@@ -160,7 +173,8 @@ impl Index {
         index
     }
 
-    /// Pins the blob `digest`, and adds it with `content` if it is new. Complete bytes replace an assembly.
+    /// Pins the blob `digest`, and adds it with `content` if it is new. Complete bytes replace a partly
+    /// received buffer.
     pub(super) fn add(
         &mut self,
         digest: Digest,
@@ -212,7 +226,8 @@ impl Index {
         }
     }
 
-    /// Writes the row of a blob without a manifest. Blobs that are only passing through never get one.
+    /// Queues the database row of a small blob, which has no manifest, unless the blob already has a row.
+    /// Blobs that are only pinned briefly are not passed to this function, and so never reach the disk.
     pub(super) fn save(&mut self, digest: Digest) {
         if let Some(Entry { content: Content::Bytes(bytes), saved: saved @ false, .. }) =
             self.blobs.get_mut(&digest).filter(|_| self.on_disk)
@@ -222,7 +237,8 @@ impl Index {
         }
     }
 
-    /// Completes a blob whose chunks are all here and durable.
+    /// Marks a blob as complete. All its chunks must already be on this node, and durable if the store has a
+    /// disk.
     pub(super) fn seal(&mut self, digest: Digest, now: Instant) {
         let Some(entry) = self.blobs.get_mut(&digest) else { return };
         match (&mut entry.content, &entry.manifest) {
@@ -238,7 +254,8 @@ impl Index {
         self.completed(digest, now);
     }
 
-    /// Takes note that all bytes of `digest` are here.
+    /// Called when all bytes of the blob `digest` have arrived. If a checkpoint refers to the blob, saves it
+    /// and releases the older blob that was kept as the slot's fallback.
     pub(super) fn completed(&mut self, digest: Digest, now: Instant) {
         let Some(id) = self.referred.get(&digest).copied() else { return };
         self.save(digest);
@@ -283,7 +300,7 @@ impl Index {
         }
     }
 
-    /// Drops what has been unused for too long, and what exceeds [`MAX_STAGED_BYTES`].
+    /// Drops expired entries, and staged blobs in excess of [`MAX_STAGED_BYTES`].
     pub(super) fn evict(&mut self, now: Instant) {
         self.unstage_where(now, |staged| staged.until <= now);
         if let Some((chunks, _)) = self.leftovers.take_if(|(_, until)| *until <= now) {
@@ -310,7 +327,7 @@ impl Index {
         }
     }
 
-    /// The blob of the last write to `slot` that this node has heard of.
+    /// Returns the blob of the newest write to `slot` that this node knows of.
     pub(super) fn newest_write(&self, slot: Slot) -> Option<Digest> {
         let undecided = self.staged.iter().filter_map(|staged| match staged.purpose {
             Purpose::Write(id) if id.slot == slot => Some((id, staged.digest)),
@@ -323,7 +340,8 @@ impl Index {
         self.newest.get(&write.slot).is_some_and(|(newest, _)| write <= *newest)
     }
 
-    /// Whether no retained checkpoint has the bytes of `write`, or ever will through it.
+    /// Returns whether the blob `digest` is no longer needed for `write`: the slot has an acknowledged
+    /// checkpoint that is at least as new as `write`, and no retained checkpoint refers to the blob.
     pub(super) fn is_obsolete(&self, write: CheckpointId, digest: Digest) -> bool {
         self.is_decided(write) && !self.referred.contains_key(&digest)
     }
@@ -356,14 +374,15 @@ impl Index {
         self.blobs.get(&digest).is_some_and(|entry| entry.is_complete() && entry.manifest.is_some())
     }
 
-    /// The newest complete blob of `slot` other than `digest`, against which that can be encoded.
+    /// Returns the blob against which the chunks of `digest` can be sent as deltas: the newest other complete
+    /// blob of `slot`.
     pub(super) fn base(&self, slot: Slot, digest: Digest) -> Option<Digest> {
         let others = self.referred.iter().filter(|(other, id)| id.slot == slot && **other != digest);
         let newest = others.filter(|(other, _)| self.is_chunked(**other)).max_by_key(|(_, id)| **id);
         newest.map(|(other, _)| *other).or_else(|| self.fallbacks.get(&slot).copied())
     }
 
-    /// Removes the blob if nothing keeps it.
+    /// Removes the blob if it is neither pinned nor referred to.
     fn collect(&mut self, digest: Digest, now: Instant) {
         let MapEntry::Occupied(entry) = self.blobs.entry(digest) else { return };
         if entry.get().pins > 0 || self.referred.contains_key(&digest) {
@@ -378,7 +397,9 @@ impl Index {
                 let (mut received, missing): (Vec<Chunk>, Vec<Chunk>) =
                     manifest.chunks().iter().partition(|chunk| self.offset_of(chunk).is_some());
                 self.release_chunks(&missing);
-                // Chunks that something else has need no protection, and must not outlive it.
+                // Keep the received chunks for a later attempt, except those that another blob or upload
+                // refers to. Such shared chunks are kept anyway, and must be freed together with that other
+                // reference.
                 let shared: Vec<Chunk> =
                     received.extract_if(.., |chunk| self.chunks[&chunk.digest].references > 1).collect();
                 self.release_chunks(&shared);
@@ -392,7 +413,8 @@ impl Index {
         }
     }
 
-    /// The chunks of `digest` that are not here. On disk, a chunk that occurs several times is listed once.
+    /// Returns the indices of the missing chunks of `digest`. On disk, a chunk that occurs several times is
+    /// listed once.
     pub(super) fn missing(&self, digest: Digest) -> Vec<u32> {
         match self.blobs.get(&digest).map(|entry| (&entry.content, &entry.manifest)) {
             Some((Content::Assembling { missing, .. }, _)) => missing.iter().copied().collect(),
@@ -407,7 +429,8 @@ impl Index {
         }
     }
 
-    /// Whether no chunk of `digest` is missing. Unlike [`missing`](Self::missing), it is cheap after every piece.
+    /// Returns whether no chunk of `digest` is missing. Unlike [`missing`](Self::missing), it is cheap enough
+    /// to call after every piece.
     pub(super) fn has_all_chunks(&mut self, digest: Digest) -> bool {
         let Some(entry) = self.blobs.get_mut(&digest) else { return false };
         match (&mut entry.content, &entry.manifest) {
@@ -430,7 +453,8 @@ impl Index {
         self.chunks.get(&chunk.digest).filter(|stored| stored.bytes == chunk.bytes)?.offset
     }
 
-    /// Chooses at most `bytes` of the stored chunks of `manifest`: those that have gone unchecked for longest.
+    /// Selects up to `bytes` of the stored chunks of `manifest` for verification, least recently checked
+    /// first.
     pub(super) fn due_for_check(&mut self, manifest: &Manifest, mut bytes: u64) -> Vec<Chunk> {
         let mut due: Vec<Chunk> =
             manifest.chunks().iter().filter(|chunk| self.offset_of(chunk).is_some()).copied().collect();
@@ -473,7 +497,8 @@ impl Index {
         }
     }
 
-    /// Records that `chunk` was written at `offset`. If another copy was faster, the space is freed again.
+    /// Records that `chunk` was written at `offset`. If a concurrent write stored it first, the space is
+    /// freed again.
     pub(super) fn written(&mut self, chunk: Chunk, offset: u64) {
         match self.chunks.get_mut(&chunk.digest) {
             Some(stored) if stored.offset.is_none() => {
@@ -494,7 +519,7 @@ impl Index {
         }
     }
 
-    /// Forgets the copy of `chunk` at `offset`. Returns false if that was done before.
+    /// Discards the damaged copy of `chunk` at `offset`. Returns false if it was already discarded.
     pub(super) fn damaged(&mut self, chunk: &Chunk, offset: u64) -> bool {
         let stored = self.chunks.get_mut(&chunk.digest);
         let is_news = stored.and_then(|stored| stored.offset.take_if(|known| *known == offset)).is_some();
@@ -509,7 +534,7 @@ impl Index {
         self.garbage.push(extent(offset, bytes.into()));
     }
 
-    /// Bytes of all complete blobs. On disk, a chunk that several of them have counts once.
+    /// Returns the size of all complete blobs in bytes. On disk, a shared chunk counts once.
     pub(super) fn total_bytes(&self) -> u64 {
         let in_memory = self.blobs.values().filter(|entry| matches!(entry.content, Content::Bytes(_)));
         let chunks = self.chunks.values().filter(|chunk| chunk.offset.is_some());

@@ -1,14 +1,15 @@
-//! Finds the tensors of a file while it streams by: safetensors, and the zip archives of NumPy and PyTorch. Pure.
+//! Locates the tensors in a streamed file: safetensors, and the zip archives of NumPy and PyTorch. Pure.
 //!
-//! Only headers are read; nothing is unpickled or decompressed. The result decides where chunks are cut and nothing
-//! else, so the scan simply ends at anything unexpected.
+//! Only headers are read; nothing is unpickled or decompressed. The result only affects chunk boundaries, so
+//! the scan simply stops at anything unexpected.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use memchr::memmem;
 use serde::Deserialize;
 
-/// Smaller tensors share a chunk with their neighbours, because a chunk takes at least a page on disk.
+/// Minimum size of a tensor that gets its own chunks. Smaller tensors share a chunk with their neighbours,
+/// because every chunk takes at least one page on disk.
 pub(super) const MIN_TENSOR_BYTES: u64 = 4096;
 
 /// Limit on the JSON header of a safetensors file, which is buffered, in bytes.
@@ -20,7 +21,7 @@ const LOCAL_HEADER_BYTES: usize = 30;
 const DESCRIPTOR: &[u8] = b"PK\x07\x08";
 const DESCRIPTOR_BYTES: usize = 16;
 const ZIP64_DESCRIPTOR_BYTES: usize = 24;
-/// Flag of an entry whose size follows its data, as `torch.save` writes them.
+/// Zip flag that marks an entry whose size is stored after its data. `torch.save` sets this flag.
 const HAS_DESCRIPTOR: u64 = 1 << 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +45,7 @@ enum Next {
     Nothing,
 }
 
-/// The scan of one file.
+/// The state of the search for tensors in one file.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     next: Next,
@@ -55,14 +56,15 @@ pub(super) struct Layout {
     prefix: Option<Vec<u8>>,
 }
 
-/// The little-endian number of `bytes` bytes at `at`.
+/// Reads a little-endian number of `bytes` bytes at `at`.
 fn number(data: &[u8], at: usize, bytes: usize) -> Option<u64> {
     Some(data.get(at..at + bytes)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
 
 impl Layout {
-    /// Continues the scan in `data`, the bytes of the file from `offset` on. `offset` must not be beyond the last
-    /// result. Returns the offset up to which all tensors are known.
+    /// Continues to search for tensors in `data`, which holds the bytes of the file from `offset` on. Returns
+    /// the file offset up to which all tensors are known. `offset` must not exceed the value that the
+    /// previous call returned.
     pub(super) fn scan(&mut self, data: &[u8], offset: u64) -> u64 {
         loop {
             let skipped = usize::try_from(self.scanned.saturating_sub(offset)).unwrap_or(usize::MAX);
@@ -73,7 +75,7 @@ impl Layout {
                 Next::Descriptor { start } => self.descriptor(rest, start),
                 Next::Nothing => return u64::MAX,
             };
-            // `None` asks for more data.
+            // `None` means that more data is needed.
             let Some(next) = next else { return self.scanned };
             self.next = next;
         }
@@ -144,7 +146,8 @@ impl Layout {
         Some(Next::Entry)
     }
 
-    /// Searches for the descriptor that states the number of bytes before it.
+    /// Searches for the data descriptor that ends the current entry: its size field must equal its distance
+    /// from `start`.
     fn descriptor(&mut self, data: &[u8], start: u64) -> Option<Next> {
         let searched = data.len().checked_sub(ZIP64_DESCRIPTOR_BYTES)?;
         let size_at = |at: usize| self.scanned + at as u64 - start;

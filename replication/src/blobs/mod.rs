@@ -1,20 +1,24 @@
-//! The content-addressed chunk store of one node, below all backends.
+//! The content-addressed chunk store of one node, used by all backends.
 //!
 //! ```text
-//!   Blobs      holds blobs by digest; backends mark those that their checkpoints refer to
-//!   pinned     reads a blob and keeps it from being collected      upload   streams a file or a folder in
-//!   index      what is kept, and why (pure)                        space    free ranges of the chunk file (pure)
-//!   chunker    where files are cut (pure)                          layout   where their tensors are (pure)
-//!   upkeep     garbage collection and the scrub
+//!   Blobs    holds blobs by digest; backends mark those that their checkpoints refer to
+//!   pinned   reads a blob and keeps it from being collected
+//!   upload   imports a file or a folder as a stream
+//!   index    blobs, chunks and their references (pure)
+//!   space    free ranges of the chunk file (pure)
+//!   chunker  chunk boundaries (pure)
+//!   layout   positions of tensors in a file (pure)
+//!   upkeep   garbage collection and scrubbing
 //! ```
 //!
-//! A blob that fits into one chunk is a row of the database, so it shares its fsync with the backend's rows, and it
-//! stays in memory. A larger one is a manifest in the database and chunks in the chunk file. Without storage,
-//! every blob is one buffer in memory.
+//! A blob that fits into one chunk is a row of the database, so it shares its fsync with the backend's rows,
+//! and it stays in memory. A larger one is a manifest in the database and chunks in the chunk file. Without
+//! storage, every blob is one buffer in memory.
 //!
-//! Three orders make this safe in a power cut. A chunk is synced before its row is written. A manifest's row follows
-//! the rows of its chunks, and precedes any row of a backend that relies on it. A range of the chunk file is reused
-//! only after the removal of its row is durable.
+//! Three ordering rules make this safe against power loss:
+//! 1. A chunk is synced before its row is written.
+//! 2. A manifest's row follows the rows of its chunks, and precedes any row of a backend that relies on it.
+//! 3. A range of the chunk file is reused only after the removal of its row is durable.
 
 mod chunker;
 mod index;
@@ -46,21 +50,24 @@ use crate::checkpoint::{
 use crate::error::StoreError;
 use crate::storage::{Storage, StorageError};
 
-/// Written chunks above which a sync starts in the background. It bounds what a restart makes a peer send again.
+/// Number of unsynced chunks that triggers a background sync. It bounds how much a peer must resend after
+/// this node restarts.
 const SYNC_AFTER_CHUNKS: usize = 64;
 
-/// Written chunks above which a writer waits for the disk. It bounds the pause at the end of a transfer.
+/// Number of unsynced chunks at which a writer waits for the disk. It bounds the pause at the end of a
+/// transfer.
 const MAX_UNSYNCED_CHUNKS: usize = 256;
 
-/// Threads that hash, compress, read and write chunks. The allocator keeps freed buffers for each thread, so in tokio's
-/// own pool, which grows with the requests in flight, a node's memory doubles.
+/// Number of threads that hash, compress, read and write chunks. The allocator caches freed buffers per
+/// thread, so using tokio's blocking pool, which grows with the requests in flight, doubles a node's memory.
 const CHUNK_THREADS: usize = 4;
 
-/// How many bytes of the chunks that a new checkpoint shares with earlier ones a replica verifies before it counts them as
-/// received. A slow SD card reads them in three seconds; the next checkpoint verifies others.
+/// When a new checkpoint reuses chunks that a replica already stores, the replica re-reads and verifies up to
+/// this many bytes of those chunks before it counts them as received. A slow SD card reads this much in three
+/// seconds. The next checkpoint verifies the chunks that have gone unchecked the longest.
 const MAX_RECHECKED_BYTES: u64 = 64 * 1024 * 1024;
 
-/// What the digest of a blob is the hash of.
+/// The data that a blob's digest is computed from: the bytes of a small blob, or the manifest of a large one.
 #[derive(Debug, Clone)]
 pub(crate) enum Root {
     /// A file that fits into one chunk.
@@ -69,14 +76,15 @@ pub(crate) enum Root {
 }
 
 impl Root {
-    /// `None` if `bytes` are not the root of `digest`.
+    /// Parses `bytes` as the root of `digest`. Returns `None` if they do not match.
     pub(crate) fn verified(digest: Digest, bytes: Bytes) -> Option<Self> {
         let plain = (bytes.len() <= MAX_CHUNK_BYTES).then(|| Blob::verified(digest, bytes.clone())).flatten();
         plain.map(Self::Plain).or_else(|| Some(Self::Manifest(Arc::new(Manifest::verified(digest, bytes)?))))
     }
 }
 
-/// The chunk store of one node. Clones share it. The default one has no disk.
+/// The chunk store of one node, which holds the bytes of its checkpoints. Clones refer to the same store.
+/// `Blobs::default()` creates a store that keeps everything in memory.
 #[derive(Clone, Default)]
 pub struct Blobs(Arc<Shared>);
 
@@ -99,7 +107,7 @@ impl fmt::Debug for Blobs {
     }
 }
 
-/// Runs `work` on a thread that may block, if it `blocks`. A runtime with a single thread runs it in place, so that
+/// Runs `work` on a blocking thread if `blocks` is true. On a single-threaded runtime it runs inline, so that
 /// simulations stay deterministic.
 pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
     if !blocks || Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
@@ -118,7 +126,7 @@ pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce()
 }
 
 impl Blobs {
-    /// Loads the index of `storage`, without reading the chunk file. Blobs that no checkpoint comes to refer to are
+    /// Loads the index of `storage`, without reading the chunk file. Blobs that no checkpoint claims are
     /// collected later.
     pub(crate) fn open(storage: Storage) -> Result<Self, StorageError> {
         let mut blobs = Vec::new();
@@ -168,7 +176,7 @@ impl Blobs {
         self.0.storage.is_some()
     }
 
-    /// Whether this node has all bytes of `digest`.
+    /// Returns whether this node has all bytes of `digest`.
     #[must_use]
     pub fn holds(&self, digest: Digest) -> bool {
         self.index().holds(digest)
@@ -181,19 +189,19 @@ impl Blobs {
         index.holds(digest).then(|| index.pin(digest).map(|entry| PinnedBlob::new(self, digest, entry)))?
     }
 
-    /// Bytes of all blobs. Chunks that blobs on disk have in common count once.
+    /// Returns the size of all blobs in bytes. On disk, a shared chunk counts once.
     #[must_use]
     pub fn total_bytes(&self) -> u64 {
         self.index().total_bytes()
     }
 
-    /// Begins to stream a file in.
+    /// Starts a streaming upload of a file.
     #[must_use]
     pub fn upload_file(&self) -> Upload {
         Upload::new(self.clone(), false)
     }
 
-    /// Begins to stream a folder in; see [`Upload::next_file`].
+    /// Starts a streaming upload of a folder; see [`Upload::next_file`].
     #[must_use]
     pub fn upload_folder(&self) -> Upload {
         Upload::new(self.clone(), true)
@@ -211,7 +219,8 @@ impl Blobs {
         Ok(offload(true, move || blobs.write_blob(&blob)).await?)
     }
 
-    /// Like [`import`](Self::import); `None` if that would have to write chunks.
+    /// Like [`import`](Self::import), but never blocks: returns `None` if chunks would have to be written to
+    /// disk.
     pub(crate) fn insert(&self, blob: &Blob) -> Option<PinnedBlob> {
         let digest = blob.digest();
         if blob.manifest().is_some() && self.is_on_disk() {
@@ -236,7 +245,8 @@ impl Blobs {
         incoming.finish()
     }
 
-    /// Stages a blob that this node received by other means, for a write that is expected.
+    /// Stores a blob that the application has received outside the store, and keeps it for a write that is
+    /// expected to refer to it.
     pub(crate) fn provide(&self, blob: Blob) {
         if self.holds(blob.digest()) {
             return;
@@ -245,13 +255,14 @@ impl Blobs {
             Some(pinned) => pinned.stage(None),
             None => {
                 let blobs = self.clone();
-                // If it fails, the write sends the bytes itself and reports the error.
+                // An import error can be ignored: the write then transfers the bytes itself, and reports any
+                // error.
                 tokio::spawn(async move { blobs.import(&blob).await.map(|pinned| pinned.stage(None)) });
             }
         }
     }
 
-    /// Begins or resumes to receive the blob with this `root`. Chunks that other blobs have are there at once.
+    /// Starts or resumes receiving the blob with this `root`. Chunks that other blobs contain are reused.
     pub(crate) async fn receive(&self, root: Root) -> Option<Incoming> {
         match root {
             Root::Plain(blob) => self.insert(&blob).map(Incoming),
@@ -269,12 +280,14 @@ impl Blobs {
         }
     }
 
-    /// Pins the blob `digest` if its root is here, whether or not its chunks are.
+    /// Pins the blob `digest` even if some of its chunks are missing. Returns `None` if this node has neither
+    /// the blob nor its manifest.
     pub(crate) fn incoming(&self, digest: Digest) -> Option<Incoming> {
         self.index().pin(digest).map(|entry| Incoming(PinnedBlob::new(self, digest, entry)))
     }
 
-    /// The newest checkpoint of `slot`, decided or not, if only some of its chunks are here.
+    /// Returns the blob of the newest write to `slot`, acknowledged or not, if some of its chunks are still
+    /// missing.
     pub(crate) fn arriving(&self, slot: Slot) -> Option<Incoming> {
         let digest = self.index().newest_write(slot)?;
         self.incoming(digest).filter(|_| !self.holds(digest))
@@ -293,7 +306,7 @@ impl Blobs {
         })
     }
 
-    /// A buffer for `manifest`, with the chunks that other blobs in memory have.
+    /// Creates a buffer for `manifest`, prefilled with the chunks that other blobs in memory contain.
     fn assembly(&self, manifest: &Manifest) -> Content {
         let mut known = BTreeMap::new();
         for (_, entry) in self.index().complete() {
@@ -314,7 +327,8 @@ impl Blobs {
         Content::Assembling { buffer, missing }
     }
 
-    /// Writes a verified chunk to the chunk file, unless an intact copy is there. The caller holds a reference to it. Blocks.
+    /// Writes a verified chunk to the chunk file, unless the file already has an intact copy. The caller must
+    /// hold a reference to the chunk in the index. Blocks on disk I/O.
     fn write_chunk(&self, chunk: Chunk, bytes: &[u8]) -> Result<(), StorageError> {
         let Some(storage) = &self.0.storage else { return Ok(()) };
         if self.read_chunk_if(&chunk, |stored| stored == bytes).is_some() {
@@ -374,24 +388,27 @@ impl Blobs {
         Ok(())
     }
 
-    /// Keeps the blob `digest` of checkpoint `id` until it is [released](Self::release), also if it arrives later.
+    /// Records that checkpoint `id` refers to the blob `digest`, so that the blob is kept until it is
+    /// [released](Self::release). The blob need not have arrived yet.
     pub(crate) fn refer(&self, id: CheckpointId, digest: Digest) {
         self.update(|index, now| index.refer(id, digest, now));
     }
 
-    /// Says that no retained checkpoint refers to `digest` any more. The rows that did must be queued for removal.
+    /// Records that no retained checkpoint refers to the blob `digest` any more, so that it can be deleted.
+    /// The caller must first queue the removal of all database rows that refer to the blob.
     pub(crate) fn release(&self, digest: Digest) {
         self.update(|index, now| index.release(digest, now));
         self.0.changes.notify();
     }
 
-    /// The newest other blob of `slot`, against which the chunks of `digest` can be encoded.
+    /// Returns the blob against which the chunks of `digest` can be sent as deltas: the newest other blob of
+    /// `slot`.
     pub(crate) fn base(&self, slot: Slot, digest: Digest) -> Option<PinnedBlob> {
         let base = self.index().base(slot, digest)?;
         self.get(base)
     }
 
-    /// Whether the bytes of `write` are of no use any more, because later checkpoints have replaced it.
+    /// Returns whether later checkpoints have replaced `write`, so that its bytes are no longer needed.
     pub(crate) fn is_obsolete(&self, write: CheckpointId, digest: Digest) -> bool {
         self.index().is_obsolete(write, digest)
     }
@@ -401,12 +418,13 @@ impl Blobs {
         self.0.changes.until(check).await
     }
 
-    /// Waits until all bytes of `digest` are here, whoever sends them.
+    /// Waits until all bytes of `digest` have arrived, from any source.
     pub(crate) async fn arrival(&self, digest: Digest) -> PinnedBlob {
         self.until(|| self.get(digest)).await
     }
 
-    /// Waits until all staged and referred blobs are durable. The flush begins with the call.
+    /// Waits until the blobs of all checkpoints and of all writes in progress are durable. The flush starts
+    /// when this function is called, not when the future is first polled.
     pub(crate) fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
         let flushed = self.0.storage.as_ref().map(Storage::flush);
         async move {
@@ -424,14 +442,14 @@ impl Blobs {
         }
     }
 
-    /// Fails if the disk has no space for a blob of `bytes`. A small one is a row of the database, and a row that does not fit
-    /// would hold up all later ones, including the deletions that make room.
+    /// Fails if the disk has no space for a small blob of `bytes`. Such a blob is a row of the database, and
+    /// a row that does not fit would block all later ones, including the deletions that free space.
     pub(crate) fn require_space(&self, bytes: u64) -> Result<(), StorageError> {
         let storage = self.0.storage.as_ref().filter(|_| (1..=MAX_CHUNK_BYTES as u64).contains(&bytes));
         storage.map_or(Ok(()), |storage| storage.chunks().require_space())
     }
 
-    /// Whether writes wait for space on a full disk.
+    /// Returns whether writes are waiting for space on a full disk.
     pub(crate) fn is_full(&self) -> bool {
         self.0.storage.as_ref().is_some_and(Storage::is_full)
     }

@@ -15,7 +15,7 @@ use crate::checkpoint::{
 use crate::error::StoreError;
 use crate::storage::StorageError;
 
-/// Chunks that a stream reads at once.
+/// Number of chunks that a stream reads per batch.
 const READ_AHEAD_CHUNKS: u32 = 8;
 
 /// A file or folder in a node's chunk store. It is not collected while this handle or a clone exists.
@@ -50,7 +50,7 @@ impl PartialEq for PinnedBlob {
 impl Eq for PinnedBlob {}
 
 impl PinnedBlob {
-    /// Takes over a pin that `entry` has counted.
+    /// Takes ownership of a pin that is already counted in `entry`.
     pub(super) fn new(blobs: &Blobs, digest: Digest, entry: &Entry) -> Self {
         Self(Arc::new(Pin {
             blobs: blobs.clone(),
@@ -65,19 +65,19 @@ impl PinnedBlob {
         self.0.digest
     }
 
-    /// Size in bytes; of a folder, that of all its files.
+    /// Returns the size in bytes; for a folder, the total of all its files.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.0.size
     }
 
-    /// The files of a folder, in the order of their bytes. `None` for a single file.
+    /// Returns the files of a folder, in the order in which they are stored. `None` for a single file.
     #[must_use]
     pub fn files(&self) -> Option<&[FileEntry]> {
         self.manifest()?.files()
     }
 
-    /// The bytes of this folder that belong to the file `path`.
+    /// Returns the byte range of the file `path` within this folder.
     #[must_use]
     pub fn range_of(&self, path: &str) -> Option<Range<u64>> {
         let files = self.files()?;
@@ -86,10 +86,10 @@ impl PinnedBlob {
         Some(start..start + files[at].bytes)
     }
 
-    /// Streams the bytes in `range`, as far as they exist, and holds at most 2 MiB of them in memory.
+    /// Streams the bytes in `range`, clamped to the size of the blob. Holds at most 2 MiB in memory.
     ///
-    /// Every chunk is verified. A damaged one is fetched from a peer; if none has it, the stream ends with
-    /// [`StoreError::Missing`].
+    /// Every chunk is verified. A damaged one is fetched from a peer; if no peer has it, the stream fails
+    /// with [`StoreError::Missing`].
     pub fn read(&self, range: Range<u64>) -> impl Stream<Item = Result<Bytes, StoreError>> + Send + use<> {
         let rest = range.start..range.end.min(self.size());
         let batches = stream::try_unfold((self.clone(), rest), async |(blob, rest)| {
@@ -136,7 +136,7 @@ impl PinnedBlob {
         Ok(Blob::already_verified(self.digest(), self.0.manifest.clone(), bytes.freeze()))
     }
 
-    /// The blob, if that takes no IO.
+    /// Returns the blob if it is in memory.
     pub(crate) fn in_memory(&self) -> Option<Blob> {
         Some(Blob::already_verified(self.digest(), self.0.manifest.clone(), self.bytes_in_memory()?))
     }
@@ -152,7 +152,8 @@ impl PinnedBlob {
         self.0.manifest.as_ref()
     }
 
-    /// The bytes from which a peer can make a [`Root`](super::Root).
+    /// Returns the encoded manifest, or the blob's own bytes if it has no manifest. A peer builds a
+    /// [`Root`](super::Root) from the result.
     pub(crate) fn root(&self) -> Bytes {
         self.manifest()
             .map_or_else(|| self.bytes_in_memory().unwrap_or_default(), |manifest| manifest.encoded().clone())
@@ -183,23 +184,25 @@ impl PinnedBlob {
         }
     }
 
-    /// Keeps the blob beyond this handle, for `write` or for one that is expected. It is durable after the next flush.
+    /// Keeps the blob after this handle is dropped, because `write` needs it. `None` stands for a write that
+    /// is expected but not known yet. The blob is durable after the next flush.
     pub(crate) fn stage(&self, write: Option<CheckpointId>) {
         let purpose = write.map_or(Purpose::Provided, Purpose::Write);
         self.0.blobs.update(|index, now| index.stage(self.digest(), purpose, now));
     }
 
-    /// Keeps the blob beyond this handle as if it had been on disk at the start.
+    /// Keeps the blob after this handle is dropped, as if it had been found on disk at start-up.
     pub(crate) fn stage_as_recovered(&self) {
         self.0.blobs.update(|index, now| index.stage(self.digest(), Purpose::Recovered, now));
     }
 
-    /// Ends all staging of the blob.
+    /// Stops keeping the blob for writes in progress, and so undoes all calls of `stage`.
     pub(crate) fn unstage(&self) {
         self.0.blobs.update(|index, now| index.unstage(self.digest(), now));
     }
 
-    /// Makes the blob durable with the next flush, for as long as it is pinned.
+    /// Queues the blob for writing, so that it is durable after the next flush. Unlike `stage`, this does not
+    /// keep the blob after its last handle is dropped.
     pub(crate) fn save(&self) {
         self.0.blobs.update(|index, _| index.save(self.digest()));
     }
@@ -229,17 +232,18 @@ impl Incoming {
         self.0.manifest()
     }
 
-    /// See [`PinnedBlob::stage`]. What has arrived stays for the next attempt.
+    /// Keeps the incomplete blob for `write`, as [`PinnedBlob::stage`] does, so that a retry of the transfer
+    /// can reuse the chunks received so far.
     pub(crate) fn stage(&self, write: Option<CheckpointId>) {
         self.0.stage(write);
     }
 
-    /// The chunks that are not here, in ascending order.
+    /// Returns the indices of the missing chunks, in ascending order.
     pub(crate) fn missing(&self) -> Vec<u32> {
         self.blobs().index().missing(self.0.digest())
     }
 
-    /// Reads every chunk that is here, so that damaged ones count as missing.
+    /// Reads every stored chunk, so that damaged ones are marked as missing.
     pub(crate) async fn verify(&self) {
         let (blob, count) = (self.0.clone(), self.manifest().map_or(0, |manifest| manifest.chunks().len()));
         offload(count > 0, move || (0..count as u32).for_each(|index| drop(blob.chunk(index)))).await;
@@ -266,7 +270,8 @@ impl Incoming {
         offload(self.blobs().is_on_disk(), write).await
     }
 
-    /// Completes the blob if no chunk is missing. It is durable after the next flush.
+    /// Marks the blob as complete and returns it, or returns `None` if a chunk is still missing. A complete
+    /// blob is durable after the next flush.
     pub(crate) async fn complete(&self) -> Result<Option<PinnedBlob>, StorageError> {
         if self.manifest().is_none() {
             return Ok(Some(self.0.clone()));
@@ -288,7 +293,8 @@ impl Incoming {
 }
 
 impl Checkpoint<PinnedBlob> {
-    /// Creates a checkpoint from a blob in the chunk store of the store that is to commit it.
+    /// Creates a checkpoint from a pinned blob. The blob must be in the chunk store of the store that will
+    /// commit the checkpoint.
     #[must_use]
     pub fn pinned(id: CheckpointId, blob: PinnedBlob, metadata: Metadata) -> Self {
         Self::with_body(Record { id, digest: blob.digest(), bytes: blob.size(), metadata }, blob)

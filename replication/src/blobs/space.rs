@@ -8,7 +8,7 @@ use std::ops::Range;
 
 const PAGE_BYTES: u64 = 4096;
 
-/// The range that a chunk of `bytes` takes at `offset`.
+/// Returns the range that a chunk of `bytes` occupies at `offset`.
 pub(super) fn extent(offset: u64, bytes: u64) -> Range<u64> {
     offset..offset + bytes.next_multiple_of(PAGE_BYTES)
 }
@@ -16,16 +16,16 @@ pub(super) fn extent(offset: u64, bytes: u64) -> Range<u64> {
 /// The free ranges of the file. Adjacent ones are merged.
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    /// Everything from here on is free.
+    /// The offset from which the rest of the file is free.
     end: u64,
-    /// Length by offset.
+    /// The length of each free range, by its offset.
     by_offset: BTreeMap<u64, u64>,
-    /// Length and offset.
+    /// The same free ranges as `(length, offset)`, to find the smallest range that fits.
     by_length: BTreeSet<(u64, u64)>,
 }
 
 impl Space {
-    /// A file of `length` bytes in which nothing is free yet.
+    /// Creates the allocator for a file of `length` bytes without free ranges.
     pub(super) fn taken(length: u64) -> Self {
         Self { end: extent(0, length).end, ..Self::default() }
     }
@@ -83,7 +83,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_never_overlap_and_all_space_comes_back(
+        fn ranges_never_overlap_and_all_space_is_reclaimed(
             steps in prop::collection::vec((1_u64..40_000, any::<Option<prop::sample::Index>>()), 0..200),
         ) {
             let (mut space, mut used) = (Space::default(), Vec::<Range<u64>>::new());

@@ -8,22 +8,24 @@ use tokio::time::{sleep, timeout};
 use super::{Blobs, Incoming, offload};
 use crate::checkpoint::Chunk;
 
-/// How often expired blobs are looked for, and a collection that found the disk full is retried.
+/// Interval for evicting expired blobs, and for retrying garbage collection on a full disk.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The first scrub begins this long after the start, when catching up is usually over.
+/// Delay from start-up to the first scrub, which reads and verifies all chunks. By then the node has usually
+/// caught up with its peers.
 const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
 
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A fifth of what a slow SD card reads.
+/// Rate at which the scrub reads chunks to verify them: a fifth of the read rate of a slow SD card.
 const SCRUB_BYTES_PER_S: u64 = 4_000_000;
 
-/// Counts requests for a repair of all damaged chunks.
+/// Tracks requests to repair damaged chunks, so that a reader can wait until a repair has been attempted.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Repairs {
     requested: u64,
-    /// The requests that a finished attempt has covered; `None` while no task repairs.
+    /// The number of the last request for which a repair attempt has finished, or `None` while no repair task
+    /// is running.
     attempted: Option<u64>,
 }
 
@@ -55,7 +57,7 @@ impl Blobs {
         if garbage.is_empty() {
             return true;
         }
-        // Queues the rows of a recovered index, if nothing has yet.
+        // Queues any rows that are still pending from the recovery of the index.
         self.update(|_, _| ());
         if self.flush().await.is_err() {
             self.index().garbage.append(&mut garbage);
@@ -73,7 +75,8 @@ impl Blobs {
         let free = move || {
             let Some(file) = blobs.0.storage.as_ref().map(|storage| storage.chunks()) else { return };
             garbage.iter().for_each(|range| file.discard(range));
-            // A running sync must not take a new chunk in one of these ranges for the one that it has synced.
+            // Wait for any running sync before freeing the ranges. Otherwise a new chunk could be written to
+            // one of the ranges, and the sync would record it as durable in place of the old chunk.
             let _syncing = blobs.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
             let mut index = blobs.index();
             garbage.into_iter().for_each(|range| index.space.free(range));
@@ -98,13 +101,13 @@ impl Blobs {
         }
     }
 
-    /// Returns the number of the request.
+    /// Requests a repair and returns the number of the request.
     pub(super) fn request_repair(&self) -> u64 {
         self.0.repairs.send_modify(|repairs| repairs.requested += 1);
         self.0.repairs.borrow().requested
     }
 
-    /// Has the missing `chunk` fetched from a peer. Returns false if that fails.
+    /// Requests a repair and waits until `chunk` has been fetched from a peer. Returns false if that fails.
     pub(super) async fn repaired(&self, chunk: &Chunk) -> bool {
         let (request, mut repairs) = (self.request_repair(), self.0.repairs.subscribe());
         let is_here = || self.index().offset_of(chunk).is_some();
@@ -120,8 +123,8 @@ impl Blobs {
         }
     }
 
-    /// Calls `repair` for each damaged blob: at the start, when damage is found, and every `interval` while some is
-    /// left. Runs until it is dropped.
+    /// Calls `repair` for each damaged blob: at the start, when damage is found, and every `interval` while
+    /// damage remains. Runs until it is dropped.
     pub(crate) async fn repair_with<F: Future>(&self, interval: Duration, repair: impl Fn(Incoming) -> F) {
         struct Running<'a>(&'a Blobs);
 

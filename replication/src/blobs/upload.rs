@@ -11,25 +11,27 @@ use crate::checkpoint::{
 };
 use crate::storage::StorageError;
 
-/// Bytes that are collected before they are cut, hashed and written.
+/// Number of bytes that an upload buffers before it cuts them into chunks, hashes them and writes them.
 const BATCH_BYTES: usize = 2 * 1024 * 1024;
 
-/// Smaller files of a folder share chunks, because every chunk takes whole pages of the disk.
+/// Files of a folder that are smaller than this share chunks, because every chunk takes whole pages of the
+/// disk.
 const SMALL_FILE_BYTES: usize = 32 * 1024;
 
-/// Upper bound for what a chunk, or a file beside its path, adds to a manifest, in bytes.
+/// Upper bound on the size of a manifest entry for a chunk or a file, excluding the path, in bytes.
 const ENTRY_BYTES: usize = 40;
 
-/// Why an [`Upload`] failed. Nothing of it is kept.
+/// Why an [`Upload`] failed. All its data is discarded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UploadError {
-    /// It exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`] in a store without a disk.
-    #[error("a checkpoint has at most {limit} bytes")]
+    /// The upload exceeds [`MAX_CHECKPOINT_BYTES`], or [`MAX_PARAMETER_BYTES`] in a store without a disk.
+    #[error("the checkpoint exceeds the limit of {limit} bytes")]
     TooLarge {
         /// The limit in bytes.
         limit: u64,
     },
-    /// Its manifest would exceed 64 MiB, which takes some hundred thousand files.
+    /// The upload's manifest (its list of files and chunks) would exceed 64 MiB. That takes several hundred
+    /// thousand files.
     #[error("the checkpoint has too many files or tensors; pack them into fewer")]
     TooManyParts,
     /// A file of a folder has a path that is not allowed.
@@ -40,7 +42,8 @@ pub enum UploadError {
     Storage(#[from] StorageError),
 }
 
-/// A file or folder on its way into a chunk store. It buffers a few MiB. Dropping it frees what it has written.
+/// A streaming upload of a file or folder into a chunk store. It buffers a few MiB. Dropping it frees the
+/// data written so far.
 ///
 /// After an error or a cancelled call it must be dropped.
 pub struct Upload(Arc<Mutex<State>>);
@@ -54,13 +57,15 @@ impl fmt::Debug for Upload {
 struct State {
     blobs: Blobs,
     chunker: Chunker,
-    /// The bytes from `cut` on are not part of a chunk yet. Earlier ones stay only if there is no disk.
+    /// The uploaded bytes. The bytes from offset `cut` on are not part of a chunk yet. The bytes before `cut`
+    /// stay in the buffer only if the store has no disk.
     buffer: Vec<u8>,
     cut: usize,
     /// How many of the bytes from `cut` on are complete small files, which will share a chunk.
     packed: usize,
     size: u64,
-    /// On disk, the upload holds a reference to each of them.
+    /// The chunks cut so far. If the store has a disk, the upload holds a reference to each, so that they are
+    /// not garbage-collected.
     chunks: Vec<Chunk>,
     files: Option<Vec<FileEntry>>,
     paths: Paths,
@@ -93,7 +98,7 @@ impl Upload {
         })))
     }
 
-    /// Ends the current file of a folder and begins the one at `path`, which is relative and uses `/`.
+    /// Ends the current file of a folder and starts the one at `path`, which is relative and uses `/`.
     ///
     /// # Errors
     /// See [`UploadError`].
@@ -106,7 +111,7 @@ impl Upload {
             self.blocking(|state| state.cut(true)).await?;
         }
         let mut state = locked(&self.0);
-        let Some(files) = &mut state.files else { panic!("only a folder has several files") };
+        let Some(files) = &mut state.files else { panic!("next_file requires a folder upload") };
         files.push(FileEntry { path: path.into(), bytes: 0 });
         state.chunker = Chunker::new(path);
         state.count_in_manifest(path.len())
@@ -118,7 +123,7 @@ impl Upload {
     /// See [`UploadError`].
     ///
     /// # Panics
-    /// If this is a folder in which no file has begun.
+    /// If this is a folder and [`next_file`](Self::next_file) has not been called yet.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
         for bytes in bytes.chunks(BATCH_BYTES) {
             if locked(&self.0).append(bytes)? >= BATCH_BYTES {
@@ -151,7 +156,7 @@ impl State {
             return Err(UploadError::TooLarge { limit });
         }
         if let Some(files) = &mut self.files {
-            let Some(file) = files.last_mut() else { panic!("a folder's bytes belong to a file") };
+            let Some(file) = files.last_mut() else { panic!("call next_file before writing to a folder") };
             file.bytes += bytes.len() as u64;
         }
         self.buffer.extend_from_slice(bytes);
@@ -163,7 +168,8 @@ impl State {
         if self.manifest_bytes > MAX_MANIFEST_BYTES { Err(UploadError::TooManyParts) } else { Ok(()) }
     }
 
-    /// Adds the current file to the packed ones, if it is small and they do not fill a chunk yet.
+    /// Lets the current file share a chunk with the small files before it, if the file is small and that
+    /// chunk has room. Returns whether it does.
     fn pack_small_file(&mut self) -> bool {
         let file_bytes = self.files.as_ref().and_then(|files| files.last()).map_or(0, |file| file.bytes);
         let uncut = self.buffer.len() - self.cut;
@@ -215,7 +221,7 @@ impl State {
             }
             Blob::already_verified(manifest.digest(), Some(manifest), self.take_buffer())
         };
-        let Some(pinned) = self.blobs.insert(&blob) else { unreachable!("it needs no chunk file") };
+        let Some(pinned) = self.blobs.insert(&blob) else { unreachable!("the blob needs no chunk file") };
         Ok(pinned)
     }
 

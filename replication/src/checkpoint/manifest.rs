@@ -1,7 +1,7 @@
-//! The list of chunks of a blob. Pure.
+//! The manifest of a blob: the list of its chunks. This module does no I/O.
 //!
-//! A file that fits into one chunk has no manifest, and its digest is the BLAKE3 hash of its bytes. The digest of
-//! any other blob is the hash of its encoded manifest, so each chunk can be verified by itself.
+//! A file that fits into one chunk has no manifest, and its digest is the BLAKE3 hash of its bytes. The
+//! digest of any other blob is the hash of its encoded manifest, so each chunk can be verified independently.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,10 +22,11 @@ pub(crate) const MAX_MANIFEST_BYTES: usize = 64 * 1024 * 1024;
 /// Limit on the path of a file in a folder, in bytes.
 const MAX_PATH_BYTES: usize = 1024;
 
-/// Chunk size of blobs that are built in memory. They are parameter vectors, in which nothing shifts.
+/// Chunk size of blobs that are built in memory. These are parameter vectors whose offsets never shift, so
+/// fixed-size chunks suffice.
 const FIXED_CHUNK_BYTES: usize = 64 * 1024;
 
-/// Keeps a manifest's digest apart from that of a file with the same bytes.
+/// Domain separator: makes a manifest's digest differ from that of a file with the same bytes.
 const HASH_CONTEXT: &str = "checkpoint store 2026-12-25 manifest";
 
 /// Identifies a position in a model, such as the third chunk of one tensor, across versions of a checkpoint. It
@@ -54,26 +55,26 @@ impl Chunk {
 pub struct FileEntry {
     /// Relative path with `/` as separator. It has no empty, `.` or `..` component.
     pub path: String,
-    /// Size of the file.
+    /// Size of the file in bytes.
     pub bytes: u64,
 }
 
-/// A path that cannot be part of a folder.
+/// The error for a path that is not allowed in a folder checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the path {path:?} {problem}")]
 pub struct InvalidPath {
-    /// The path, cut to 200 characters.
+    /// The path, truncated to 200 characters.
     pub path: String,
     /// What is wrong with it.
     pub problem: &'static str,
 }
 
-/// The paths of a folder so far.
+/// The paths that have been added to a folder so far.
 #[derive(Debug, Default)]
 pub(crate) struct Paths(BTreeSet<String>);
 
 impl Paths {
-    /// Adds `path` if it stays inside the folder and can exist beside the others.
+    /// Adds `path`, unless it escapes the folder or conflicts with another path.
     pub(crate) fn insert(&mut self, path: &str) -> Result<(), InvalidPath> {
         let as_folder = format!("{path}/");
         let problem = if path.len() > MAX_PATH_BYTES {
@@ -146,12 +147,12 @@ impl Manifest {
         Self { digest, encoded, files, chunks, ends, anchors: OnceLock::new() }
     }
 
-    /// Decodes a manifest from a peer or a disk. `None` if it does not match `digest` or is invalid.
+    /// Decodes a manifest from a peer or a disk. Returns `None` if it does not match `digest` or is invalid.
     pub(crate) fn verified(digest: Digest, encoded: Bytes) -> Option<Self> {
         (digest_of(&encoded) == digest).then(|| Self::decode(encoded))?
     }
 
-    /// Decodes a manifest; `None` if it is invalid.
+    /// Decodes a manifest. Returns `None` if it is invalid.
     pub(crate) fn decode(encoded: Bytes) -> Option<Self> {
         if encoded.len() > MAX_MANIFEST_BYTES {
             return None;
@@ -184,12 +185,12 @@ impl Manifest {
         &self.chunks
     }
 
-    /// Size of the blob in bytes.
+    /// Returns the size of the blob in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.ends.last().copied().unwrap_or(0)
     }
 
-    /// The bytes of the blob that chunk `index` holds.
+    /// Returns the byte range of chunk `index` within the blob.
     pub(crate) fn range(&self, index: u32) -> Range<u64> {
         let end = self.ends[index as usize];
         end - u64::from(self.chunks[index as usize].bytes)..end
@@ -201,24 +202,25 @@ impl Manifest {
         start as usize..end as usize
     }
 
-    /// The chunk that holds the byte at `offset`.
+    /// Returns the index of the chunk that contains the byte at `offset`.
     pub(crate) fn index_at(&self, offset: u64) -> u32 {
         self.ends.partition_point(|end| *end <= offset) as u32
     }
 
-    /// Total size of the chunks `indices`, in bytes; `None` if one of them does not exist.
+    /// Returns the total size of the chunks `indices` in bytes, or `None` if an index is out of range.
     pub(crate) fn size_of(&self, indices: &[u32]) -> Option<u64> {
         indices.iter().map(|index| Some(u64::from(self.chunks.get(*index as usize)?.bytes))).sum()
     }
 
-    /// The chunk of this manifest of which `chunk` is a later version.
+    /// Returns the index of the earlier version of `chunk` in this manifest: the chunk with the same anchor
+    /// and size.
     pub(crate) fn earlier_version(&self, chunk: &Chunk) -> Option<u32> {
         let anchors =
             self.anchors.get_or_init(|| self.chunks.iter().map(|chunk| chunk.anchor).zip(0..).collect());
         anchors.get(&chunk.anchor).copied().filter(|index| self.chunks[*index as usize].bytes == chunk.bytes)
     }
 
-    /// Whether `bytes` are the content of the blob.
+    /// Returns whether `bytes` are the content of the blob.
     pub(super) fn matches(&self, bytes: &[u8]) -> bool {
         let mut chunks = self.chunks.iter().zip(0..);
         bytes.len() as u64 == self.size()

@@ -1,4 +1,4 @@
-//! What a checkpoint is: its bytes with their digest, and where in a job it was taken.
+//! The checkpoint data model: bytes with their digest, and an id that records where in a job they were taken.
 
 mod manifest;
 
@@ -13,7 +13,7 @@ pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES, Manifest, Pat
 pub use self::manifest::{FileEntry, InvalidPath, MAX_CHUNK_BYTES};
 use crate::work;
 
-/// One participant: a process, a network namespace or a board.
+/// The id of a node, which is unique within its cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u64);
@@ -24,8 +24,7 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// Fencing token of an aggregator: the counter grows with every change of aggregator, and `node` is the one
-/// that leads in this epoch.
+/// One aggregator's term of leadership, used as a fencing token. Displayed as `counter@node`.
 ///
 /// Under Raft the counter is the term. An epoch has at most one aggregator, because the node is part of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -37,7 +36,7 @@ pub struct Epoch {
 }
 
 impl Epoch {
-    /// The epoch as text; `none` if there is none.
+    /// Formats an optional epoch, using "none" for `None`.
     #[must_use]
     pub fn describe(epoch: Option<Self>) -> String {
         epoch.map_or_else(|| "none".into(), |epoch| epoch.to_string())
@@ -72,26 +71,28 @@ impl fmt::Display for Phase {
     }
 }
 
-/// Which value of a phase a checkpoint holds. [`latest`](crate::CheckpointStore::latest) reads [`Slot::Global`].
+/// Identifies a sequence of checkpoints. Ordering and retention apply to each slot separately.
+///
+/// [`latest`](crate::CheckpointStore::latest) reads [`Slot::Global`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Slot {
-    /// The state the job resumes from.
+    /// The global state of the job, from which a new aggregator resumes.
     Global,
-    /// One tensor or metadata key of the global state, where a profile writes them apart.
+    /// One tensor or metadata key of the global state, for workload profiles that write them separately.
     Part(u16),
     /// A worker's value: its own parameters, or one tensor of the parameters it received.
     Worker {
         node: NodeId,
-        /// Which part of it.
+        /// The index of the value among those of the worker.
         part: u16,
     },
-    /// The state of one of any number of jobs; see [`Slot::named`].
+    /// The state of a named job; see [`Slot::named`].
     Named(Key),
 }
 
 impl Slot {
-    /// The slot with this name. It follows the order rules of [`Slot::Global`].
+    /// Returns the slot with this name. It follows the same ordering rules as [`Slot::Global`].
     #[must_use]
     pub fn named(name: &str) -> Self {
         let mut key = [0; 16];
@@ -99,19 +100,21 @@ impl Slot {
         Self::Named(Key(key))
     }
 
-    /// Whether a job resumes from this slot, so that a round which was written once stays as it is.
+    /// Returns whether a job resumes from this slot. In such a slot, an acknowledged round and phase is never
+    /// overwritten with different bytes.
     #[must_use]
     pub fn is_state(self) -> bool {
         matches!(self, Self::Global | Self::Named(_))
     }
 }
 
-/// The name of a slot, as a 128-bit hash, so that ids have a fixed size. Put the name itself into the metadata.
+/// The 128-bit hash of a slot's name, which keeps ids at a fixed size. If you need the name itself, store it
+/// in the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key([u8; 16]);
 
 impl fmt::Display for Key {
-    /// The first 8 hexadecimal digits.
+    /// Writes the first 8 hexadecimal digits.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0[..4].iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
@@ -126,16 +129,19 @@ impl fmt::Debug for Key {
 /// Identifies one checkpoint. Ordered by epoch, round, phase, slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CheckpointId {
+    /// The epoch in which the checkpoint was written.
     pub epoch: Epoch,
-    /// The round, from 1.
+    /// The round number, starting at 1.
     pub round: u64,
+    /// The point within the round.
     pub phase: Phase,
-    /// Which value of the phase.
+    /// The sequence that the checkpoint belongs to.
     pub slot: Slot,
 }
 
 impl CheckpointId {
-    /// The checkpoint of a job that takes one after every round, written in `epoch`.
+    /// Returns the id for a job that writes one checkpoint per round: phase [`Phase::AggregateFit`] in
+    /// [`Slot::Global`].
     #[must_use]
     pub fn of_round(round: u64, epoch: Epoch) -> Self {
         Self { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global }
@@ -143,7 +149,7 @@ impl CheckpointId {
 }
 
 impl CheckpointId {
-    /// Whether this names the same round, phase and slot as `earlier`, in a later epoch.
+    /// Returns whether this id has the same round, phase and slot as `earlier`, but a later epoch.
     pub(crate) fn repeats(self, earlier: Self) -> bool {
         self.epoch > earlier.epoch && self == Self { epoch: self.epoch, ..earlier }
     }
@@ -161,7 +167,8 @@ impl fmt::Display for CheckpointId {
     }
 }
 
-/// A BLAKE3 hash: of a file of up to [`MAX_CHUNK_BYTES`], or of the list of chunks of a larger file or a folder.
+/// The BLAKE3 hash that identifies a blob. For a file of up to [`MAX_CHUNK_BYTES`], it is the hash of the
+/// bytes. For a larger file or a folder, it is the hash of the list of chunks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub(crate) [u8; 32]);
 
@@ -188,19 +195,19 @@ impl<'de> Deserialize<'de> for Digest {
 }
 
 impl Digest {
-    /// The hash of `bytes`. For the digest of a checkpoint of any size, see [`Blob::new`].
+    /// Hashes `bytes` as a single chunk. For the digest of a checkpoint of any size, see [`Blob::new`].
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         work::timed(work::Kind::Hash, || Self(*blake3::hash(bytes).as_bytes()))
     }
 
-    /// Parses 64 hexadecimal digits; `None` if `text` is anything else.
+    /// Parses 64 hexadecimal digits. Returns `None` for any other input.
     #[must_use]
     pub fn from_hex(text: &str) -> Option<Self> {
         blake3::Hash::from_hex(text).ok().map(|hash| Self(*hash.as_bytes()))
     }
 
-    /// The digest as 64 hexadecimal digits.
+    /// Formats the digest as 64 hexadecimal digits.
     #[must_use]
     pub fn to_hex(&self) -> String {
         blake3::Hash::from(self.0).to_hex().to_string()
@@ -208,7 +215,7 @@ impl Digest {
 }
 
 impl fmt::Display for Digest {
-    /// The first 16 hexadecimal digits: enough to tell checkpoints apart in a log.
+    /// Writes the first 16 hexadecimal digits, which is enough to distinguish checkpoints in a log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.to_hex()[..16])
     }
@@ -229,8 +236,8 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// Hashes `bytes`. Above [`MAX_CHUNK_BYTES`] they are cut into chunks of equal size, so the digest differs from that
-    /// of the same bytes in an [`Upload`](crate::Upload), which cuts by content.
+    /// Hashes `bytes`. Above [`MAX_CHUNK_BYTES`] they are split into fixed-size chunks, so the digest differs
+    /// from that of the same bytes in an [`Upload`](crate::Upload), which uses content-defined chunking.
     #[must_use]
     pub fn new(bytes: Bytes) -> Self {
         let manifest = (bytes.len() > MAX_CHUNK_BYTES).then(|| Arc::new(Manifest::of_fixed_chunks(&bytes)));
@@ -238,13 +245,14 @@ impl Blob {
         Self { digest, manifest, bytes }
     }
 
-    /// Checks received bytes against the digest that [`new`](Self::new) gave their sender; `None` if they do not match.
+    /// Verifies received bytes against the digest that the sender computed with [`new`](Self::new). Returns
+    /// `None` if they do not match.
     #[must_use]
     pub fn verified(expected: Digest, bytes: Bytes) -> Option<Self> {
         Some(Self::new(bytes)).filter(|blob| blob.digest == expected)
     }
 
-    /// Checks received bytes against `manifest`; `None` if they do not match.
+    /// Verifies received bytes against `manifest`. Returns `None` if they do not match.
     pub(crate) fn of_manifest(manifest: Manifest, bytes: Bytes) -> Option<Self> {
         manifest.matches(&bytes).then(|| Self {
             digest: manifest.digest(),
@@ -253,7 +261,7 @@ impl Blob {
         })
     }
 
-    /// Bytes that were verified as they arrived.
+    /// Wraps bytes that were already verified as they arrived.
     pub(crate) fn already_verified(digest: Digest, manifest: Option<Arc<Manifest>>, bytes: Bytes) -> Self {
         Self { digest, manifest, bytes }
     }
@@ -288,22 +296,24 @@ pub const MAX_PARAMETER_BYTES: u64 = 256 * 1024 * 1024;
 /// Default number of checkpoints that a store retains per slot. Older ones are discarded.
 pub const DEFAULT_RETAINED: usize = 8;
 
-/// The metadata key with which a checkpoint decides the retention of its slot. Its value is a comma-separated list of
-/// digests in hexadecimal, possibly empty. The newest earlier checkpoint with each of these digests is retained, and no
-/// other earlier one. Without this key, a slot retains a fixed number of its newest checkpoints.
+/// The metadata key with which a checkpoint specifies which earlier checkpoints of its slot the store keeps.
+///
+/// The value is a comma-separated, possibly empty list of hexadecimal digests. For each digest, the newest
+/// earlier checkpoint with that digest is retained; all other earlier checkpoints are discarded. Without this
+/// key, a slot retains a fixed number of its newest checkpoints.
 pub const RETAIN_KEY: &str = "retain";
 
-/// The digests that `metadata` lists under [`RETAIN_KEY`].
+/// Returns the digests that `metadata` lists under [`RETAIN_KEY`].
 pub(crate) fn retained_digests(metadata: &Metadata) -> Option<BTreeSet<Digest>> {
     Some(metadata.get(RETAIN_KEY)?.split(',').filter_map(Digest::from_hex).collect())
 }
 
-/// A checkpoint without its bytes: what the nodes of a backend agree on.
+/// A checkpoint without its bytes. Backends reach agreement on records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its key (the slot), version (round and phase) and epoch.
+    /// The checkpoint's key (slot), version (round and phase) and epoch.
     pub id: CheckpointId,
-    /// Digest of its bytes.
+    /// Digest of the bytes.
     pub digest: Digest,
     /// Size in bytes.
     pub bytes: u64,
@@ -311,8 +321,10 @@ pub struct Record {
     pub metadata: Metadata,
 }
 
-/// The state of a job at one point of one round. Its bytes are a [`Blob`] in memory, or a
-/// [`PinnedBlob`](crate::PinnedBlob) of any size in a node's chunk store. They always match the record.
+/// The state of a job at one point in a round: a [`Record`] and the bytes that match it.
+///
+/// The bytes are either a [`Blob`] in memory, or a [`PinnedBlob`](crate::PinnedBlob) of any size in a node's
+/// chunk store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checkpoint<B = Blob> {
     record: Record,
@@ -334,30 +346,31 @@ impl<B> Checkpoint<B> {
         self.record.id
     }
 
-    /// Digest of its bytes.
+    /// Returns the digest of the bytes.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.record.digest
     }
 
-    /// Key-value pairs stored with the bytes.
+    /// Returns the key-value pairs stored with the bytes.
     #[must_use]
     pub fn metadata(&self) -> &Metadata {
         &self.record.metadata
     }
 
-    /// Its bytes.
+    /// Returns the bytes.
     #[must_use]
     pub fn blob(&self) -> &B {
         &self.body
     }
 
-    /// Drops everything but the bytes and their digest.
+    /// Consumes the checkpoint and returns its blob.
     #[must_use]
     pub fn into_blob(self) -> B {
         self.body
     }
 
+    /// Splits the checkpoint into its record and its blob.
     #[must_use]
     pub fn into_parts(self) -> (Record, B) {
         (self.record, self.body)
@@ -377,16 +390,17 @@ impl Checkpoint {
         Self::with_body(Record { id, digest: blob.digest, bytes: blob.bytes.len() as u64, metadata }, blob)
     }
 
-    /// The model parameters, opaque to the store.
+    /// Returns the model parameters, which are opaque to the store.
     #[must_use]
     pub fn parameters(&self) -> &Bytes {
         &self.body.bytes
     }
 }
 
+/// The id and digest of a checkpoint whose bytes are available on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct HeldCheckpoint {
     pub id: CheckpointId,
-    /// Digest of its parameters.
+    /// Digest of the checkpoint's bytes.
     pub digest: Digest,
 }

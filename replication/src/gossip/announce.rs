@@ -1,8 +1,8 @@
 //! Announcements of checkpoints in gossip state: their names, digests and sizes, never their bytes.
 //!
 //! Values in chitchat's state are strings. A value that is too large holds back all later values of its node,
-//! so every value here is at most [`MAX_VALUE_BYTES`] long. Parsing is total: a malformed text is no
-//! announcement.
+//! so every value here is at most [`MAX_VALUE_BYTES`] long. Parsing never panics: malformed text is
+//! ignored.
 
 use std::fmt::Write as _;
 
@@ -17,10 +17,10 @@ use crate::wire;
 /// Limit on one value in gossip state, in bytes.
 pub(super) const MAX_VALUE_BYTES: usize = 256;
 
-/// The order of the checkpoints of a slot. A later epoch supersedes earlier ones.
+/// Sort key of the checkpoints in a slot: epoch, round, phase. A later epoch supersedes earlier ones.
 pub(super) type Order = (Epoch, u64, Phase);
 
-/// A checkpoint by name, without its bytes and metadata.
+/// Identifies a checkpoint, without its bytes and metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Announcement {
     pub(super) id: CheckpointId,
@@ -48,7 +48,8 @@ impl Announcement {
         order(self.id)
     }
 
-    /// The node that wrote it: the aggregator of its epoch, or the worker that owns its slot.
+    /// Returns the node that wrote the checkpoint: the owner of a worker's slot, otherwise the aggregator of
+    /// the checkpoint's epoch.
     pub(super) fn writer(&self) -> NodeId {
         match self.id.slot {
             Slot::Worker { node, .. } => node,
@@ -56,7 +57,8 @@ impl Announcement {
         }
     }
 
-    /// Whether such a checkpoint is possible. Its writer need not be a member any more.
+    /// Returns whether the announced size and epoch counter are within their limits. Does not check that the
+    /// writer is still a member.
     pub(super) fn plausible(&self) -> bool {
         self.bytes <= MAX_CHECKPOINT_BYTES && self.id.epoch.counter <= MAX_COUNTER
     }
@@ -134,12 +136,12 @@ mod tests {
         }
 
         #[test]
-        fn any_text_parses_or_does_not(text in ".*") {
+        fn parsing_arbitrary_text_never_panics(text in ".*") {
             let _ = (Announcement::parse(&text), parse_epoch(&text));
         }
 
         #[test]
-        fn any_hexadecimal_text_parses_or_does_not(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
+        fn parsing_any_hex_text_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..120)) {
             let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             if let Some(announced) = Announcement::parse(&text) {
                 prop_assert_eq!(Announcement::parse(&announced.to_text()), Some(announced));

@@ -57,8 +57,12 @@ impl Neighbourhood {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
         let Ok(runtime) = runtime else { panic!("no runtime") };
         let all: BTreeSet<NodeId> = (1..=nodes).map(NodeId).collect();
-        let gossip =
-            Gossip { holders: nodes as u32 / 2 + 1, fan_out: 2, phi_milli: 8000, detector: Detector::Phi };
+        let gossip = Gossip {
+            replicas: nodes as u32 / 2 + 1,
+            fan_out: 2,
+            suspicion_milli: 8000,
+            detector: Detector::Swim,
+        };
         let config = GossipConfig::example(gossip, nodes);
         let core = runtime.block_on(async {
             let transport = ChannelNetwork::new(1, LinkSpec::default(), [LOCAL, WRITER]).join(LOCAL);
@@ -70,10 +74,16 @@ impl Neighbourhood {
                 panic!("no storage, no error")
             };
             let rng = ChaCha8Rng::seed_from_u64(1);
-            Arc::new(Core::new(config, (transport, transfers, Arc::new(Silent)), recovered, 1, rng))
+            Arc::new(Core::new(
+                config,
+                (transport, transfers, Arc::new(Silent)),
+                recovered,
+                (1, rng),
+                tokio::sync::mpsc::channel(1).0,
+            ))
         });
         for peer in core.state().peers.values_mut() {
-            *peer = Peer { connected: true, alive: Some(true), ..Peer::default() };
+            *peer = Peer { connected: true, seen: true, ..Peer::default() };
         }
         let texts: Vec<String> = (1..=DEFAULT_RETAINED as u64)
             .map(|round| announced(round, Digest::of(&round.to_le_bytes()), bytes).to_text())
@@ -92,21 +102,22 @@ impl Neighbourhood {
         self.core.missing().len()
     }
 
-    /// The state after [`Self::read_announcements`].
+    /// Calls [`Self::read_announcements`] and returns the node, as the setup of a benchmark.
     #[must_use]
     pub fn with_announcements(self) -> Self {
         let _ = self.read_announcements();
         self
     }
 
-    /// Chooses a source for each missing checkpoint. Returns the number of those that have one.
+    /// Chooses a peer to fetch each missing checkpoint from. Returns for how many checkpoints it found a
+    /// peer.
     #[must_use]
     pub fn plan(&self) -> usize {
         let now = Instant::now();
         let has_source = |announced: &Announcement| {
-            let holders = self.core.sources(announced);
+            let replicas = self.core.sources(announced);
             matches!(
-                Fetch::new(announced.writer()).next(&holders, now, &mut self.core.state().rng),
+                Fetch::new(announced.writer()).next(&replicas, now, &mut self.core.state().rng),
                 Step::Ask { .. }
             )
         };

@@ -16,17 +16,19 @@ use super::core::{Core, State};
 use super::election::Decision;
 use super::messages::{PromiseRequest, PromiseResponse};
 use crate::checkpoint::{Epoch, NodeId, Slot};
-use crate::lifeline::Follower;
+use crate::liveness::Follower;
 use crate::members::Members;
 use crate::transfer::stall_timeout;
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// A candidate waits two intervals for promises, and this long in addition.
+/// A candidate waits for promises (votes) for two heartbeat intervals plus this duration.
 const PROMISE_GRACE: Duration = Duration::from_millis(250);
 
 /// Starts an election whenever it is this node's turn.
 pub(super) async fn run(core: Arc<Core>) {
+    // When this node last confirmed that it reaches a majority.
+    let mut checked_at = None::<Instant>;
     loop {
         let mut wait = None;
         let turn = core.changes.until(|| {
@@ -38,12 +40,21 @@ pub(super) async fn run(core: Arc<Core>) {
             match state.election.decide(&live, &state.fitness, Instant::now(), &mut state.rng) {
                 Decision::Idle => None,
                 Decision::WaitUntil(until) => Some(Turn::WaitUntil(until)),
-                // Under the same lock, so that no other epoch is promised in between.
+                Decision::StartElection
+                    if core.config.linear()
+                        && state.election.is_failover(Instant::now())
+                        && checked_at.is_none_or(|at| at.elapsed() > state.suspicions.timeout()) =>
+                {
+                    Some(Turn::PreVote)
+                }
+                // Start the election under the same lock as the decision, so that this node cannot promise
+                // another candidate's epoch in between.
                 Decision::StartElection => Some(Turn::Election(Started::new(&core, state))),
             }
         });
         match turn.await {
             Turn::WaitUntil(until) => wait = Some(until),
+            Turn::PreVote => checked_at = core.reaches_majority().await.then(Instant::now),
             Turn::Election(election) => run_election(&core, election).await,
         }
         if let Some(until) = wait {
@@ -57,21 +68,24 @@ pub(super) async fn run(core: Arc<Core>) {
     }
 }
 
-/// Watches the aggregator's lifeline until the store closes.
-pub(super) async fn watch_lifeline(core: Arc<Core>, mut lifeline: Follower) {
+/// Watches the liveness connection to the aggregator until the store closes.
+pub(super) async fn watch_liveness(core: Arc<Core>, mut liveness: Follower) {
     let mut aggregator = core.aggregator.subscribe();
     loop {
-        lifeline.follow(*aggregator.borrow_and_update());
+        liveness.follow(*aggregator.borrow_and_update());
         tokio::select! {
             biased;
             changed = aggregator.changed() => if changed.is_err() { return },
-            epoch = lifeline.ended() => core.on_lifeline_end(epoch),
+            epoch = liveness.ended() => core.on_liveness_end(epoch),
         }
     }
 }
 
 enum Turn {
     WaitUntil(Instant),
+    /// Check first that this node reaches a majority. A candidate that cannot win must not ask for promises,
+    /// because that would delay the other candidates.
+    PreVote,
     Election(Started),
 }
 
@@ -79,7 +93,7 @@ enum Turn {
 struct Started {
     epoch: Epoch,
     transfer: Option<Epoch>,
-    /// The epoch that was promised before.
+    /// The epoch that this node had promised before the election. It is restored if the election fails.
     before: Epoch,
     members: Members,
 }
@@ -94,15 +108,15 @@ impl Started {
 }
 
 async fn run_election(core: &Arc<Core>, Started { epoch, transfer, before, members }: Started) {
-    // After a restart the same epoch must not be used again.
+    // Persist the new epoch before asking for promises, so that this node does not reuse it after a restart.
     let kept = core
         .archive
         .flush_state()
         .await
-        .inspect_err(|error| tracing::warn!(%error, "no election: the promise is not durable"));
+        .inspect_err(|error| tracing::warn!(%error, "election cancelled: cannot persist the promise"));
     let promised = kept.is_ok()
         && match request_promises(core, PromiseRequest { epoch, transfer, members: members.clone() }).await {
-            Some(newest) => take_over(core, newest).await,
+            Some(newest) => inherit_all(core, newest).await,
             None => false,
         };
     let won = promised && {
@@ -128,7 +142,8 @@ async fn run_election(core: &Arc<Core>, Started { epoch, transfer, before, membe
 /// The newest checkpoint of each slot that the aggregator writes, with a node that holds it.
 type Newest = BTreeMap<Slot, (Announcement, NodeId)>;
 
-/// Asks the reachable members for a promise. If this node wins, returns what the nodes that promised hold.
+/// Asks the reachable members to promise the candidate's epoch. If this node wins, returns the newest
+/// checkpoint of each slot among the members that promised.
 async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<Newest> {
     let mut newest = Newest::new();
     let peers: Vec<NodeId> = {
@@ -181,35 +196,39 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
     core.state().election.wins(granted, answered).then_some(newest)
 }
 
-/// Fetches the newest checkpoints of the nodes that promised; false if one is required and not available.
-async fn take_over(core: &Arc<Core>, newest: Newest) -> bool {
-    let fetched = join_all(newest.into_values().map(|(newest, holder)| inherit(core, newest, holder))).await;
-    // With few holders an acknowledged checkpoint may be lost together with them.
+/// Fetches the checkpoints in `newest`, which the new aggregator must hold before it leads. Returns false if
+/// a fetch fails and writes require a majority of the nodes.
+async fn inherit_all(core: &Arc<Core>, newest: Newest) -> bool {
+    let fetched =
+        join_all(newest.into_values().map(|(newest, replica)| inherit(core, newest, replica))).await;
+    // If writes need less than a majority, all replicas of an acknowledged checkpoint may be lost, so a
+    // failed fetch must not block the election.
     !fetched.contains(&false) || !core.config.linear()
 }
 
 /// Makes sure that this node holds `newest` or a later checkpoint of its slot.
-async fn inherit(core: &Arc<Core>, newest: Announcement, holder: NodeId) -> bool {
+async fn inherit(core: &Arc<Core>, newest: Announcement, replica: NodeId) -> bool {
     {
         let catalogue = &mut core.state().catalogue;
         let held = catalogue.newest_first(newest.id.slot).find(|entry| entry.held);
         if held.is_some_and(|held| held.announced.order() >= newest.order()) {
             return true;
         }
-        // Later ones were not acknowledged, whatever gossip says, and must not crowd this one out.
+        // Forget announced checkpoints that are later than `newest`. They were never acknowledged, and must
+        // not evict `newest` from the catalogue.
         catalogue.forget_after(&newest);
     }
-    core.learn(newest, None, Some(holder));
+    core.learn(newest, None, Some(replica));
     let fetched = core.timers.transfer(None, stall_timeout(newest.bytes), core.bytes(&newest)).await;
     matches!(fetched, Ok(Some(_)))
 }
 
 impl Core {
     /// Records the checkpoints that a peer announces in its gossip state, newest first.
-    pub(super) fn learn_all(self: &Arc<Self>, holder: NodeId, announced: Vec<Announcement>) {
+    pub(super) fn learn_all(self: &Arc<Self>, replica: NodeId, announced: Vec<Announcement>) {
         for announced in announced {
-            if self.learn(announced, None, Some(holder)) == Learned::Refused {
-                tracing::debug!(%holder, id = %announced.id, "an announcement is not kept");
+            if self.learn(announced, None, Some(replica)) == Learned::Refused {
+                tracing::debug!(%replica, id = %announced.id, "announcement discarded");
             }
         }
     }

@@ -1,38 +1,40 @@
-//! The checkpoints that this node knows, holds and has seen acknowledged, with the order rules of this
-//! backend. Pure.
+//! Tracks the checkpoints that this node knows, holds and has seen acknowledged, and defines their order.
+//! No I/O.
 //!
 //! The checkpoints of a slot are ordered by epoch, round and phase, in whatever order they become known. A
 //! checkpoint of a later epoch supersedes those of earlier epochs, even of the same round. The newest few of
-//! each slot are kept. That may be a single one: then the one before is kept until the next one
-//! [takes its place](Catalogue::replace_older).
+//! each slot are kept. If only one is retained, the previous checkpoint is kept until the new one
+//! [replaces it](Catalogue::replace_older).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::announce::{Announcement, Order, metadata_digest, order};
 use crate::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
 
-/// Most slots that are kept: enough for every tensor of a large model for every worker.
+/// Maximum number of slots: enough for every tensor of a large model for every worker.
 pub(super) const MAX_SLOTS: usize = 16_384;
 
-/// Fewest checkpoints of a slot that a node knows: the one that is here, and the one that is on its way.
+/// Minimum number of checkpoints tracked per slot: the stored one, and the one being fetched.
 const LEAST_KNOWN: usize = 2;
 
 /// A checkpoint that this node knows.
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) announced: Announcement,
-    /// Set once it is known and matches the announced digest.
+    /// The checkpoint's metadata. `None` until metadata that matches the announced digest has arrived.
     pub(super) metadata: Option<Metadata>,
     /// Whether this node has the bytes and the metadata.
     pub(super) held: bool,
-    /// Nodes that are said to hold it.
-    pub(super) holders: BTreeSet<NodeId>,
-    /// Nodes that have acknowledged it to its writer. They had promised no later epoch.
+    /// Nodes that are reported to hold it.
+    pub(super) replicas: BTreeSet<NodeId>,
+    /// Nodes that have acknowledged the checkpoint to its writer. A node acknowledges only if it has not
+    /// promised a later epoch.
     pub(super) acknowledged: BTreeSet<NodeId>,
 }
 
 impl Entry {
-    /// The earlier checkpoints that this one retains, if it lists them.
+    /// Returns the digests of the earlier checkpoints to keep along with this checkpoint, if its metadata
+    /// lists any.
     fn retains(&self) -> Option<BTreeSet<Digest>> {
         retained_digests(self.metadata.as_ref()?)
     }
@@ -41,10 +43,11 @@ impl Entry {
 /// The result of [`Catalogue::learn`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Learned {
-    /// It is new. Nothing refers to these digests any more.
+    /// The checkpoint is new. Contains the digests of evicted checkpoints whose bytes can now be released.
     New(Vec<Digest>),
     Known,
-    /// A different checkpoint of this name is known, or this one is too old to be kept.
+    /// The checkpoint was not recorded: a different one with the same id is known, it is too old to be kept,
+    /// or there are too many slots.
     Refused,
 }
 
@@ -59,14 +62,15 @@ impl Catalogue {
         Self { retained: retained.max(1), slots: BTreeMap::new() }
     }
 
-    /// How many checkpoints of `slot` are kept. A single one is enough only where each write is repeated until it is
-    /// acknowledged. Workers do not repeat theirs.
+    /// Returns how many checkpoints of `slot` are kept. Only the global slot may keep just one, because its
+    /// writes are retried until they are acknowledged. Other slots keep at least two, since workers do not
+    /// retry.
     fn retained_of(&self, slot: Slot) -> usize {
         if slot == Slot::Global { self.retained } else { self.retained.max(LEAST_KNOWN) }
     }
 
     /// Records a checkpoint, and a node that holds it.
-    pub(super) fn learn(&mut self, announced: Announcement, holder: Option<NodeId>) -> Learned {
+    pub(super) fn learn(&mut self, announced: Announcement, replica: Option<NodeId>) -> Learned {
         let slots = self.slots.len();
         let retained = self.retained_of(announced.id.slot);
         let most_known = retained.max(LEAST_KNOWN);
@@ -79,23 +83,25 @@ impl Catalogue {
             if entry.announced != announced {
                 return Learned::Refused;
             }
-            entry.holders.extend(holder);
+            entry.replicas.extend(replica);
             return Learned::Known;
         }
-        // What was announced may never arrive: the newest checkpoint that is here stays, with those that it lists.
+        // The bytes of an announced checkpoint may never arrive. So an announcement never evicts the newest
+        // stored checkpoint, or the earlier checkpoints that its metadata lists as retained.
         let here = slot.values().rfind(|entry| entry.held);
         let (listed, here) = (here.and_then(Entry::retains), here.map(|entry| entry.announced.order()));
         let oldest = slot.first_key_value().map(|(order, _)| *order);
         let is_oldest = slot.len() >= most_known && oldest.is_some_and(|oldest| announced.order() < oldest);
-        // Otherwise a node would fetch again what it has just given up.
+        // Refuse a checkpoint if enough newer ones are stored here. Otherwise this node would fetch a
+        // checkpoint again that it has just evicted.
         let newer_here = slot.range(announced.order()..).filter(|(_, entry)| entry.held).count();
         if is_oldest || newer_here >= if listed.is_some() { 1 } else { retained } {
             return Learned::Refused;
         }
-        let holders = holder.into_iter().collect();
+        let replicas = replica.into_iter().collect();
         slot.insert(
             announced.order(),
-            Entry { announced, metadata: None, held: false, holders, acknowledged: BTreeSet::new() },
+            Entry { announced, metadata: None, held: false, replicas, acknowledged: BTreeSet::new() },
         );
         let is_listed = |entry: &Entry| {
             entry.held && listed.as_ref().is_some_and(|listed| listed.contains(&entry.announced.digest))
@@ -107,7 +113,8 @@ impl Catalogue {
         Learned::New(discarded.into_iter().filter(|digest| !self.refers_to(*digest)).collect())
     }
 
-    /// Records the metadata of a checkpoint; false if it is not the announced one.
+    /// Records the metadata of a checkpoint. Returns false if the checkpoint is unknown or the metadata does
+    /// not match the announced digest.
     pub(super) fn describe(&mut self, id: CheckpointId, metadata: Metadata) -> bool {
         let Some(entry) = self.find_mut(id) else { return false };
         if entry.metadata.is_none() {
@@ -119,21 +126,21 @@ impl Catalogue {
         true
     }
 
-    /// The bytes of `digest` have arrived. Returns the checkpoints that are held now.
+    /// Records that the bytes of `digest` have arrived. Returns the checkpoints that are now held.
     pub(super) fn arrived(&mut self, digest: Digest, local: NodeId) -> Vec<Announcement> {
         let mut held = Vec::new();
         for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
             if entry.announced.digest == digest && !entry.held && entry.metadata.is_some() {
                 entry.held = true;
-                entry.holders.insert(local);
+                entry.replicas.insert(local);
                 held.push(entry.announced);
             }
         }
         held
     }
 
-    /// `id` takes the place of older checkpoints: only as many of them are kept as are retained beside it. Returns the
-    /// digests that nothing refers to any more.
+    /// Evicts the checkpoints older than `id` that exceed the retention limit. Returns the digests that are
+    /// no longer referenced.
     pub(super) fn replace_older(&mut self, id: CheckpointId) -> Vec<Digest> {
         let retained = self.retained_of(id.slot);
         let Some(slot) = self.slots.get_mut(&id.slot) else { return Vec::new() };
@@ -160,20 +167,20 @@ impl Catalogue {
     pub(super) fn not_held_by(&mut self, digest: Digest, node: NodeId) {
         for entry in self.slots.values_mut().flat_map(BTreeMap::values_mut) {
             if entry.announced.digest == digest {
-                entry.holders.remove(&node);
+                entry.replicas.remove(&node);
             }
         }
     }
 
     pub(super) fn acknowledged_by(&mut self, id: CheckpointId, digest: Digest, node: NodeId) {
         if let Some(entry) = self.find_mut(id).filter(|entry| entry.announced.digest == digest) {
-            entry.holders.insert(node);
+            entry.replicas.insert(node);
             entry.acknowledged.insert(node);
         }
     }
 
-    /// Forgets which other nodes have acknowledged the checkpoints of worker `local`. They have to
-    /// acknowledge them again.
+    /// Forgets which other nodes have acknowledged the checkpoints that this node (`local`) wrote as a
+    /// worker. Those nodes have to acknowledge the checkpoints again.
     pub(super) fn forget_acknowledged(&mut self, local: NodeId) {
         let own = |slot: &Slot| matches!(slot, Slot::Worker { node, .. } if *node == local);
         let slots = self.slots.iter_mut().filter(|(slot, _)| own(slot));
@@ -184,17 +191,18 @@ impl Catalogue {
 
     pub(super) fn held_by(&mut self, id: CheckpointId, node: NodeId) {
         if let Some(entry) = self.find_mut(id) {
-            entry.holders.insert(node);
+            entry.replicas.insert(node);
         }
     }
 
-    /// Nodes that are said to hold these bytes.
-    pub(super) fn holders(&self, digest: Digest) -> BTreeSet<NodeId> {
+    /// Returns the nodes that are reported to hold these bytes.
+    pub(super) fn replicas(&self, digest: Digest) -> BTreeSet<NodeId> {
         let with = self.entries().filter(|entry| entry.announced.digest == digest);
-        with.flat_map(|entry| entry.holders.iter().copied()).collect()
+        with.flat_map(|entry| entry.replicas.iter().copied()).collect()
     }
 
-    /// Whether the newest checkpoint of every slot is among `limit` [announced](Self::to_announce) ones.
+    /// Returns whether [announcing](Self::to_announce) at most `limit` checkpoints is enough to include the
+    /// newest checkpoint of every slot.
     pub(super) fn fits_announcement(&self, limit: usize) -> bool {
         self.slots.len() + self.retained <= limit
     }
@@ -239,8 +247,8 @@ impl Catalogue {
         self.newest_first(Slot::Global).find(|entry| entry.held)
     }
 
-    /// The checkpoints that this node announces. At most `limit` of them are the global ones that it holds, and then the
-    /// newest one of each part. Beyond that it announces the newest one of every named slot.
+    /// Returns the checkpoints to announce: the global ones that this node holds, then the newest of each
+    /// part, up to `limit` in total. The newest checkpoint of every named slot is added beyond the limit.
     pub(super) fn to_announce(&self, limit: usize) -> Vec<Announcement> {
         let global = self.newest_first(Slot::Global).filter(|entry| entry.held);
         let others = self.slots.iter().filter(|(slot, _)| **slot != Slot::Global);
@@ -265,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_epoch_supersedes_what_an_earlier_one_left() {
+    fn a_later_epoch_supersedes_checkpoints_of_an_earlier_one() {
         let mut catalogue = Catalogue::new(4);
         assert_eq!(catalogue.learn(announced(1, 7, b"old"), None), Learned::New(vec![]));
         assert_eq!(catalogue.learn(announced(2, 5, b"new"), None), Learned::New(vec![]));
@@ -287,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_announced_does_not_push_out_the_newest_that_is_here() {
+    fn announcements_do_not_evict_the_newest_stored_checkpoint() {
         let mut catalogue = Catalogue::new(2);
         let here = announced(1, 1, b"here");
         catalogue.learn(here, None);
@@ -297,7 +305,7 @@ mod tests {
             catalogue.learn(announced(counter, 2, &[counter as u8]), None);
         }
         assert!(catalogue.refers_to(here.digest));
-        // Until another one is.
+        // It is evicted once a newer checkpoint is stored.
         let next = announced(9, 2, b"next");
         catalogue.learn(next, None);
         assert!(catalogue.describe(next.id, Metadata::new()));
@@ -306,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_one_stays_until_the_next_takes_its_place() {
+    fn a_single_retained_checkpoint_stays_until_it_is_replaced() {
         let mut catalogue = Catalogue::new(1);
         let arrive = |catalogue: &mut Catalogue, announced: Announcement| {
             catalogue.learn(announced, None);
@@ -340,6 +348,6 @@ mod tests {
         let wrong = Metadata::from([("loss".to_owned(), "0".to_owned())]);
         assert!(!catalogue.describe(one.id, wrong) && catalogue.describe(one.id, Metadata::new()));
         assert_eq!(catalogue.arrived(one.digest, NodeId(3)), vec![one]);
-        assert_eq!(catalogue.holders(one.digest), BTreeSet::from([NodeId(2), NodeId(3)]));
+        assert_eq!(catalogue.replicas(one.digest), BTreeSet::from([NodeId(2), NodeId(3)]));
     }
 }

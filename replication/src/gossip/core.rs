@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rand::seq::IndexedRandom;
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::watch;
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -16,6 +16,7 @@ use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
 use super::catalogue::{Catalogue, Learned};
 use super::config::GossipConfig;
+use super::detector::{Health, Suspicions};
 use super::election::{Election, Fitness, Followed};
 use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
@@ -31,11 +32,14 @@ use crate::transfer::{Transfers, swarm};
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
 
-/// Most pairs of rival aggregators that are remembered, so that each is reported once.
+/// Maximum number of rival aggregator pairs that are remembered, so that each is reported once.
 const RIVALS_REMEMBERED: usize = 64;
 
-/// Most small messages in flight. Further ones are not sent; gossip delivers the same information later.
+/// Maximum number of small messages in flight. Further ones are dropped; gossip delivers their content later.
 const MAX_MESSAGES: usize = 256;
+
+/// Maximum number of probes in flight per peer, in addition to [`MAX_MESSAGES`].
+const PROBES_PER_PEER: usize = 4;
 
 /// Timeout of a small message.
 pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,36 +48,32 @@ pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Peer {
     pub(super) connected: bool,
-    /// When it last connected. For an aggregator that was not seen alive yet, when its epoch became
-    /// known.
-    pub(super) since: Option<Instant>,
-    /// Whether it is alive by the failure detector; none until it was seen alive.
-    pub(super) alive: Option<bool>,
-    /// When its last heartbeat arrived, and the timeout after which it is suspected.
-    pub(super) silence: Option<(Instant, Duration)>,
-    /// Whether it has been silent for so long that this node no longer keeps others from replacing it.
-    pub(super) doubted: bool,
-    /// Life and version of the gossip state that was read last.
+    /// Whether it was ever connected, or known from gossip. Only such a peer can count as alive.
+    pub(super) seen: bool,
+    pub(super) health: Health,
+    /// When it last answered a ping.
+    pub(super) answered_at: Option<Instant>,
+    /// Whether a direct probe of the peer has failed since `answered_at`.
+    pub(super) missed_probe: bool,
+    /// The peer's restart counter, and the last version of its gossip state that was read.
     pub(super) version: (u64, u64),
-    /// The last [`RumourResponse::pulled`] that it sent.
+    /// The last [`RumourResponse::pulled`] value from the peer. A change shows that the peer is receiving
+    /// bytes.
     pub(super) pulled: u8,
 }
 
 impl Peer {
-    fn lives(&self) -> bool {
-        self.alive.unwrap_or(self.connected)
+    pub(super) fn lives(&self) -> bool {
+        self.seen && self.health != Health::Dead
     }
 
     fn reachable(&self) -> bool {
         self.connected && self.lives()
     }
 
-    /// Whether it has been silent for two thirds of its timeout, and for more than some late heartbeats.
-    pub(super) fn is_doubtful(&self, interval: Duration) -> bool {
-        self.silence.is_some_and(|(heard_at, timeout)| {
-            let last_contact = self.since.map_or(heard_at, |since| since.max(heard_at));
-            last_contact.elapsed() > (timeout * 2 / 3).max(interval * 3)
-        })
+    /// Returns whether the peer is connected, is not considered dead, and did not miss its last direct probe.
+    pub(super) fn is_direct(&self) -> bool {
+        self.reachable() && !self.missed_probe
     }
 }
 
@@ -82,20 +82,34 @@ pub(super) struct State {
     pub(super) catalogue: Catalogue,
     pub(super) uploads: Uploads,
     pub(super) peers: BTreeMap<NodeId, Peer>,
+    pub(super) suspicions: Suspicions,
+    pub(super) suspicions_changed_at: Option<Instant>,
+    /// Whether this node still has to broadcast a suspicion or refutation, and when it last broadcast one.
+    pub(super) must_broadcast: bool,
+    pub(super) broadcast_at: Option<Instant>,
+    /// When a direct probe last failed.
+    pub(super) probe_failed_at: Option<Instant>,
+    /// This node's restart counter, and the version of its gossip state.
+    pub(super) version: (u64, u64),
+    /// A hash of the versions of all gossip state.
+    pub(super) fingerprint: [u8; 4],
+    /// When this node last learned something that its peers may not know yet.
+    pub(super) news_at: Option<Instant>,
     pub(super) fitness: BTreeMap<NodeId, Fitness>,
     pub(super) members: Members,
-    /// The configuration that each peer has confirmed to this aggregator.
+    /// While this node is the aggregator: the membership configuration that each peer last confirmed.
     pub(super) confirmed: BTreeMap<NodeId, Place>,
     /// The newest configuration that is known to be committed.
     pub(super) committed: Option<Place>,
-    /// The checkpoint from which this node continues as aggregator.
+    /// The global checkpoint from which this node resumes as aggregator. Its writes must not go back before
+    /// it.
     pub(super) base: Option<CheckpointId>,
     pub(super) fetching: BTreeSet<Digest>,
     pub(super) rng: ChaCha8Rng,
-    pub(super) handing_over: Option<Epoch>,
+    pub(super) transferring_leadership: Option<Epoch>,
     suspected: Option<Epoch>,
-    /// The aggregator of this epoch crashed, according to its lifeline. It counts as dead until the given
-    /// time, whatever gossip says.
+    /// Set when the liveness connection reports that the aggregator of this epoch has crashed. The aggregator
+    /// then counts as dead until the given time, regardless of the failure detector.
     crashed: Option<(Epoch, Instant)>,
     rivals: BTreeSet<(Epoch, Epoch)>,
     pub(super) closed: bool,
@@ -111,6 +125,12 @@ pub(super) struct Core {
     pub(super) blobs: Blobs,
     pub(super) transfers: Arc<Transfers>,
     pub(super) changes: Changes,
+    /// Notified when a peer answers a ping. Separate from `changes`, so that an idle node wakes few tasks.
+    pub(super) answers: Changes,
+    /// Wakes the task that probes.
+    pub(super) suspicions_changed: Notify,
+    /// Queue of the peers to exchange gossip state with, because their state differs from this node's.
+    pub(super) exchanges: mpsc::Sender<NodeId>,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
     /// Held during a change of the membership, so that there is one at a time.
     pub(super) changing: tokio::sync::Mutex<()>,
@@ -121,9 +141,10 @@ pub(super) struct Core {
 }
 
 impl State {
-    /// The checkpoints of `slot` that may have been acknowledged, newest first.
+    /// Returns the checkpoints of `slot` that may have been acknowledged, newest first.
     ///
-    /// An aggregator that was elected by a majority has fetched those of earlier epochs. One that it does not hold was
+    /// On an aggregator that a majority elected, this skips checkpoints of earlier epochs that the node does
+    /// not hold. The node fetched the newest acknowledged checkpoint during its election, so a later one was
     /// only announced, and its bytes may exist nowhere.
     pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
         let inherited = self.election.is_linear()
@@ -137,35 +158,30 @@ impl State {
             .map(|entry| &entry.announced)
     }
 
-    /// The aggregator, if its lifeline says that it crashed.
+    /// Returns the aggregator if its liveness connection indicates a crash.
     fn crashed(&self) -> Option<NodeId> {
         let (epoch, until) = self.crashed?;
         (self.election.current() == Some(epoch) && Instant::now() < until).then_some(epoch.node)
     }
 
-    /// Nodes that are alive, this one included. That is what the failure detector says. Before it has said anything,
-    /// connected peers count as alive, and so does the aggregator: others may know it before this node is
-    /// connected to it.
+    /// The nodes that the failure detector considers alive, including this one.
     pub(super) fn live(&self, local: NodeId) -> BTreeSet<NodeId> {
-        let (crashed, aggregator) = (self.crashed(), self.election.current().map(|epoch| epoch.node));
-        let unseen = |node: &NodeId, peer: &Peer| peer.alive.is_none() && Some(*node) == aggregator;
-        let lives =
-            |node: &NodeId, peer: &Peer| Some(*node) != crashed && (peer.lives() || unseen(node, peer));
-        let live = self.peers.iter().filter(|(node, peer)| lives(node, peer));
+        let crashed = self.crashed();
+        let live = self.peers.iter().filter(|(node, peer)| Some(**node) != crashed && peer.lives());
         live.map(|(node, _)| *node).chain([local]).collect()
     }
 
-    /// The live nodes, without an aggregator that this node doubts. It does not suspect it yet, but helps a
-    /// candidate that does. The last heartbeat reaches nodes one after the other, so a majority that suspects
-    /// comes much later than the first who does. Followers in Raft vote at the low end of the window in the
-    /// same way.
+    /// Returns the live nodes without the [doubted](Health::Doubted) ones. Used to decide on a promise: the
+    /// timers of the nodes expire at slightly different times, and a candidate should not be refused just
+    /// because it declared the aggregator dead first.
     pub(super) fn undoubted(&self, local: NodeId) -> BTreeSet<NodeId> {
         let mut live = self.live(local);
-        live.retain(|node| !self.peers.get(node).is_some_and(|peer| peer.doubted));
+        live.retain(|node| self.peers.get(node).is_none_or(|peer| peer.health != Health::Doubted));
         live
     }
 
-    /// Peers that can answer a request. A dead node stays connected for seconds, until it is suspected.
+    /// Returns the peers that are connected and not considered dead. Being connected is not enough, because a
+    /// crashed node stays connected for seconds.
     pub(super) fn reachable(&self) -> BTreeSet<NodeId> {
         let crashed = self.crashed();
         let reachable = self.peers.iter().filter(|(node, peer)| Some(**node) != crashed && peer.reachable());
@@ -189,8 +205,8 @@ impl Core {
         config: GossipConfig,
         (transport, transfers, observer): (Arc<dyn Transport>, Arc<Transfers>, Arc<dyn Observer>),
         recovered: Recovered,
-        score: u32,
-        rng: ChaCha8Rng,
+        (score, rng): (u32, ChaCha8Rng),
+        exchanges: mpsc::Sender<NodeId>,
     ) -> Self {
         let local = transport.local();
         let Recovered { archive, catalogue, promises, members, .. } = recovered;
@@ -207,15 +223,27 @@ impl Core {
                 .filter(|node| **node != local)
                 .map(|node| (*node, Peer::default()))
                 .collect(),
+            suspicions: Suspicions::new(
+                local,
+                config.detector,
+                (config.interval(), config.effective_timeout()),
+                Instant::now(),
+            ),
+            suspicions_changed_at: None,
+            must_broadcast: false,
+            broadcast_at: None,
+            probe_failed_at: None,
+            version: (0, 0),
+            fingerprint: [0; 4],
+            news_at: None,
             fitness: BTreeMap::from([(local, Fitness { freshest, score: Some(score) })]),
             members,
             confirmed: BTreeMap::new(),
             committed: None,
             base: None,
             fetching: BTreeSet::new(),
-
             rng,
-            handing_over: None,
+            transferring_leadership: None,
             suspected: None,
             crashed: None,
             rivals: BTreeSet::new(),
@@ -231,6 +259,9 @@ impl Core {
             blobs: transfers.blobs().clone(),
             transfers,
             changes: Changes::default(),
+            answers: Changes::default(),
+            suspicions_changed: Notify::new(),
+            exchanges,
             aggregator: watch::Sender::new(None),
             changing: tokio::sync::Mutex::new(()),
             leaving: AtomicBool::new(false),
@@ -269,11 +300,18 @@ impl Core {
     }
 
     fn may_notify(&self) -> bool {
-        self.background().len() < MAX_MESSAGES
+        let peers = self.state().peers.len();
+        // This limit is higher than the one for probes, so that probes cannot crowd out acknowledgements.
+        self.background().len() < 2 * MAX_MESSAGES + PROBES_PER_PEER * peers
     }
 
-    /// Sends a small message without waiting for the result. Nothing depends on it: gossip delivers the same
-    /// information later.
+    pub(super) fn may_probe(&self) -> bool {
+        let peers = self.state().peers.len();
+        self.background().len() < MAX_MESSAGES + PROBES_PER_PEER * peers
+    }
+
+    /// Sends a small message without waiting for the result. The message may be lost, because gossip delivers
+    /// the same information later.
     pub(super) fn notify(self: &Arc<Self>, peer: NodeId, class: Class, frame: Frame) {
         if !self.may_notify() {
             return;
@@ -289,19 +327,20 @@ impl Core {
         self: &Arc<Self>,
         announced: Announcement,
         metadata: Option<Metadata>,
-        holder: Option<NodeId>,
+        replica: Option<NodeId>,
     ) -> Learned {
         if !announced.plausible() {
             return Learned::Refused;
         }
         let learned = {
             let mut state = self.state();
-            let learned = state.catalogue.learn(announced, holder.filter(|node| *node != self.local));
+            let learned = state.catalogue.learn(announced, replica.filter(|node| *node != self.local));
             if let (Some(metadata), false) = (metadata, learned == Learned::Refused) {
                 state.catalogue.describe(announced.id, metadata);
             }
             if matches!(&learned, Learned::New(released) if !released.is_empty()) {
-                // The rows on disk must not refer to released bytes.
+                // Update the slot on disk first, so that no stored record refers to the bytes that are
+                // released below.
                 keep_slot(&self.archive, &state.catalogue, announced.id.slot);
             }
             learned
@@ -314,8 +353,8 @@ impl Core {
         learned
     }
 
-    /// The bytes of `digest` may be here: marks the checkpoints that are complete with them as held, and
-    /// acknowledges them to their writers.
+    /// If the bytes of `digest` are stored, marks their checkpoints as held and acknowledges them to their
+    /// writers.
     pub(super) fn bytes_arrived(self: &Arc<Self>, digest: Digest) {
         let Some(_pinned) = self.blobs.get(digest) else { return };
         let held = {
@@ -323,8 +362,9 @@ impl Core {
             let held = state.catalogue.arrived(digest, self.local);
             for announced in &held {
                 self.blobs.refer(announced.id, digest);
-                // A candidate that was promised a later epoch may count on what this node held then. The writer waits until
-                // enough others have the new checkpoint.
+                // Evict older checkpoints, with two exceptions. If this node has promised a later epoch, that
+                // candidate may still fetch the older ones. If this node is the writer, it evicts them only
+                // once enough replicas have the new checkpoint.
                 let is_fenced = state.election.fences(announced.id.epoch).is_some();
                 if announced.writer() != self.local && !is_fenced {
                     self.replace_older(&mut state, announced.id);
@@ -343,11 +383,12 @@ impl Core {
         self.changes.notify();
     }
 
-    /// Gives up the checkpoints whose place `id` takes, with their bytes.
+    /// Discards the checkpoints that `id` replaces, with their bytes.
     pub(super) fn replace_older(&self, state: &mut State, id: CheckpointId) {
         let released = state.catalogue.replace_older(id);
         if !released.is_empty() {
-            // The rows on disk must not refer to released bytes.
+            // Update the slot on disk first, so that no stored record refers to the bytes that are released
+            // below.
             keep_slot(&self.archive, &state.catalogue, id.slot);
         }
         released.into_iter().for_each(|digest| self.blobs.release(digest));
@@ -367,7 +408,8 @@ impl Core {
                 tracing::warn!(%error, %id, "not kept");
                 return;
             }
-            // A candidate that gets a promise after this check learns that this node holds the checkpoint.
+            // Acknowledge only if no later epoch is promised. This is safe against a later promise, because
+            // the promise will tell its candidate that this node holds the checkpoint.
             if core.state().election.fences(id.epoch).is_none() {
                 let members = core.state().members.place();
                 let have = Frame::new(wire::GOSSIP_HAVE, wire::encode(&Have { id, digest, members }));
@@ -377,7 +419,7 @@ impl Core {
         });
     }
 
-    /// Writes the promises. They are durable after the next flush.
+    /// Queues this node's election promises for writing to disk. They are durable after the next flush.
     pub(super) fn keep_promises(&self, state: &State) {
         keep_promises(&self.archive, state.election.promises());
     }
@@ -388,17 +430,19 @@ impl Core {
         Rumour { announced, metadata: metadata.filter(small), carried }
     }
 
-    /// Random connected peers, at most so many, none of `without`.
+    /// Up to `most` random connected peers that are not in `without`.
     fn random_peers(&self, most: usize, without: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let mut state = self.state();
         let peers: Vec<NodeId> = state.connected().difference(without).copied().collect();
         peers.sample(&mut state.rng, most).copied().collect()
     }
 
-    /// Sends a rumour to random peers, none of `without`.
+    /// Sends a rumour (the announcement of a new checkpoint) to random connected peers that are not in
+    /// `without`.
     pub(super) fn spread(self: &Arc<Self>, rumour: &Rumour, without: &BTreeSet<NodeId>) {
-        // Whom no rumour reaches learns of the checkpoint by gossip, and fetches what is on its way already. Beside so many bytes a
-        // message to everybody is nothing.
+        // The writer of a large checkpoint whose bytes the caller delivers notifies all peers. A peer that
+        // missed the rumour would learn of the checkpoint by gossip, and fetch bytes that are already on
+        // their way to it.
         let by_writer = rumour.announced.writer() == self.local;
         let is_large = rumour.announced.bytes >= swarm::LEAST_BYTES as u64;
         let tells_all = rumour.carried && by_writer && is_large;
@@ -441,18 +485,18 @@ impl Core {
             }
             let followed = state.election.follow(epoch);
             let Followed::New { previous } = followed else { return false };
-            // The epoch may become known before heartbeats of its aggregator arrive, for example after a
-            // pause. If the aggregator counted as dead meanwhile, nodes that do not hear each other yet would
-            // depose each other in turns.
-            if let Some(peer) = state.peers.get_mut(&epoch.node) {
-                peer.doubted = false;
-                if peer.alive != Some(true) {
-                    (peer.alive, peer.since) = (None, Some(Instant::now()));
-                }
+            // Give the new aggregator the full time to refute an old suspicion. Otherwise nodes that cannot
+            // reach each other yet would keep deposing each other.
+            state.suspicions.restart_timer(epoch.node, Instant::now());
+            if epoch.node != self.local {
+                let peer = state.peers.entry(epoch.node).or_default();
+                (peer.seen, peer.health) = (true, Health::Alive);
             }
+            self.suspicions_changed.notify_one();
             self.keep_promises(&state);
             let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
-            let yields = mine.filter(|mine| state.handing_over != Some(*mine) && !self.config.linear());
+            let yields =
+                mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
             self.aggregator.send_replace(Some(epoch).filter(|_| !state.closed));
             (epoch, yields)
         };
@@ -469,7 +513,8 @@ impl Core {
         true
     }
 
-    /// Handles the epoch that a peer follows. Only this node itself starts its own epochs.
+    /// Called when a peer reports its current epoch. If another node leads that epoch, follows it if it is
+    /// newer. A peer's report never makes this node the leader.
     pub(super) fn on_peer_epoch(self: &Arc<Self>, epoch: Epoch) {
         if epoch.node != self.local {
             self.follow(epoch);
@@ -492,7 +537,7 @@ impl Core {
         }
     }
 
-    /// Announces to `peers` that this node leads, if it does.
+    /// If this node is the aggregator, sends its epoch to `peers`.
     pub(super) fn announce_leadership(self: &Arc<Self>, peers: impl IntoIterator<Item = NodeId>) {
         let mine = self.state().election.current().filter(|epoch| epoch.node == self.local);
         if let Some(epoch) = mine {
@@ -502,7 +547,7 @@ impl Core {
         }
     }
 
-    /// Reports the aggregator as suspected, once, if it does not seem to be alive.
+    /// Emits a `Suspected` event if the current aggregator is considered dead, once per suspicion.
     pub(super) fn report_suspicion(&self) {
         let suspected = {
             let mut state = self.state();
@@ -513,14 +558,18 @@ impl Core {
             gone.filter(|_| new)
         };
         if suspected.is_some() {
-            let lifeline = self.state().crashed().is_some();
-            self.observer.observe(StoreEvent::Suspected { epoch: suspected, silence_ns: None, lifeline });
+            let connection_closed = self.state().crashed().is_some();
+            self.observer.observe(StoreEvent::Suspected {
+                epoch: suspected,
+                silence_ns: None,
+                connection_closed,
+            });
         }
     }
 
-    /// The lifeline to the aggregator of `epoch` ended. The aggregator counts as dead for as long as gossip
-    /// may need to detect the failure.
-    pub(super) fn on_lifeline_end(&self, epoch: Epoch) {
+    /// Called when the liveness connection to the aggregator of `epoch` is lost. Treats the aggregator as
+    /// dead for one detection timeout, which gives the failure detector time to notice the crash too.
+    pub(super) fn on_liveness_end(&self, epoch: Epoch) {
         self.state().crashed = Some((epoch, Instant::now() + self.config.effective_timeout()));
         self.report_suspicion();
         self.changes.notify();
@@ -534,26 +583,5 @@ impl Core {
     /// Whether the peer certainly did not receive the request.
     pub(super) fn not_delivered(error: &TransportError) -> bool {
         matches!(error, TransportError::Unreachable { .. } | TransportError::Closed)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_silent_for_two_thirds_of_its_timeout_is_doubted() {
-        let (interval, timeout) = (Duration::from_millis(100), Duration::from_millis(900));
-        let silent = |timeout| Peer { silence: Some((Instant::now(), timeout)), ..Peer::default() };
-        let (peer, hasty) = (silent(timeout), silent(interval * 2));
-        assert!(!Peer::default().is_doubtful(interval), "it has never been heard");
-        tokio::time::advance(interval * 3).await;
-        assert!(!hasty.is_doubtful(interval), "some heartbeats may be late");
-        tokio::time::advance(interval * 3).await;
-        assert!(hasty.is_doubtful(interval) && !peer.is_doubtful(interval));
-        tokio::time::advance(Duration::from_millis(1)).await;
-        assert!(peer.is_doubtful(interval));
-        let connected_again = Peer { since: Some(Instant::now()), ..peer };
-        assert!(!connected_again.is_doubtful(interval));
     }
 }

@@ -1,16 +1,13 @@
-//! Failure detectors: two ways to suspect a node from the heartbeats that arrive.
+//! The state of the failure detector: which nodes are suspected, and since when. Pure; [`super::probe`]
+//! sends the messages.
 //!
-//! - [`Detector::Phi`] suspects a node once its silence is phi times the mean interval between its heartbeats (Hayashibara and
-//!   others, "The phi accrual failure detector", 2004), with the smoothing of chitchat 0.11.
-//! - [`Detector::EventuallyPerfect`] has a timeout per node, which grows with each false suspicion (Chandra
-//!   and Toueg, "Unreliable failure detectors for reliable distributed systems", 1996; `Increasing timeout`
-//!   in Cachin, Guerraoui and Rodrigues). If the delay of heartbeats has a bound, even an unknown one, then
-//!   eventually no live node is suspected: eventual strong accuracy. The price is a later detection of real
-//!   failures.
+//! It follows SWIM (Das, Gupta and Motivala, 2002). Each node has an *incarnation* number, which is even
+//! while the node is trusted. A node whose probe fails makes the target's number odd, and the target refutes
+//! that by making it even again. Tables are merged by taking the larger number, so they converge in any order.
 //!
-//! Both are complete, because a crashed node stays silent. The state here is a pure function of heartbeats
-//! and time. chitchat's own detector is not asked: whenever a value of any node has changed, it copies the state of all nodes, which is
-//! most of the work of a node among hundreds.
+//! Unlike in SWIM, only suspicions are gossiped. Each node declares a peer dead by its own timer, and a
+//! refutation revives the peer at any time. Otherwise the two sides of a healed partition would declare each
+//! other's nodes dead, including a healthy aggregator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,213 +15,229 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::config::GossipConfig;
+use super::election::MAX_COUNTER;
+use super::network::MAX_NODES;
 use crate::checkpoint::NodeId;
 
-/// Timeouts grow up to this many times the initial one.
+/// With [`Detector::EventuallyPerfect`], a peer's timeout grows to at most this multiple of the initial one.
 pub const MAX_TIMEOUT_GROWTH: u32 = 32;
 
-/// The failure detector of a node.
+/// The timeout of a direct or an indirect probe is the detection timeout divided by this number.
+const PROBES_PER_TIMEOUT: u32 = 6;
+
+/// How long a suspected node has to refute the suspicion.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Detector {
-    /// A phi accrual detector.
+    /// A fixed time.
     #[default]
-    Phi,
-    /// A timeout per node, which grows with each false suspicion.
+    #[serde(alias = "phi")]
+    Swim,
+    /// A time that grows for a peer whenever it was wrongly declared dead (Chandra and Toueg, "Unreliable
+    /// failure detectors for reliable distributed systems", 1996). If delays are bounded, mistakes eventually
+    /// stop, at the price of slower detection.
     EventuallyPerfect,
 }
 
-/// Prevents false suspicions after a pause of this process. After it, for example when the machine was
-/// suspended, a node has heard nobody for as long as it lasted. It suspects nobody until its peers have had a
-/// whole timeout to send heartbeats.
-#[derive(Debug)]
-pub(super) struct PauseGuard {
-    timeout: Duration,
-    /// A longer gap between two checks means that this process was paused.
-    max_gap: Duration,
-    last_check: Instant,
-    suspects_from: Instant,
+/// The incarnation numbers of all nodes that were ever suspected, by ascending id.
+pub(super) type Incarnations = Vec<(NodeId, u64)>;
+
+/// Returns a short hash that two nodes compare to check that their state is equal.
+pub(super) fn fingerprint(words: impl IntoIterator<Item = u64>) -> [u8; 4] {
+    let bytes: Vec<u8> = words.into_iter().flat_map(u64::to_le_bytes).collect();
+    let [a, b, c, d, ..] = *blake3::hash(&bytes).as_bytes();
+    [a, b, c, d]
 }
 
-impl PauseGuard {
-    /// For a node that suspects others after `timeout` and checks them about once per `interval`.
-    pub(super) fn new(timeout: Duration, interval: Duration, now: Instant) -> Self {
-        let max_gap = (timeout / 2).max(interval * 2);
-        Self { timeout, max_gap, last_check: now, suspects_from: now }
-    }
-
-    /// Whether silent peers may be suspected `now`.
-    pub(super) fn may_suspect(&mut self, now: Instant) -> bool {
-        if now.duration_since(self.last_check) > self.max_gap {
-            self.suspects_from = now + self.timeout;
-        }
-        self.last_check = now;
-        now >= self.suspects_from
-    }
+/// The detector's verdict on a peer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Health {
+    #[default]
+    Alive,
+    /// The peer is suspected, and half of its time to refute the suspicion has passed. If it is the
+    /// aggregator, this node would vote for a successor, but does not start an election yet.
+    Doubted,
+    Dead,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct PeerState {
-    /// Its life, and its heartbeat counter in that life.
-    heartbeat: (u64, u64),
-    heard_at: Instant,
-    timeout: Duration,
-    suspected: bool,
+struct Entry {
+    incarnation: u64,
+    /// When this node learned of the incarnation.
+    since: Instant,
+    /// How often the node was wrongly declared dead.
+    mistakes: u32,
 }
 
-/// A node, the time of its last heartbeat, and its timeout.
-pub(super) type Silence = (NodeId, (Instant, Duration));
-
-/// Number of samples that the gossip interval counts as in the mean, beside the newest interval between heartbeats. So the timeout
-/// stays near its documented value, however often heartbeats arrive through other nodes.
-const PRIOR_WEIGHT: u32 = 5;
-/// Longer than so many gossip intervals is no interval between heartbeats: the node was away.
-const MAX_INTERVALS: u32 = 5;
-
-/// A node whose heartbeats arrive.
-#[derive(Debug, Clone, Copy)]
-struct Beating {
-    /// Its life, and its heartbeat counter in that life.
-    heartbeat: (u64, u64),
-    heard_at: Instant,
-    /// The newest interval between two heartbeats; none while it is suspected. The first heartbeat that arrives may be old.
-    interval: Option<Duration>,
+impl Entry {
+    fn is_suspected(&self) -> bool {
+        self.incarnation % 2 == 1
+    }
 }
 
-/// The state of [`Detector::Phi`].
+/// The result of [`Suspicions::merge`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Merged {
+    pub(super) changed: bool,
+    /// Peers that have become suspected.
+    pub(super) suspected: Vec<NodeId>,
+    /// Whether this node refuted a suspicion of itself.
+    pub(super) refuted: bool,
+}
+
+/// One node's table of suspicions.
 #[derive(Debug)]
-pub(super) struct Phi {
+pub(super) struct Suspicions {
+    local: NodeId,
+    detector: Detector,
     interval: Duration,
-    threshold: f64,
-    scale: f64,
-    known: BTreeMap<NodeId, Beating>,
-}
-
-impl Phi {
-    fn new(config: &GossipConfig) -> Self {
-        let threshold = f64::from(config.phi_milli) / 1000.0;
-        Self { interval: config.interval(), threshold, scale: 1.0, known: BTreeMap::new() }
-    }
-
-    fn on_heartbeat(&mut self, node: NodeId, heartbeat: (u64, u64), now: Instant) {
-        let first = Beating { heartbeat, heard_at: now, interval: None };
-        let known = self.known.entry(node).or_insert(first);
-        if heartbeat <= known.heartbeat {
-            return;
-        }
-        let interval = now.duration_since(known.heard_at);
-        if heartbeat.0 == known.heartbeat.0 && interval <= self.interval.mul_f64(self.scale) * MAX_INTERVALS {
-            known.interval = Some(interval);
-        }
-        (known.heartbeat, known.heard_at) = (heartbeat, now);
-    }
-
-    fn timeout(&self, known: &Beating) -> Duration {
-        let newest = known.interval.unwrap_or(self.interval);
-        ((newest + self.interval * PRIOR_WEIGHT) / (PRIOR_WEIGHT + 1)).mul_f64(self.threshold * self.scale)
-    }
-
-    fn live(&mut self, now: Instant) -> Vec<NodeId> {
-        let silent = |known: &Beating| known.heard_at + self.timeout(known) < now;
-        let silent: Vec<NodeId> =
-            self.known.iter().filter(|(_, known)| silent(known)).map(|(node, _)| *node).collect();
-        for node in silent {
-            self.known.entry(node).and_modify(|known| known.interval = None);
-        }
-        self.known.iter().filter(|(_, known)| known.interval.is_some()).map(|(node, _)| *node).collect()
-    }
-}
-
-/// The state of [`Detector::EventuallyPerfect`].
-#[derive(Debug)]
-pub(super) struct AdaptiveTimeouts {
-    first_timeout: Duration,
-    known: BTreeMap<NodeId, PeerState>,
-}
-
-impl AdaptiveTimeouts {
-    /// The timeout of every node is `first_timeout` at first.
-    pub(super) fn new(first_timeout: Duration) -> Self {
-        Self { first_timeout, known: BTreeMap::new() }
-    }
-
-    fn on_heartbeat(&mut self, node: NodeId, heartbeat: (u64, u64), now: Instant) {
-        let Some(known) = self.known.get_mut(&node) else {
-            // The first heartbeat that arrives may be old.
-            let known = PeerState { heartbeat, heard_at: now, timeout: self.first_timeout, suspected: true };
-            self.known.insert(node, known);
-            return;
-        };
-        if heartbeat <= known.heartbeat {
-            return;
-        }
-        // A node that was restarted had really failed.
-        let same_life = heartbeat.0 == known.heartbeat.0;
-        if known.suspected && same_life && known.heard_at + known.timeout < now {
-            known.timeout = (known.timeout + self.first_timeout).min(self.first_timeout * MAX_TIMEOUT_GROWTH);
-        }
-        (known.heartbeat, known.heard_at, known.suspected) = (heartbeat, now, false);
-    }
-
-    fn live(&mut self, now: Instant) -> Vec<NodeId> {
-        for known in self.known.values_mut() {
-            known.suspected |= known.heard_at + known.timeout < now;
-        }
-        self.known.iter().filter(|(_, known)| !known.suspected).map(|(node, _)| *node).collect()
-    }
-}
-
-/// The failure detector in use.
-#[derive(Debug)]
-pub(super) enum Suspicions {
-    Phi(Phi),
-    EventuallyPerfect(AdaptiveTimeouts),
+    /// The detection timeout: the intended mean time from a node's crash until it is declared dead.
+    timeout: Duration,
+    entries: BTreeMap<NodeId, Entry>,
+    fingerprint: [u8; 4],
+    /// The last call of [`Self::is_awake`].
+    checked_at: Instant,
+    /// When this process last resumed from a pause.
+    resumed_at: Option<Instant>,
 }
 
 impl Suspicions {
-    pub(super) fn new(config: &GossipConfig) -> Self {
-        match config.detector {
-            Detector::Phi => Self::Phi(Phi::new(config)),
-            Detector::EventuallyPerfect => {
-                Self::EventuallyPerfect(AdaptiveTimeouts::new(config.effective_timeout()))
+    /// Creates the table of a node that probes once per `interval` and detects a crash after about `timeout`.
+    pub(super) fn new(
+        local: NodeId,
+        detector: Detector,
+        (interval, timeout): (Duration, Duration),
+        now: Instant,
+    ) -> Self {
+        let (entries, fingerprint) = (BTreeMap::new(), fingerprint([]));
+        Self { local, detector, interval, timeout, entries, fingerprint, checked_at: now, resumed_at: None }
+    }
+
+    /// Sets the detection timeout, which grows with the round-trip times.
+    pub(super) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// How long a probe waits for a peer with this round-trip time.
+    pub(super) fn probe_timeout(&self, round_trip: Duration) -> Duration {
+        (self.timeout / PROBES_PER_TIMEOUT).max(round_trip * 2)
+    }
+
+    /// Returns how long a suspected node has to refute the suspicion. This is the detection timeout minus the
+    /// mean time until a probe has failed, plus one timeout for each time the node was wrongly declared dead.
+    fn time_to_refute(&self, entry: &Entry) -> Duration {
+        let probing = self.interval * 3 / 4 + self.timeout * 2 / PROBES_PER_TIMEOUT;
+        self.timeout.saturating_sub(probing) + self.timeout * entry.mistakes
+    }
+
+    /// Returns false for one timeout after this process was paused, because its peers' silence during the
+    /// pause is no evidence of failure. Must be called at least once per interval.
+    pub(super) fn is_awake(&mut self, now: Instant) -> bool {
+        if now.duration_since(self.checked_at) > (self.timeout / 2).max(self.interval * 2) {
+            self.resumed_at = Some(now);
+            let before = self.checked_at;
+            let pending = |node: &&NodeId| self.health(**node, before) != Health::Dead;
+            let pending: Vec<NodeId> = self.entries.keys().filter(pending).copied().collect();
+            pending.into_iter().for_each(|node| self.restart_timer(node, now));
+        }
+        self.checked_at = now;
+        self.resumed_at.is_none_or(|at| now >= at + self.timeout)
+    }
+
+    /// Restarts the timer after which a suspected `node` is declared dead.
+    pub(super) fn restart_timer(&mut self, node: NodeId, now: Instant) {
+        self.entries.entry(node).and_modify(|entry| entry.since = now);
+    }
+
+    /// Resets the lengthened timeout of `node`. Called when the node has restarted, which shows that
+    /// declaring it dead was no mistake.
+    pub(super) fn forget_mistakes(&mut self, node: NodeId) {
+        self.entries.entry(node).and_modify(|entry| entry.mistakes = 0);
+    }
+
+    /// Suspects `node` after a failed probe. Returns false if it is suspected already.
+    pub(super) fn suspect(&mut self, node: NodeId, now: Instant) -> bool {
+        let incarnation = self.entries.get(&node).map_or(0, |entry| entry.incarnation);
+        self.merge(&[(node, incarnation | 1)], now).changed
+    }
+
+    /// Merges the table of a peer, and refutes a suspicion of this node.
+    pub(super) fn merge(&mut self, table: &[(NodeId, u64)], now: Instant) -> Merged {
+        let mut merged = Merged::default();
+        for &(node, mut incarnation) in table {
+            let known = self.entries.get(&node);
+            let is_full = known.is_none() && self.entries.len() >= MAX_NODES;
+            if is_full
+                || incarnation > MAX_COUNTER
+                || incarnation <= known.map_or(0, |entry| entry.incarnation)
+            {
+                continue;
             }
-        }
-    }
-
-    /// Lengthens timeouts by the factor `scale`. Those of [`Detector::EventuallyPerfect`] adapt by themselves.
-    pub(super) fn set_scale(&mut self, scale: f64) {
-        if let Self::Phi(phi) = self {
-            phi.scale = scale;
-        }
-    }
-
-    /// A heartbeat of `node` has arrived: number `heartbeat` of its life `life`.
-    pub(super) fn on_heartbeat(&mut self, node: NodeId, (life, heartbeat): (u64, u64), now: Instant) {
-        match self {
-            Self::Phi(phi) => phi.on_heartbeat(node, (life, heartbeat), now),
-            Self::EventuallyPerfect(timeouts) => timeouts.on_heartbeat(node, (life, heartbeat), now),
-        }
-    }
-
-    /// The nodes that are not suspected `now`.
-    pub(super) fn live(&mut self, now: Instant) -> Vec<NodeId> {
-        match self {
-            Self::Phi(phi) => phi.live(now),
-            Self::EventuallyPerfect(timeouts) => timeouts.live(now),
-        }
-    }
-
-    /// The last heartbeat and the timeout of every node.
-    pub(super) fn silences(&self) -> Vec<Silence> {
-        match self {
-            Self::Phi(phi) => {
-                phi.known.iter().map(|(node, known)| (*node, (known.heard_at, phi.timeout(known)))).collect()
+            let mut mistakes = known.map_or(0, |entry| entry.mistakes);
+            if self.detector == Detector::EventuallyPerfect && self.health(node, now) == Health::Dead {
+                mistakes = (mistakes + 1).min(MAX_TIMEOUT_GROWTH - 1);
             }
-            Self::EventuallyPerfect(timeouts) => {
-                timeouts.known.iter().map(|(node, known)| (*node, (known.heard_at, known.timeout))).collect()
+            if incarnation % 2 == 1 && node == self.local {
+                incarnation += 1;
+                merged.refuted = true;
+            } else if incarnation % 2 == 1 {
+                merged.suspected.push(node);
             }
+            self.entries.insert(node, Entry { incarnation, since: now, mistakes });
+            merged.changed = true;
         }
+        if merged.changed {
+            self.fingerprint = Self::fingerprint_of(&self.table());
+        }
+        merged
+    }
+
+    pub(super) fn table(&self) -> Incarnations {
+        self.entries.iter().map(|(node, entry)| (*node, entry.incarnation)).collect()
+    }
+
+    pub(super) fn fingerprint(&self) -> [u8; 4] {
+        self.fingerprint
+    }
+
+    pub(super) fn fingerprint_of(table: &[(NodeId, u64)]) -> [u8; 4] {
+        fingerprint(table.iter().flat_map(|(node, incarnation)| [node.0, *incarnation]))
+    }
+
+    pub(super) fn is_suspected(&self, node: NodeId) -> bool {
+        self.entries.get(&node).is_some_and(Entry::is_suspected)
+    }
+
+    /// When the node of `entry` becomes doubted, and when dead.
+    fn deadlines(&self, entry: &Entry) -> [Instant; 2] {
+        let time = self.time_to_refute(entry);
+        [entry.since + time / 2, entry.since + time]
+    }
+
+    pub(super) fn health(&self, node: NodeId, now: Instant) -> Health {
+        match self.entries.get(&node).filter(|entry| entry.is_suspected()).map(|entry| self.deadlines(entry))
+        {
+            Some([_, dead]) if now >= dead => Health::Dead,
+            Some([doubted, _]) if now >= doubted => Health::Doubted,
+            _ => Health::Alive,
+        }
+    }
+
+    /// Returns the next time at which a suspected node becomes doubted or dead, unless it refutes the
+    /// suspicion.
+    pub(super) fn next_change(&self, now: Instant) -> Option<Instant> {
+        let suspected = self.entries.values().filter(|entry| entry.is_suspected());
+        suspected.flat_map(|entry| self.deadlines(entry)).filter(|at| *at > now).min()
+    }
+
+    /// How long `node` has been suspected, and how long it has to refute; `None` if it is not suspected.
+    pub(super) fn progress(&self, node: NodeId, now: Instant) -> Option<(Duration, Duration)> {
+        let entry = self.entries.get(&node).filter(|entry| entry.is_suspected())?;
+        Some((now.duration_since(entry.since), self.time_to_refute(entry)))
     }
 }
 
@@ -232,106 +245,82 @@ impl Suspicions {
 mod tests {
     use super::*;
 
-    const TIMEOUT: Duration = Duration::from_millis(600);
+    const PEER: NodeId = NodeId(2);
 
-    fn live(suspicions: &mut AdaptiveTimeouts, now: Instant) -> Vec<u64> {
-        suspicions.live(now).into_iter().map(|node| node.0).collect()
+    fn ms(milliseconds: u64) -> Duration {
+        Duration::from_millis(milliseconds)
+    }
+
+    /// Creates a table in which a suspected node has 1200 - 75 - 400 = 725 ms to refute the suspicion.
+    fn table(local: u64, detector: Detector, now: Instant) -> Suspicions {
+        Suspicions::new(NodeId(local), detector, (ms(100), ms(1200)), now)
     }
 
     #[test]
-    fn a_timeout_grows_with_each_false_suspicion_until_there_is_none() {
-        let mut suspicions = AdaptiveTimeouts::new(TIMEOUT);
-        let begin = Instant::now();
-        let ms = |ms| begin + Duration::from_millis(ms);
-        suspicions.on_heartbeat(NodeId(1), (0, 1), ms(0));
-        assert_eq!(live(&mut suspicions, ms(0)), [] as [u64; 0], "the first heartbeat may be old");
-        suspicions.on_heartbeat(NodeId(1), (0, 2), ms(100));
-        let (mut at, mut false_suspicions) = (100, 0);
-        for heartbeat in 3..10 {
-            // A silence of 2 s each time.
-            false_suspicions += u32::from(live(&mut suspicions, ms(at + 1999)).is_empty());
-            at += 2000;
-            suspicions.on_heartbeat(NodeId(1), (0, heartbeat), ms(at));
-            assert_eq!(live(&mut suspicions, ms(at)), [1]);
+    fn a_suspect_is_doubted_then_dead_and_a_refutation_revives_it() {
+        let start = Instant::now();
+        let (mut own, mut peer) = (table(1, Detector::Swim, start), table(2, Detector::Swim, start));
+        assert!(own.suspect(PEER, start) && !own.suspect(PEER, start + ms(300)));
+        let health = [300, 400, 724, 725].map(|after| own.health(PEER, start + ms(after)));
+        assert_eq!(health, [Health::Alive, Health::Doubted, Health::Doubted, Health::Dead]);
+        assert_eq!(own.next_change(start + ms(400)), Some(start + ms(725)));
+
+        let (stale, later) = (own.table(), start + ms(60_000));
+        assert!(peer.merge(&stale, later).refuted);
+        own.merge(&peer.table(), later);
+        assert_eq!((own.health(PEER, later), own.fingerprint()), (Health::Alive, peer.fingerprint()));
+        assert_eq!(own.merge(&stale, later), Merged::default());
+    }
+
+    #[test]
+    fn the_verdict_of_another_node_only_starts_the_local_timer() {
+        let start = Instant::now();
+        let (mut isolated, mut own) = (table(3, Detector::Swim, start), table(1, Detector::Swim, start));
+        isolated.suspect(PEER, start);
+        let healed = start + ms(30_000);
+        assert_eq!(isolated.health(PEER, healed), Health::Dead);
+        assert_eq!(own.merge(&isolated.table(), healed).suspected, [PEER]);
+        assert_eq!(own.health(PEER, healed), Health::Alive);
+    }
+
+    #[test]
+    fn only_the_eventually_perfect_detector_waits_longer_after_a_mistake() {
+        for (detector, expected_ms) in [(Detector::Swim, 725), (Detector::EventuallyPerfect, 1925)] {
+            let start = Instant::now();
+            let (mut own, later) = (table(1, detector, start), start + ms(1000));
+            own.suspect(PEER, start);
+            own.merge(&[(PEER, 2)], later);
+            own.suspect(PEER, later);
+            assert_eq!(own.progress(PEER, later), Some((ms(0), ms(expected_ms))));
+            own.forget_mistakes(PEER);
+            assert_eq!(own.progress(PEER, later), Some((ms(0), ms(725))));
         }
-        assert_eq!(false_suspicions, 3, "at 600, 1200 and 1800 ms");
-        assert_eq!(live(&mut suspicions, ms(at + 2400)), [1]);
-        assert_eq!(live(&mut suspicions, ms(at + 2401)), [] as [u64; 0], "the detector remains complete");
     }
 
     #[test]
-    fn phi_is_taken_of_a_mean_near_the_gossip_interval() {
-        let gossip =
-            crate::gossip::Gossip { holders: 2, fan_out: 2, phi_milli: 6000, detector: Detector::Phi };
-        let config = GossipConfig::example(gossip, 3);
-        let mut phi = Suspicions::new(&config);
-        let begin = Instant::now();
-        let ms = |ms| begin + Duration::from_millis(ms);
-        let known = |phi: &Suspicions| {
-            let silences = phi.silences().into_iter();
-            silences.map(|(node, (at, timeout))| (node.0, at, timeout.as_millis())).collect::<Vec<_>>()
-        };
-        phi.on_heartbeat(NodeId(2), (0, 1), ms(0));
-        assert_eq!(known(&phi), [(2, ms(0), 600)]);
-        assert!(phi.live(ms(0)).is_empty(), "the first heartbeat may be old");
-        phi.on_heartbeat(NodeId(2), (0, 2), ms(220));
-        phi.on_heartbeat(NodeId(2), (0, 2), ms(300));
+    fn a_pause_of_this_process_restarts_pending_timers_only() {
+        let start = Instant::now();
+        let mut own = table(1, Detector::Swim, start);
+        own.suspect(NodeId(3), start);
+        assert!((1..=10).all(|tick| own.is_awake(start + ms(100 * tick))));
+        own.suspect(PEER, start + ms(1000));
+        let resumed = start + ms(9000);
+        assert!(!own.is_awake(resumed));
         assert_eq!(
-            known(&phi),
-            [(2, ms(220), 720)],
-            "(220 + 5 * 100) / 6 * 6; a repeated heartbeat does not count"
+            [own.health(PEER, resumed), own.health(NodeId(3), resumed)],
+            [Health::Alive, Health::Dead]
         );
-        assert_eq!(phi.live(ms(940)), [NodeId(2)]);
-        assert!(phi.live(ms(941)).is_empty(), "it was silent for more than 720 ms");
-        phi.on_heartbeat(NodeId(2), (0, 3), ms(5000));
-        assert!(phi.live(ms(5000)).is_empty(), "a gap does not count as an interval");
-        phi.on_heartbeat(NodeId(2), (0, 4), ms(5100));
-        assert_eq!((phi.live(ms(5100)), known(&phi)), (vec![NodeId(2)], vec![(2, ms(5100), 600)]));
+        let awake: Vec<bool> = (1..=12).map(|tick| own.is_awake(resumed + ms(100 * tick))).collect();
+        assert_eq!(awake.iter().position(|awake| *awake), Some(11));
     }
 
     #[test]
-    fn after_its_own_pause_a_node_suspects_nobody_for_a_timeout() {
-        let begin = Instant::now();
-        let ms = |ms| begin + Duration::from_millis(ms);
-        for interval_ms in [100, 300] {
-            let mut guard = PauseGuard::new(TIMEOUT, Duration::from_millis(interval_ms), begin);
-            assert!((0..10).all(|round| guard.may_suspect(ms(round * interval_ms * 11 / 10))));
-            assert!([9000, 9300, 9599].iter().all(|at| !guard.may_suspect(ms(*at))), "it was paused for 6 s");
-            assert!(guard.may_suspect(ms(9600)));
-        }
-    }
-
-    #[test]
-    fn a_restart_is_no_false_suspicion() {
-        let mut suspicions = AdaptiveTimeouts::new(TIMEOUT);
-        let begin = Instant::now();
-        let ms = |ms| begin + Duration::from_millis(ms);
-        suspicions.on_heartbeat(NodeId(1), (0, 1), ms(0));
-        suspicions.on_heartbeat(NodeId(1), (0, 2), ms(100));
-        assert_eq!(live(&mut suspicions, ms(900)), [] as [u64; 0]);
-        suspicions.on_heartbeat(NodeId(1), (1, 1), ms(1000));
-        suspicions.on_heartbeat(NodeId(1), (0, 9), ms(1050));
-        assert_eq!(live(&mut suspicions, ms(1600)), [1]);
-        assert_eq!(
-            live(&mut suspicions, ms(1601)),
-            [] as [u64; 0],
-            "a heartbeat of an earlier life does not count"
-        );
-    }
-
-    #[test]
-    fn timeouts_are_bounded() {
-        let mut suspicions = AdaptiveTimeouts::new(TIMEOUT);
-        let begin = Instant::now();
-        let mut now = begin;
-        suspicions.on_heartbeat(NodeId(1), (0, 1), now);
-        for heartbeat in 2..100 {
-            now += TIMEOUT * (MAX_TIMEOUT_GROWTH + 1);
-            suspicions.on_heartbeat(NodeId(1), (0, heartbeat), now);
-            assert_eq!(
-                live(&mut suspicions, now + TIMEOUT * MAX_TIMEOUT_GROWTH + Duration::from_millis(1)),
-                [] as [u64; 0]
-            );
-        }
+    fn the_table_is_bounded() {
+        let now = Instant::now();
+        let mut own = table(1, Detector::Swim, now);
+        assert!(!own.merge(&[(NodeId(1), u64::MAX)], now).changed);
+        let flood: Incarnations = (0..2 * MAX_NODES as u64).map(|node| (NodeId(node), 1)).collect();
+        own.merge(&flood, now);
+        assert_eq!(own.table().len(), MAX_NODES);
     }
 }

@@ -1,49 +1,52 @@
-//! Runs the rounds of gossip: writes this node's values into chitchat's state, gossips with a few peers, and
-//! reads what they sent.
+//! Keeps chitchat's state and this node's state in step: writes this node's values, exchanges state with the
+//! peers whose state [differs](super::probe), and reads their values.
 //!
-//! chitchat counts heartbeats: one more with each message that arrives. This module decides when to gossip and with whom, from the seed,
-//! and who is suspected.
+//! chitchat's own schedule and failure detector are not used: both need a constant flow of messages that
+//! list every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use chitchat::{ChitchatConfig, ChitchatHandle, FailureDetectorConfig, NodeState};
-use rand::RngExt;
+
 use rand::seq::IndexedRandom;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::MAX_ANNOUNCED;
 use super::announce::{Announcement, epoch_to_text, parse_epoch};
 use super::catalogue::MAX_SLOTS;
-use super::config::GossipConfig;
+
 use super::core::Core;
-use super::detector::{PauseGuard, Silence, Suspicions};
+use super::detector::fingerprint;
 use super::network::{Addresses, Bridge};
+use super::probe::StateSync;
 use crate::checkpoint::{CheckpointId, Epoch, NodeId};
 
-/// How often chitchat forgets nodes that are long dead. It would also gossip then, which is dropped, and judge who lives, which is not asked.
+/// How often chitchat removes the state of nodes that stopped long ago.
 const HOUSEKEEPING: Duration = Duration::from_secs(3600);
 
-/// A connected peer that was never seen alive is dead after this many timeouts: it may have crashed
-/// before it had sent the two heartbeats that it takes.
-const UNSEEN_TIMEOUTS: u32 = 2;
+/// Interval at which a node exchanges state with a random peer even if nothing has changed. The exchange
+/// carries chitchat's heartbeats, without which chitchat would remove live nodes.
+const REFRESH: Duration = Duration::from_secs(300);
 
 /// How long the state of a dead node is kept.
 const DEAD_NODE_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// So long after reading the states of all nodes, for each of them, they are read again at the earliest: otherwise a node among
-/// hundreds would do nothing else.
+/// The pause between two reads of the peers' gossip states is at least this duration times the number of
+/// peers. Without a pause, a node of a large cluster would spend all its time reading.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(500);
 
-/// Among at most so many peers a node gossips at once with each that connects. Among hundreds that would be more than all later gossip.
+/// With at most this many peers, a node probes each one as soon as it connects.
 const MAX_GREETED: usize = 16;
 
+const RESIGNED: &str = "x";
 const SCORE: &str = "s";
 const EPOCH: &str = "e";
 const RECORD: &str = "r";
 
-pub(super) fn chitchat_config(config: &GossipConfig, id: chitchat::ChitchatId) -> ChitchatConfig {
+pub(super) fn chitchat_config(id: chitchat::ChitchatId) -> ChitchatConfig {
     ChitchatConfig {
         listen_addr: id.gossip_advertise_addr,
         chitchat_id: id,
@@ -53,7 +56,7 @@ pub(super) fn chitchat_config(config: &GossipConfig, id: chitchat::ChitchatId) -
         failure_detector_config: FailureDetectorConfig {
             sampling_window_size: 1,
             max_interval: HOUSEKEEPING,
-            initial_interval: config.interval(),
+            initial_interval: HOUSEKEEPING,
             dead_node_grace_period: DEAD_NODE_GRACE,
             ..FailureDetectorConfig::default()
         },
@@ -69,10 +72,11 @@ pub(super) fn first_values(score: u32) -> Vec<(String, String)> {
 }
 
 struct PeerGossip {
-    /// The life of the node and the version of its state.
+    /// The node's restart counter, and the version of its state.
     version: (u64, u64),
     score: Option<u32>,
     epoch: Option<Epoch>,
+    resigned: Option<Epoch>,
     holds: Vec<Announcement>,
 }
 
@@ -83,6 +87,7 @@ impl PeerGossip {
             version: (life, state.max_version()),
             score: state.get(SCORE).and_then(|score| score.parse().ok()),
             epoch: state.get(EPOCH).and_then(parse_epoch),
+            resigned: state.get(RESIGNED).and_then(parse_epoch),
             holds: holds.filter_map(|(_, value)| Announcement::parse(&value.value)).collect(),
         }
     }
@@ -93,10 +98,10 @@ pub(super) struct Driver {
     pub(super) handle: ChitchatHandle,
     pub(super) bridge: Bridge,
     pub(super) addresses: Addresses,
-    /// The number of the key under which each checkpoint is announced.
+    /// For each announced checkpoint, the number in its gossip state key (`r0`, `r1`, ...).
     pub(super) places: BTreeMap<CheckpointId, usize>,
-    pub(super) suspicions: Suspicions,
-    pub(super) pause_guard: PauseGuard,
+    /// Peers to exchange state with.
+    pub(super) exchanges: mpsc::Receiver<NodeId>,
 }
 
 impl Driver {
@@ -105,7 +110,8 @@ impl Driver {
         let mut connected = self.core.transport.connected();
         connected.mark_changed();
         let mut next = Instant::now();
-        // When to read what has arrived; none: nothing has.
+        let mut next_refresh = next + REFRESH;
+        // `due` is set while received state has yet to be read.
         let (mut was_read, mut due) = (next, None::<Instant>);
         loop {
             tokio::select! {
@@ -118,13 +124,15 @@ impl Driver {
                     self.on_connected(&now);
                 }
                 () = tokio::time::sleep_until(next) => {
-                    next = self.next_round();
-                    self.follow_round_trips();
+                    next = Instant::now() + self.core.config.interval();
+                    if Instant::now() >= next_refresh {
+                        next_refresh = Instant::now() + REFRESH;
+                        self.refresh();
+                    }
                     self.write().await;
-                    self.gossip();
-                    self.read().await;
                     self.core.fetch_missing();
                 }
+                Some(peer) = self.exchanges.recv() => self.gossip_with(peer),
                 () = self.bridge.processed(), if due.is_none() => {
                     due = Some(was_read + PAUSE_PER_NODE * self.core.state().peers.len() as u32);
                 }
@@ -134,19 +142,6 @@ impl Driver {
                 }
             }
         }
-    }
-
-    fn follow_round_trips(&mut self) {
-        let Core { config, timers, aggregator, .. } = &*self.core;
-        let leader = aggregator.borrow().map(|epoch| epoch.node);
-        let scale = timers.election_scale(config.effective_timeout(), leader);
-        self.suspicions.set_scale(scale);
-        self.core.state().election.set_interval(config.interval().mul_f64(scale));
-    }
-
-    fn next_round(&self) -> Instant {
-        let jitter = self.core.state().rng.random_range(0.9..1.1);
-        Instant::now() + self.core.config.interval().mul_f64(jitter)
     }
 
     fn on_connected(&self, now: &[NodeId]) {
@@ -163,28 +158,23 @@ impl Driver {
             let connected = now.contains(node);
             if connected && !peer.connected {
                 new.push(*node);
-                peer.since = Some(Instant::now());
+                peer.seen = true;
             }
             peer.connected = connected;
         }
-        let greets = state.peers.len() <= MAX_GREETED;
+        let is_small = state.peers.len() <= MAX_GREETED;
+        let to_probe = new.iter().copied().filter(|node| is_small || state.suspicions.is_suspected(*node));
+        let to_probe: Vec<NodeId> = to_probe.collect();
         drop(state);
-        for node in new.iter().filter(|_| greets) {
-            self.gossip_with(*node);
-        }
+        to_probe.into_iter().for_each(|node| self.core.probe(node, StateSync::IfDifferent));
         self.core.announce_leadership(new);
         self.core.changes.notify();
     }
 
-    fn gossip(&self) {
-        let peers: Vec<NodeId> = {
-            let mut state = self.core.state();
-            let connected: Vec<NodeId> = state.connected().into_iter().collect();
-            connected.sample(&mut state.rng, self.core.config.fan_out as usize).copied().collect()
-        };
-        for peer in peers {
-            self.gossip_with(peer);
-        }
+    fn refresh(&self) {
+        let reachable: Vec<NodeId> = self.core.state().reachable().into_iter().collect();
+        let peer = reachable.choose(&mut self.core.state().rng).copied();
+        peer.into_iter().for_each(|peer| self.gossip_with(peer));
     }
 
     fn gossip_with(&self, peer: NodeId) {
@@ -193,18 +183,21 @@ impl Driver {
         }
     }
 
-    /// Writes the values that have changed.
+    /// Updates this node's gossip state with its epoch, its resignation and the checkpoints that it holds.
     async fn write(&mut self) {
-        let (epoch, announced) = {
+        let (epoch, resigned, announced) = {
             let state = self.core.state();
-            (state.election.current(), state.catalogue.to_announce(MAX_ANNOUNCED))
+            let epoch = state.election.current();
+            let resigned = epoch.filter(|_| state.election.is_aggregator() && state.election.has_resigned());
+            (epoch, resigned, state.catalogue.to_announce(MAX_ANNOUNCED))
         };
         let before = self.places.len();
         let wanted: BTreeSet<CheckpointId> = announced.iter().map(|announced| announced.id).collect();
         let freed: Vec<usize> =
             self.places.iter().filter(|(id, _)| !wanted.contains(id)).map(|(_, place)| *place).collect();
         self.places.retain(|id, _| wanted.contains(id));
-        let mut values = vec![(EPOCH.to_owned(), epoch_to_text(epoch))];
+        let mut values =
+            vec![(EPOCH.to_owned(), epoch_to_text(epoch)), (RESIGNED.to_owned(), epoch_to_text(resigned))];
         values.extend(freed.iter().map(|place| (format!("{RECORD}{place}"), String::new())));
         let taken: BTreeSet<usize> = self.places.values().copied().collect();
         let mut free = (0..before + wanted.len()).filter(|place| !taken.contains(place));
@@ -221,28 +214,30 @@ impl Driver {
         let write = |chitchat: &mut chitchat::Chitchat| {
             for (key, value) in &values {
                 // Setting an unchanged value would create a new version.
-                if chitchat.self_node_state().get(key) != Some(value) {
+                if chitchat.self_node_state().get(key).unwrap_or_default() != value {
                     chitchat.self_node_state().set(key, value);
                 }
             }
+            (chitchat.self_chitchat_id().generation_id, chitchat.self_node_state().max_version())
         };
-        self.handle.with_chitchat(write).await;
+        let version = self.handle.with_chitchat(write).await;
+        self.core.state().version = version;
+        self.update_fingerprint();
     }
 
-    /// Reads the states that have changed since the last time.
+    /// Reads and applies the gossip state of each peer whose state has changed since the last read.
     async fn read(&mut self) {
         let versions: BTreeMap<NodeId, (u64, u64)> =
             self.core.state().peers.iter().map(|(node, peer)| (*node, peer.version)).collect();
         let read = |chitchat: &mut chitchat::Chitchat| {
             let named = |id| self.addresses.named(id);
-            let now = Instant::now();
-            // The state of an earlier life is obsolete: that of the newest one comes last, and stays.
+            // States are sorted by restart counter, so the latest incarnation replaces earlier ones.
             let mut news: BTreeMap<NodeId, PeerGossip> = BTreeMap::new();
             for (id, state) in chitchat.node_states() {
                 let Some((node, life)) = named(id).filter(|(node, _)| *node != self.core.local) else {
                     continue;
                 };
-                self.suspicions.on_heartbeat(node, (life, u64::from(state.heartbeat())), now);
+
                 if versions.get(&node).is_some_and(|version| *version < (life, state.max_version())) {
                     news.insert(node, PeerGossip::read(life, state));
                 }
@@ -250,59 +245,50 @@ impl Driver {
             news.into_iter().collect::<Vec<_>>()
         };
         let news = self.handle.with_chitchat(read).await;
-        let live = self.suspicions.live(Instant::now()).into_iter().collect();
-        self.record_silences(self.suspicions.silences());
-        if self.update_peers(&live, &news) {
-            self.core.report_suspicion();
-            self.core.changes.notify();
+        if news.is_empty() {
+            return;
         }
         for (node, news) in news {
+            self.update_peer(node, &news);
             self.core.learn_all(node, news.holds);
             if let Some(epoch) = news.epoch {
                 self.core.on_peer_epoch(epoch);
             }
-        }
-    }
-
-    /// Records the last heartbeats.
-    fn record_silences(&self, silences: Vec<Silence>) {
-        let peers = &mut self.core.state().peers;
-        for (node, silence) in silences {
-            if let Some(peer) = peers.get_mut(&node) {
-                peer.silence = Some(silence);
+            let election = &mut self.core.state().election;
+            if election.current().is_some_and(|epoch| epoch.node == node) {
+                election.set_resigned(news.resigned);
             }
         }
+        self.update_fingerprint();
+        self.core.changes.notify();
     }
 
-    /// Updates liveness and fitness; true if something changed.
-    fn update_peers(&mut self, live: &BTreeSet<NodeId>, news: &[(NodeId, PeerGossip)]) -> bool {
-        let may_suspect = self.pause_guard.may_suspect(Instant::now());
-        let unseen_timeout =
-            self.core.timers.reply_timeout(self.core.config.effective_timeout()) * UNSEEN_TIMEOUTS;
+    fn update_peer(&self, node: NodeId, news: &PeerGossip) {
         let state = &mut *self.core.state();
-        let mut changed = !news.is_empty();
-        for (node, peer) in &mut state.peers {
-            // A peer that was never seen alive is not dead at once: its first heartbeats may take a while.
-            let unseen = || peer.since.is_none_or(|since| since.elapsed() < unseen_timeout);
-            let now = match peer.alive {
-                _ if live.contains(node) => Some(true),
-                known if !may_suspect => known,
-                None if unseen() => None,
-                _ => Some(false),
-            };
-            changed |= peer.alive != now;
-            peer.alive = now;
-            peer.doubted = may_suspect && peer.is_doubtful(self.core.config.interval());
-        }
-        for (node, news) in news {
-            if let Some(peer) = state.peers.get_mut(node) {
-                peer.version = news.version;
+        if let Some(peer) = state.peers.get_mut(&node) {
+            if news.version.0 > peer.version.0 {
+                state.suspicions.forget_mistakes(node);
             }
-            let fitness = state.fitness.entry(*node).or_default();
-            fitness.score = news.score.or(fitness.score);
-            let globals = news.holds.iter().filter(|held| held.id.slot == crate::checkpoint::Slot::Global);
-            fitness.freshest = globals.map(Announcement::order).max();
+            (peer.version, peer.seen) = (news.version, true);
         }
-        changed
+        let fitness = state.fitness.entry(node).or_default();
+        fitness.score = news.score.or(fitness.score);
+        let globals = news.holds.iter().filter(|held| held.id.slot == crate::checkpoint::Slot::Global);
+        fitness.freshest = globals.map(Announcement::order).max();
+    }
+
+    /// Recomputes the fingerprint that pings compare: a hash of the gossip state versions of the live
+    /// members. Other nodes are left out, because chitchat eventually stops sending their state, and the
+    /// fingerprints of two nodes would then never agree.
+    fn update_fingerprint(&self) {
+        let state = &mut *self.core.state();
+        let words = state.live_members(self.core.local).into_iter().flat_map(|node| {
+            let (start, version) = state.peers.get(&node).map_or(state.version, |peer| peer.version);
+            [node.0, start, version]
+        });
+        let fingerprint = fingerprint(words);
+        if std::mem::replace(&mut state.fingerprint, fingerprint) != fingerprint {
+            state.news_at = Some(Instant::now());
+        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A candidate asks its peers to promise its epoch. A node that has promised an epoch accepts no writes of
 //! lower epochs. If more than half of the nodes hold every write (linear mode), every majority of promises
-//! includes a node that has seen each acknowledged write. With fewer holders a candidate asks only the nodes
+//! includes a node that has seen each acknowledged write. With fewer replicas a candidate asks only the nodes
 //! that it can reach. A partition can then have two aggregators; when they meet, the higher epoch stays.
 //!
 //! This module is pure: liveness, fitness, time and randomness are inputs, decisions are outputs.
@@ -18,18 +18,19 @@ use tokio::time::Instant;
 use super::announce::Order;
 use crate::checkpoint::{Epoch, NodeId};
 
-/// Largest valid epoch counter. It leaves room to count on from every counter that a peer sends.
+/// Largest valid epoch counter. It leaves room to increment any counter that a peer sends.
 pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
 
-/// At the start, a node waits this many intervals for the scores of its peers.
+/// After it starts, a node waits up to this many intervals for its peers' suitability scores before the first
+/// election. A node also gives another candidate this many intervals to win.
 const START_INTERVALS: u32 = 4;
 
-/// A node that was asked to take over repeats its election for this many intervals, because requests for
-/// promises can be lost and connections can still be missing. Meanwhile the old aggregator does not start an
-/// election of its own. Its writes wait if it has promised the new epoch.
+/// The target of a leadership transfer retries its election for this many intervals, because requests for
+/// promises can be lost and connections can still be missing. Meanwhile the old aggregator starts no
+/// election, and cannot write once it has promised the new epoch.
 const TRANSFER_INTERVALS: u32 = 8;
 
-/// What makes a node a better aggregator than others.
+/// The criteria by which candidates are ranked.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Fitness {
     /// Newest global checkpoint that the node holds.
@@ -77,9 +78,12 @@ pub(super) struct Election {
     promises: Promises,
     /// Highest epoch that a peer has promised. That peer refuses writes of lower epochs.
     fenced: Epoch,
-    /// Highest epoch of this node that a peer follows. It may be one from before a restart.
+    /// Highest epoch with this node as aggregator that a peer follows. It may date from before this node
+    /// restarted.
     followed_in: Option<Epoch>,
     current: Option<Epoch>,
+    /// The epoch whose aggregator cannot reach a majority, and asks to be replaced.
+    resigned: Option<Epoch>,
     /// Epoch of the aggregator that asked this node to take over, and when the request expires.
     transfer: Option<(Epoch, Instant)>,
     /// When this node becomes a candidate if there is still no aggregator.
@@ -90,7 +94,7 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Node `local` of a cluster of `nodes` nodes, with the promises of its earlier lives.
+    /// Node `local` of a cluster of `nodes` nodes, with the promises that it made before a restart.
     pub(super) fn new(
         local: NodeId,
         (nodes, linear): (usize, bool),
@@ -108,18 +112,21 @@ impl Election {
             fenced: Epoch::default(),
             followed_in: None,
             current: None,
+            resigned: None,
             transfer: None,
             due: None,
             back_off_until: None,
         }
     }
 
-    /// Sets the unit of all pauses, which grows with the round trips.
+    /// Sets the interval that all election delays are multiples of. The caller lengthens it when round trips
+    /// are slow.
     pub(super) fn set_interval(&mut self, interval: Duration) {
         self.interval = interval;
     }
 
-    /// Records that a peer follows `epoch` of this node. Returns whether that is news.
+    /// Records that a peer follows `epoch`, whose aggregator is this node. Returns whether `epoch` is higher
+    /// than any recorded before.
     pub(super) fn record_follower(&mut self, epoch: Epoch) -> bool {
         let news = epoch.counter <= MAX_COUNTER && Some(epoch) > self.followed_in;
         if news {
@@ -127,6 +134,20 @@ impl Election {
             self.followed_in = Some(epoch);
         }
         news
+    }
+
+    pub(super) fn set_resigned(&mut self, epoch: Option<Epoch>) {
+        self.resigned = epoch;
+    }
+
+    /// Whether the current aggregator asks to be replaced.
+    pub(super) fn has_resigned(&self) -> bool {
+        self.resigned.is_some() && self.resigned == self.current
+    }
+
+    /// Whether an election would replace an aggregator that did not ask this node to take over.
+    pub(super) fn is_failover(&self, now: Instant) -> bool {
+        self.current.is_some() && self.transfer(now).is_none()
     }
 
     pub(super) fn set_cluster_size(&mut self, nodes: usize) {
@@ -145,13 +166,15 @@ impl Election {
         self.promises.promised
     }
 
-    /// The later epoch that this node has promised, if that makes it refuse writes of `epoch`.
+    /// If this node must refuse writes of `epoch` because it has promised a later epoch, returns that later
+    /// epoch.
     pub(super) fn fences(&self, epoch: Epoch) -> Option<Epoch> {
         Some(self.promises.promised).filter(|promised| self.outranks(*promised, epoch))
     }
 
-    /// Whether a promise of `later` forbids writes in `epoch`. In linear mode each counter has at most one
-    /// aggregator, so a promise of the same counter went to a candidate that lost.
+    /// Returns whether a promise of `later` forbids writes in `epoch`. In linear mode (writes need a
+    /// majority) only a higher counter does: each counter has at most one aggregator, so a promise with the
+    /// same counter went to a candidate that lost.
     fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
         if self.linear { later.counter > epoch.counter } else { later > epoch }
     }
@@ -189,19 +212,21 @@ impl Election {
                 let waited = now >= self.started + self.interval * START_INTERVALS;
                 live.len() > self.nodes / 2 && (waited || live.iter().all(known))
             }
-            // Peers have promised a later epoch whose candidate did not win. Writes in the current epoch
-            // cannot succeed any more.
+            // This node is the aggregator. If a peer has promised a later epoch, writes in the current epoch
+            // can no longer succeed, so a new election is needed even if that candidate did not win.
             Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
-            // In linear mode an election needs a majority.
+            // Another node is the aggregator. In linear mode, replacing it requires a live majority.
             Some(epoch) => {
-                // Peers that follow an epoch from before this node's restart see it alive, and never start an election.
-                let ended = !live.contains(&epoch.node) || self.followed_in > Some(epoch);
+                // If peers still follow an epoch that this node led before its restart, this node must start
+                // the election. The peers see this node alive, so they never would.
+                let ended =
+                    !live.contains(&epoch.node) || self.followed_in > Some(epoch) || self.has_resigned();
                 ended && (!self.linear || live.len() > self.nodes / 2)
             }
         }
     }
 
-    /// `live` are the members that are alive, this node included.
+    /// Decides whether to start an election. `live` are the live members, including this node.
     pub(super) fn decide(
         &mut self,
         live: &BTreeSet<NodeId>,
@@ -210,7 +235,8 @@ impl Election {
         rng: &mut ChaCha8Rng,
     ) -> Decision {
         if self.transfer(now).is_some() {
-            // A failed election is followed by a pause here, too.
+            // The target of a leadership transfer starts an election at once, unless it is backing off after
+            // a failed one.
             return self
                 .back_off_until
                 .filter(|until| now < *until)
@@ -225,23 +251,23 @@ impl Election {
         let due = *self.due.get_or_insert_with(|| {
             let rank = ranked(live, fitness).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
             let own = self.current.is_some_and(|epoch| epoch.node == self.local);
-            // An aggregator whose successor does not appear waits for a while. Other nodes wait until the
-            // fitter ones have had their turn.
+            // If this node is the aggregator, it first gives its successor time to win. Any other node waits
+            // two intervals for each node that ranks higher.
             let from = |earliest: Instant| self.back_off_until.map_or(earliest, |until| until.max(earliest));
             let turn = if own {
                 from(now + self.interval * START_INTERVALS)
             } else {
                 from(now) + self.interval * 2 * rank
             };
-            // The fittest node has nobody to keep apart from.
+            // The first candidate needs no random delay.
             let spread = if rank == 0 && !own { 0.0 } else { rng.random_range(0.0..1.0) };
             turn + self.interval.mul_f64(spread)
         });
         if now >= due { Decision::StartElection } else { Decision::WaitUntil(due) }
     }
 
-    /// Starts an election. Returns the epoch to ask promises for, and the epoch whose aggregator requested
-    /// this election, if one did.
+    /// Starts an election. Returns the new epoch that peers are asked to promise, and the current epoch if
+    /// its aggregator requested this election.
     pub(super) fn start(&mut self, now: Instant) -> (Epoch, Option<Epoch>) {
         let before = self.current.map_or(0, |epoch| epoch.counter);
         let counter = self.promises.counter.max(self.promises.promised.counter).max(before) + 1;
@@ -251,18 +277,21 @@ impl Election {
     }
 
     /// Gives up the election of `epoch` and restores the promise that was made `before` it. The next election
-    /// starts after a short random pause: most elections fail because peers have yet to notice that the
-    /// aggregator is gone, and every one of them does within an interval or two.
+    /// starts after a short random pause. Most elections fail only because peers have not yet noticed that
+    /// the aggregator is gone, which takes them an interval or two.
     pub(super) fn abandon(&mut self, epoch: Epoch, before: Epoch, now: Instant, rng: &mut ChaCha8Rng) {
         if self.promises.promised == epoch {
             self.promises.promised = before;
         }
-        // After a pause that is owed to a rival, so that the two do not meet again.
+        // Add the pause to any back-off for a rival candidate, so that the two candidates do not collide
+        // again.
         let from = self.back_off_until.map_or(now, |until| until.max(now));
         self.back_off(self.interval.mul_f64(rng.random_range(0.25..0.75)), from);
     }
 
-    /// Whether a candidate has won with `promises` of the peers that `answered`.
+    /// Returns whether this candidate has won, given that `answered` peers replied and `promises` of them
+    /// promised. It needs a majority of all members in linear mode, otherwise a majority of the nodes that
+    /// replied. The candidate counts itself.
     pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
         let of = if self.linear { self.nodes } else { answered + 1 };
         promises + 1 > of / 2
@@ -278,7 +307,7 @@ impl Election {
         now: Instant,
     ) -> bool {
         let requested = transfer.is_some() && transfer == self.current;
-        let incumbent = self.current.filter(|epoch| live.contains(&epoch.node));
+        let incumbent = self.current.filter(|epoch| live.contains(&epoch.node) && !self.has_resigned());
         // One promise per counter, like one vote per term: in linear mode a counter must have only one
         // aggregator.
         if epoch.counter <= self.promises.promised.counter
@@ -295,8 +324,9 @@ impl Election {
         true
     }
 
-    /// A peer has promised `rival` to another candidate and follows `current`. If that candidate can still
-    /// win, this node gives it time.
+    /// Called when a peer refuses this node's candidacy because it has promised `rival`; `current` is the
+    /// epoch that the peer follows. If the rival candidate can still win, postpones this node's next
+    /// election.
     pub(super) fn defer_to(&mut self, rival: Epoch, current: Option<Epoch>, now: Instant) {
         self.observe(rival);
         if rival.counter >= self.promises.promised.counter && current < Some(rival) {
@@ -304,14 +334,14 @@ impl Election {
         }
     }
 
-    /// Starts no election during `pause`, whatever liveness says meanwhile.
+    /// Suppresses elections for `pause`, even if the aggregator appears dead meanwhile.
     fn back_off(&mut self, pause: Duration, now: Instant) {
         self.back_off_until = self.back_off_until.max(Some(now + pause));
         self.due = None;
     }
 
-    /// The aggregator of `epoch` asks this node to take over. This ends any pause. Returns false if `epoch`
-    /// is not the current one.
+    /// Accepts a leadership transfer from the aggregator of `epoch` and ends any back-off. Returns false if
+    /// `epoch` is not the current one.
     pub(super) fn accept_transfer(&mut self, epoch: Epoch, now: Instant) -> bool {
         let valid = self.current == Some(epoch);
         if valid {
@@ -321,7 +351,7 @@ impl Election {
         valid
     }
 
-    /// This node leads and has asked another one to take over: gives it time.
+    /// Gives the target of this node's leadership transfer time to win its election.
     pub(super) fn await_successor(&mut self, now: Instant) {
         self.back_off(self.interval * TRANSFER_INTERVALS, now);
     }
@@ -379,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn the_freshest_then_the_fittest_then_the_lowest_comes_first() {
+    fn nodes_are_ranked_by_newest_checkpoint_then_score_then_id() {
         let mut fitness = scores(&[(1, 500), (2, 700), (3, 700), (4, 100)]);
         assert_eq!(ranked(&nodes(&[1, 2, 3, 4]), &fitness), [2, 3, 1, 4].map(NodeId));
         fitness.get_mut(&NodeId(4)).unwrap().freshest = Some((epoch(1, 1), 3, Phase::AggregateFit));
@@ -424,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_asked_to_take_over_repeats_its_election_for_a_while() {
+    fn a_transfer_target_retries_its_election_for_a_while() {
         let (begin, all) = (Instant::now(), nodes(&[1, 2, 3]));
         let mut election = Election::new(NodeId(2), (3, true), INTERVAL, Promises::default(), begin);
         election.follow(epoch(1, 1));
@@ -444,7 +474,7 @@ mod tests {
                 Decision::Idle => panic!("gave up after {elections} elections"),
             }
         }
-        // Pauses of a quarter to three quarters of an interval, for eight intervals.
+        // The node retries for eight intervals, and pauses 0.25 to 0.75 intervals between elections.
         assert!((11..=32).contains(&elections), "{elections}");
         assert_eq!(election.decide(&all, &scores(&[]), end, &mut rng()), Decision::Idle);
         assert!(election.accept_transfer(epoch(1, 1), end));
@@ -459,7 +489,7 @@ mod tests {
         let (known, unknown) = (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4]));
         let mut election = Election::new(NodeId(1), (5, true), INTERVAL, Promises::default(), now);
         assert!(election.promise(epoch(1, 2), None, &known, now));
-        // While nodes are still connecting, their scores are not all known.
+        // Node 4 connects and its score is still unknown. That must not cut the back-off short.
         let soon = now + INTERVAL;
         assert_ne!(election.decide(&known, &fitness, soon, &mut rng()), Decision::StartElection);
         assert_ne!(election.decide(&unknown, &fitness, soon, &mut rng()), Decision::StartElection);

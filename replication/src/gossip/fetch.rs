@@ -1,7 +1,7 @@
-//! Plans pulls: which holder to ask, and which peers to serve. Pure.
+//! Decides which replica to download a checkpoint from, and which peers' downloads to serve. No I/O.
 //!
-//! A fetch keeps its source until that fails or is busy. The writer is the last choice, and every node serves only its
-//! share, so that bytes spread as a tree.
+//! A fetch stays with one replica until that replica fails or is busy. The checkpoint's writer is asked last,
+//! and every node uploads only a limited number of copies (its share), so that the bytes spread along a tree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,10 +13,11 @@ use tokio::time::Instant;
 
 use crate::checkpoint::{Digest, NodeId};
 
-/// Most uploads that a node serves at a time.
+/// Maximum number of concurrent uploads per node.
 pub(super) const MAX_UPLOADS: usize = 2;
 
-/// A node serves at most this many tenths of the size of a checkpoint, as long as other nodes hold it.
+/// A node's upload share, in tenths of a checkpoint's size: it uploads at most 2.9 copies of a checkpoint
+/// that other nodes can serve too.
 const MAX_SERVED_TENTHS: u64 = 29;
 
 /// An upload ends if the peer does not request its next piece within this time.
@@ -25,7 +26,8 @@ const UPLOAD_LEASE: Duration = Duration::from_secs(2);
 /// Number of digests whose served bytes are counted.
 const DIGESTS_REMEMBERED: usize = 64;
 
-/// After this many deferrals, a fetch asks holders to serve it beyond their share.
+/// After this many "busy" responses, a fetch asks replicas to serve it even if they have used up their upload
+/// share.
 const MAX_DEFERRALS: u32 = 40;
 
 /// The next step of a fetch.
@@ -34,12 +36,12 @@ pub(super) enum Step {
     /// Pull from `peer`.
     Ask {
         peer: NodeId,
-        /// Ask the peer to serve it beyond its share.
+        /// Ask the peer to serve the request even if it has used up its upload share.
         insist: bool,
     },
-    /// Wait until then, or until there are more holders.
+    /// Wait until this time, or until more replicas are known.
     WaitUntil(Instant),
-    /// No holder is left.
+    /// No replica is left to ask.
     Stuck,
 }
 
@@ -47,9 +49,9 @@ pub(super) enum Step {
 #[derive(Debug)]
 pub(super) struct Fetch {
     writer: NodeId,
-    /// Busy holders, and when to ask them again.
+    /// Busy replicas, and when to ask them again.
     deferred: BTreeMap<NodeId, Instant>,
-    /// Holders that are not asked again.
+    /// Replicas that are not asked again.
     banned: BTreeSet<NodeId>,
     deferrals: u32,
 }
@@ -59,9 +61,9 @@ impl Fetch {
         Self { writer, deferred: BTreeMap::new(), banned: BTreeSet::new(), deferrals: 0 }
     }
 
-    /// `holders` are the reachable nodes that are said to hold the bytes.
-    pub(super) fn next(&self, holders: &BTreeSet<NodeId>, now: Instant, rng: &mut ChaCha8Rng) -> Step {
-        let candidates = || holders.difference(&self.banned).copied();
+    /// Chooses the next step, given the reachable nodes that are reported to hold the bytes.
+    pub(super) fn next(&self, replicas: &BTreeSet<NodeId>, now: Instant, rng: &mut ChaCha8Rng) -> Step {
+        let candidates = || replicas.difference(&self.banned).copied();
         let ready = candidates().filter(|peer| self.deferred.get(peer).is_none_or(|until| *until <= now));
         let (writer, others): (Vec<NodeId>, Vec<NodeId>) = ready.partition(|peer| *peer == self.writer);
         if let Some(&peer) = others.choose(rng).or(writer.first()) {
@@ -71,13 +73,13 @@ impl Fetch {
         earliest.map_or(Step::Stuck, |until| Step::WaitUntil(*until))
     }
 
-    /// `peer` is busy. It is asked again after about `pause`.
+    /// Records that `peer` is busy. It is asked again after about `pause`.
     pub(super) fn defer(&mut self, peer: NodeId, now: Instant, pause: Duration, rng: &mut ChaCha8Rng) {
         self.deferrals += 1;
         self.deferred.insert(peer, now + pause.mul_f64(rng.random_range(0.5..1.0)));
     }
 
-    /// `peer` does not have the bytes, sent wrong ones or cannot be reached.
+    /// Excludes `peer`, because it lacks the bytes, sent corrupt ones or is unreachable.
     pub(super) fn ban(&mut self, peer: NodeId) {
         self.banned.insert(peer);
     }
@@ -96,8 +98,9 @@ pub(super) struct Uploads {
 }
 
 impl Uploads {
-    /// Decides whether to serve a peer that still needs `left` of `total` bytes. `spare` says that other
-    /// nodes could serve it, `insist` that none of them does.
+    /// Decides whether to serve a peer that still needs `left` of `total` bytes. `spare` means that other
+    /// nodes could serve the peer. `insist` means that the peer was turned away too often, so this node's
+    /// upload limit for the checkpoint is ignored.
     pub(super) fn admit(
         &mut self,
         upload: (NodeId, Digest),
@@ -111,7 +114,8 @@ impl Uploads {
             let at = self.served.iter().position(|(of, ..)| *of == digest);
             let served = at.map_or(0, |at| self.served[at].1) + left;
             let over = served.saturating_mul(10) > total.saturating_mul(MAX_SERVED_TENTHS);
-            // A peer that was served recently holds the bytes, or will announce them soon.
+            // A peer that this node served recently counts as another source, even if it has not announced
+            // the bytes yet.
             let spare = spare || at.is_some_and(|at| now < self.served[at].2 + UPLOAD_LEASE);
             if self.running.len() >= MAX_UPLOADS || (over && spare && !insist) {
                 return false;
@@ -131,7 +135,7 @@ impl Uploads {
         true
     }
 
-    /// The last chunk has been served.
+    /// Records that the last chunk has been served.
     pub(super) fn finished(&mut self, upload: (NodeId, Digest)) {
         self.running.remove(&upload);
     }
@@ -145,7 +149,7 @@ mod tests {
 
     const WRITER: NodeId = NodeId(1);
 
-    fn holders(nodes: &[u64]) -> BTreeSet<NodeId> {
+    fn replicas(nodes: &[u64]) -> BTreeSet<NodeId> {
         nodes.iter().copied().map(NodeId).collect()
     }
 
@@ -161,35 +165,35 @@ mod tests {
     }
 
     #[test]
-    fn the_writer_is_asked_only_if_there_is_no_other_holder() {
+    fn the_writer_is_asked_only_if_there_is_no_other_replica() {
         for seed in 0..50 {
             let mut rng = ChaCha8Rng::seed_from_u64(seed);
             let fetch = Fetch::new(WRITER);
-            assert_ne!(asked(fetch.next(&holders(&[1, 2, 3]), Instant::now(), &mut rng)), WRITER);
+            assert_ne!(asked(fetch.next(&replicas(&[1, 2, 3]), Instant::now(), &mut rng)), WRITER);
         }
         let fetch = Fetch::new(WRITER);
-        assert_eq!(asked(fetch.next(&holders(&[1]), Instant::now(), &mut rng())), WRITER);
+        assert_eq!(asked(fetch.next(&replicas(&[1]), Instant::now(), &mut rng())), WRITER);
     }
 
     #[test]
-    fn a_holder_that_failed_is_not_asked_again() {
+    fn a_replica_that_failed_is_not_asked_again() {
         let (mut rng, now, mut fetch) = (rng(), Instant::now(), Fetch::new(WRITER));
         fetch.ban(NodeId(2));
-        assert_eq!(asked(fetch.next(&holders(&[1, 2]), now, &mut rng)), WRITER);
+        assert_eq!(asked(fetch.next(&replicas(&[1, 2]), now, &mut rng)), WRITER);
         fetch.ban(WRITER);
-        assert_eq!(fetch.next(&holders(&[1, 2]), now, &mut rng), Step::Stuck);
+        assert_eq!(fetch.next(&replicas(&[1, 2]), now, &mut rng), Step::Stuck);
     }
 
     #[test]
-    fn a_busy_holder_is_asked_again_later() {
+    fn a_busy_replica_is_asked_again_later() {
         let (mut rng, now) = (rng(), Instant::now());
         let pause = Duration::from_millis(100);
         let mut fetch = Fetch::new(WRITER);
-        let busy = asked(fetch.next(&holders(&[2]), now, &mut rng));
+        let busy = asked(fetch.next(&replicas(&[2]), now, &mut rng));
         fetch.defer(busy, now, pause, &mut rng);
-        let Step::WaitUntil(until) = fetch.next(&holders(&[2]), now, &mut rng) else { panic!("waits") };
+        let Step::WaitUntil(until) = fetch.next(&replicas(&[2]), now, &mut rng) else { panic!("waits") };
         assert!(until > now && until <= now + pause);
-        assert_eq!(asked(fetch.next(&holders(&[2]), until, &mut rng)), busy);
+        assert_eq!(asked(fetch.next(&replicas(&[2]), until, &mut rng)), busy);
     }
 
     #[test]
@@ -201,7 +205,7 @@ mod tests {
                 && uploads.admit(peer(3), (100, 100), (true, false), now)
         );
         assert!(!uploads.admit(peer(4), (100, 100), (false, false), now), "two at a time");
-        assert!(uploads.admit(peer(2), (50, 100), (true, false), now), "goes on");
+        assert!(uploads.admit(peer(2), (50, 100), (true, false), now), "a running upload continues");
         uploads.finished(peer(2));
         assert!(!uploads.admit(peer(4), (100, 100), (true, false), now), "others hold it");
         assert!(!uploads.admit(peer(4), (100, 100), (false, false), now), "others will hold it soon");

@@ -2,8 +2,8 @@
 
 use super::announce::{Announcement, MAX_VALUE_BYTES, epoch_to_text, parse_epoch};
 use super::messages::{
-    HandOver, Have, MembersResponse, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse,
-    Yield,
+    Ack, Have, LeadershipTransfer, MembersResponse, MembersUpdate, Ping, PromiseRequest, PromiseResponse,
+    Rumour, RumourResponse, Yield,
 };
 use super::network::Addresses;
 use crate::checkpoint::{CheckpointId, Epoch, Metadata, NodeId};
@@ -13,12 +13,14 @@ use crate::wire::{self, again, stable};
 pub(crate) fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::GOSSIP_MESSAGE => gossip_message(&frame.head),
+        wire::GOSSIP_PING => stable(frame, again::<Ping>),
+        wire::GOSSIP_PING_FOR => stable(frame, again::<NodeId>),
         wire::GOSSIP_RUMOUR => stable(frame, again::<Rumour>),
         wire::GOSSIP_HAVE => stable(frame, again::<Have>),
         wire::GOSSIP_DESCRIBE => stable(frame, again::<CheckpointId>),
         wire::GOSSIP_PROMISE => stable(frame, again::<PromiseRequest>),
         wire::GOSSIP_CLAIM => stable(frame, again::<Epoch>),
-        wire::GOSSIP_HAND_OVER => stable(frame, again::<HandOver>),
+        wire::GOSSIP_TRANSFER_LEADERSHIP => stable(frame, again::<LeadershipTransfer>),
         wire::GOSSIP_YIELD => stable(frame, again::<Yield>),
         wire::GOSSIP_MEMBERS => stable(frame, again::<MembersUpdate>),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
@@ -28,6 +30,8 @@ pub(crate) fn request(frame: &Frame) -> Result<(), Refusal> {
 pub(crate) fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         wire::GOSSIP_MESSAGE => gossip_message(&frame.head),
+        wire::GOSSIP_PING => stable(frame, again::<Ack>),
+        wire::GOSSIP_PING_FOR => stable(frame, again::<bool>),
         wire::GOSSIP_RUMOUR | wire::GOSSIP_HAVE => stable(frame, again::<RumourResponse>),
         wire::GOSSIP_DESCRIBE => stable(frame, again::<Option<Metadata>>),
         wire::GOSSIP_PROMISE => stable(frame, again::<PromiseResponse>),
@@ -36,11 +40,12 @@ pub(crate) fn response(frame: &Frame) -> Result<(), Refusal> {
     }
 }
 
-/// Decodes a message of chitchat in a cluster of nodes 1 to 4. It is not encoded again, because chitchat
-/// asserts that it encodes only messages of its own.
+/// Decodes a chitchat message as a member of a cluster of nodes 1 to 4 would. Unlike the other decoders, it
+/// does not encode the message again, because chitchat panics when it encodes a message that it did not
+/// create.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the message is malformed or names an invalid node.
 pub fn gossip_message(bytes: &[u8]) -> Result<(), Refusal> {
     Addresses::new(&(1..=4).map(NodeId).collect()).decode(bytes).map(drop)
 }

@@ -1,4 +1,4 @@
-//! Handles the requests of peers. A peer may send messages only in its own name.
+//! Dispatches and answers the requests of peers. Refuses a message in which a peer claims to be another node.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use super::catalogue::Learned;
 use super::core::Core;
 use super::messages::{
-    HandOver, Have, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse, Yield,
+    Have, LeadershipTransfer, MembersUpdate, PromiseRequest, PromiseResponse, Rumour, RumourResponse, Yield,
 };
 use super::network::Bridge;
 use crate::checkpoint::{Epoch, NodeId};
@@ -27,6 +27,13 @@ pub(super) struct Inbox {
 impl Handler for Inbox {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         match request.tag {
+            wire::GOSSIP_PING => {
+                Ok(Frame::new(0, wire::encode(&self.core.on_ping(&wire::decode(&request.head)?))))
+            }
+            wire::GOSSIP_PING_FOR => {
+                let answered = self.core.on_ping_for(wire::decode(&request.head)?).await;
+                Ok(Frame::new(0, wire::encode(&answered)))
+            }
             wire::GOSSIP_MESSAGE => self.bridge.on_message(from, request).await,
             wire::GOSSIP_RUMOUR => self.on_rumour(from, wire::decode(&request.head)?),
             wire::GOSSIP_HAVE => self.on_have(from, wire::decode(&request.head)?),
@@ -35,7 +42,9 @@ impl Handler for Inbox {
             wire::GOSSIP_DESCRIBE => self.core.on_describe(&request),
             wire::GOSSIP_PROMISE => self.on_promise_request(from, wire::decode(&request.head)?).await,
             wire::GOSSIP_CLAIM => self.on_claim(from, wire::decode(&request.head)?),
-            wire::GOSSIP_HAND_OVER => self.on_hand_over(from, wire::decode(&request.head)?),
+            wire::GOSSIP_TRANSFER_LEADERSHIP => {
+                self.on_leadership_transfer(from, wire::decode(&request.head)?)
+            }
             wire::GOSSIP_YIELD => self.on_yield(from, wire::decode(&request.head)?),
             wire::GOSSIP_MEMBERS => {
                 let update: MembersUpdate = wire::decode(&request.head)?;
@@ -57,7 +66,7 @@ impl Inbox {
         Refusal(format!("node {from}: {reason}"))
     }
 
-    /// Only the node of an epoch may send messages in its name.
+    /// Checks that the sender `from` is the aggregator or candidate named in `epoch`.
     fn authenticate(&self, from: NodeId, epoch: Epoch) -> Result<(), Refusal> {
         if from == epoch.node {
             return Ok(());
@@ -80,7 +89,8 @@ impl Inbox {
                 self.core.spread(&rumour, &informed);
                 self.core.fetch(announced, rumour.carried);
             }
-            // The writer announces the checkpoint again, so the acknowledgement may have been lost.
+            // If the writer repeats a checkpoint that this node holds, the acknowledgement may have been
+            // lost: send it again.
             Learned::Known => {
                 if self.core.state().catalogue.find(announced.id).is_some_and(|entry| entry.held) {
                     if from == announced.writer() {
@@ -98,8 +108,8 @@ impl Inbox {
     fn on_have(&self, from: NodeId, have: Have) -> Result<Frame, Refusal> {
         {
             let mut state = self.core.state();
-            // A worker writes to the holders directly, so it may have an older configuration than they do. It
-            // counts only those with its own configuration.
+            // A worker counts an acknowledgement only from a replica with the same membership configuration.
+            // Workers write to the replicas directly, so a worker's configuration may be outdated.
             if have.id.epoch.node == self.core.local || have.members == state.members.place() {
                 state.catalogue.acknowledged_by(have.id, have.digest, from);
             } else {
@@ -121,9 +131,11 @@ impl Inbox {
             let mut state = self.core.state();
             let up_to_date = members.place() >= state.members.place() && members.contains(from);
             let live = state.undoubted(self.core.local);
-            // The aggregator itself knows which node it asked to take over.
+            // If this node is the aggregator, it accepts a claimed leadership transfer only if it really
+            // started one.
             let leads = state.election.is_aggregator();
-            let transfer = transfer.filter(|transfer| !leads || state.handing_over == Some(*transfer));
+            let transfer =
+                transfer.filter(|transfer| !leads || state.transferring_leadership == Some(*transfer));
             if up_to_date && state.election.promise(epoch, transfer, &live, tokio::time::Instant::now()) {
                 self.core.keep_promises(&state);
                 PromiseResponse::Granted { holds: state.catalogue.to_announce(super::MAX_ANNOUNCED) }
@@ -142,15 +154,19 @@ impl Inbox {
     fn on_claim(&self, from: NodeId, epoch: Epoch) -> Result<Frame, Refusal> {
         self.authenticate(from, epoch)?;
         self.core.follow(epoch);
-        // A node that announces an outdated epoch is told the current one.
+        // Send the current epoch to a node that announces an outdated one.
         self.core
             .announce_leadership(Some(from).filter(|_| self.core.state().election.current() > Some(epoch)));
         Ok(Frame::default())
     }
 
-    fn on_hand_over(&self, from: NodeId, HandOver { epoch, members }: HandOver) -> Result<Frame, Refusal> {
+    fn on_leadership_transfer(
+        &self,
+        from: NodeId,
+        LeadershipTransfer { epoch, members }: LeadershipTransfer,
+    ) -> Result<Frame, Refusal> {
         self.authenticate(from, epoch)?;
-        // The announcement of a new aggregator may still be in flight.
+        // Follow the sender's epoch first, in case the message that announces the epoch has not arrived yet.
         self.core.follow(epoch);
         self.core.install(&members);
         if self.core.leaving.load(Ordering::Relaxed) {

@@ -1,5 +1,5 @@
-//! Membership changes: the aggregator adds or removes one node at a time, and as many members as hold a write
-//! agree.
+//! Membership changes: the aggregator adds or removes one node at a time, with the agreement of a write
+//! quorum.
 //!
 //! The rules are those of MongoDB's logless reconfiguration (Schultz, Dardik, Tripakis, "Design and Analysis
 //! of a Logless Dynamic Reconfiguration Protocol", 2021). They fit because this backend has no log either:
@@ -15,10 +15,10 @@
 //!    the previous one is restored.
 //!
 //! In linear mode any two majorities that can decide something therefore share a node, and a majority of the
-//! new members holds whatever was acknowledged before. The number of holders grows with the membership, so
+//! new members holds every acknowledged checkpoint. The number of replicas grows with the membership, so
 //! that it remains a majority. It never falls below the configured number, and a node that is needed for it
-//! cannot leave. With fewer holders the steps are the same and the guarantees are those of that mode: two
-//! aggregators may each change the members, and the configuration of the later epoch stays.
+//! cannot leave. With fewer replicas the steps are the same but the guarantees are weaker: two aggregators
+//! may each change the members, and the configuration of the later epoch wins.
 //!
 //! An aggregator counts only responses to itself, so its own writes need no further check. A worker that
 //! writes its slot may have an older configuration: it counts the nodes whose configuration is its own.
@@ -45,11 +45,11 @@ use crate::members::{Answer, Members, Place, Request, Step, step};
 use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
-/// Most checkpoints that a node reports to the aggregator. A node that holds more refuses, because a
-/// configuration must not be committed on an incomplete report.
+/// Maximum number of checkpoints that a node lists for the aggregator during a membership change. A node that
+/// holds more refuses the request, because a configuration must not be committed based on an incomplete list.
 const MAX_REPORTED: usize = 8192;
 
-/// A member has two intervals to respond, and this long for its disk.
+/// A member has two heartbeat intervals to confirm a configuration, plus this duration to write it to disk.
 const ANSWER_GRACE: Duration = Duration::from_secs(1);
 
 /// The checkpoints that each member holds.
@@ -65,17 +65,17 @@ enum Commit {
 }
 
 impl State {
-    /// Number of holders that a write needs now.
-    pub(super) fn holders(&self, config: &GossipConfig) -> u32 {
-        config.holders_among(self.members.len())
+    /// Returns the number of replicas that a write currently needs.
+    pub(super) fn replicas(&self, config: &GossipConfig) -> u32 {
+        config.replicas_among(self.members.len())
     }
 
     pub(super) fn live_members(&self, local: NodeId) -> BTreeSet<NodeId> {
         &self.live(local) & self.members.nodes()
     }
 
-    /// If this node leads and some peers have not confirmed the current configuration: its epoch and those
-    /// peers.
+    /// Returns this node's epoch and the reachable peers that have not confirmed the current configuration.
+    /// Returns `None` if there are no such peers or this node is not the aggregator.
     fn unconfirmed(&self, local: NodeId) -> Option<(Epoch, BTreeSet<NodeId>)> {
         let epoch = self.election.current().filter(|epoch| epoch.node == local)?;
         let place = self.members.place();
@@ -84,8 +84,8 @@ impl State {
         (!left.is_empty()).then_some((epoch, left))
     }
 
-    /// Whether a node whose newest checkpoint is `holds` is nearly up to date: the checkpoint is still
-    /// retained here, or this node has none.
+    /// Returns whether a joining node is nearly up to date: its newest global checkpoint, `holds`, is still
+    /// retained on this node, or this node has no global checkpoint.
     fn is_nearly_up_to_date(&self, holds: Option<crate::checkpoint::CheckpointId>) -> bool {
         let retained = self.catalogue.newest_first(Slot::Global);
         let mut held = retained.filter(|entry| entry.held).map(|entry| entry.announced.id).peekable();
@@ -104,7 +104,8 @@ impl Core {
             state.members = members.clone();
             state.election.set_cluster_size(members.len());
             state.election.observe(members.place().0);
-            // Acknowledgements of the previous members may be too few for the new ones.
+            // Collect acknowledgements for this worker's writes again: the old ones may not be a quorum of
+            // the new members.
             state.catalogue.forget_acknowledged(self.local);
             for node in members.nodes().iter().filter(|node| **node != self.local) {
                 state.peers.entry(*node).or_default();
@@ -115,7 +116,8 @@ impl Core {
         true
     }
 
-    /// Handles the members that the aggregator of an epoch sends.
+    /// Adopts the membership configuration that an aggregator sent, and confirms it once it is durable.
+    /// Refuses if this node has promised a later epoch.
     pub(super) async fn on_members_update(self: &Arc<Self>, update: MembersUpdate) -> Result<Frame, Refusal> {
         let MembersUpdate { epoch, members, with_holdings } = update;
         let answer = |answer: &MembersResponse| Ok(Frame::new(0, wire::encode(answer)));
@@ -148,8 +150,8 @@ impl Core {
         (held.len() <= MAX_REPORTED).then_some(held)
     }
 
-    /// Sends the members to `peers`. Returns the place of the configuration, the checkpoints held by each
-    /// peer that has adopted it, and all checkpoints that were reported.
+    /// Sends the current configuration to `peers`. Returns its place (epoch and version), the checkpoints
+    /// held by each peer that has adopted it, and all checkpoints that any peer reported.
     async fn send_members(
         self: &Arc<Self>,
         epoch: Epoch,
@@ -189,8 +191,8 @@ impl Core {
         (place, holdings, all)
     }
 
-    /// Commits the current configuration, so that another one may follow. `beside` is a node outside of it
-    /// that may hold checkpoints, too.
+    /// Commits the current configuration, so that another change may follow. `beside` is the joining or
+    /// leaving node. It is asked for its checkpoints too, even if it is not a member.
     async fn commit_members(self: &Arc<Self>, epoch: Epoch, beside: NodeId) -> Commit {
         let place = self.state().members.place();
         if self.state().committed == Some(place) {
@@ -223,7 +225,7 @@ impl Core {
                 }
                 holdings.retain(|node, _| state.members.contains(*node));
             }
-            let needed = self.config.holders_among(self.state().members.len()) as usize;
+            let needed = self.config.replicas_among(self.state().members.len()) as usize;
             if holdings.len() < needed {
                 return Commit::TooFew;
             }
@@ -242,7 +244,8 @@ impl Core {
         Commit::UnderWay
     }
 
-    /// Members that respond now, this one included. A crashed node is suspected only after a while.
+    /// Asks the members and returns those that respond, including this node. The failure detector is not
+    /// enough here, because it suspects a crashed node only after a while.
     async fn answering(self: &Arc<Self>, epoch: Epoch) -> BTreeSet<NodeId> {
         let peers = {
             let state = self.state();
@@ -252,13 +255,13 @@ impl Core {
         holdings.into_keys().chain([self.local]).collect()
     }
 
-    /// Checks that this node, which leads, may leave, before it hands over.
+    /// Checks that this aggregator may leave the cluster, before it transfers leadership.
     ///
     /// # Errors
     /// [`StoreError::TooFewWouldBeLeft`].
     pub(super) async fn may_leave(self: &Arc<Self>, epoch: Epoch) -> Result<(), StoreError> {
         let living = self.answering(epoch).await;
-        let needed = |members| self.config.holders_among(members);
+        let needed = |members| self.config.replicas_among(members);
         match step(&self.state().members, (self.local, Request::Leave), (&living, true), needed) {
             Step::TooFew { left, needed } => Err(StoreError::TooFewWouldBeLeft { left, needed }),
             _ => Ok(()),
@@ -268,17 +271,17 @@ impl Core {
     /// Records the checkpoints that members hold, so that this node fetches and announces them. Removes those
     /// from `wanted` that are too old or conflict with a known checkpoint.
     fn learn_holdings(self: &Arc<Self>, wanted: &mut BTreeSet<Announcement>, holdings: &Holdings) {
-        for (holder, held) in holdings {
+        for (replica, held) in holdings {
             for announced in held.intersection(wanted) {
-                self.learn(*announced, None, Some(*holder));
+                self.learn(*announced, None, Some(*replica));
             }
         }
         wanted.retain(|announced| self.learn(*announced, None, None) != Learned::Refused);
     }
 
-    /// Makes `next` the members, as the aggregator of `epoch`; true once they are committed. If too few of
-    /// them respond, the members `before` are restored. That is safe: they were committed, and the
-    /// configurations differ by one node, so that any two majorities of the three share a node.
+    /// Changes the configuration from `before` to `next`, as the aggregator of `epoch`. Returns whether
+    /// `next` was committed. If too few members of `next` respond, restores `before`. That is safe because
+    /// `before` was committed and differs from `next` by one node, so their majorities always overlap.
     async fn become_members(
         self: &Arc<Self>,
         epoch: Epoch,
@@ -310,7 +313,8 @@ impl Core {
         committed
     }
 
-    /// Handles a request to join or leave.
+    /// On the aggregator, performs the next step of the request of node `from` to join or leave. Any other
+    /// node answers with the current epoch, so that the sender can ask the aggregator.
     pub(super) async fn on_membership(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
         // One change at a time; other nodes repeat their request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
@@ -320,11 +324,12 @@ impl Core {
                 matches!(request, Request::Join { holds, .. } if state.is_nearly_up_to_date(holds));
             (state.election.current(), state.members.clone(), state.live(self.local), caught_up)
         };
-        // A new aggregator renews the configuration in its own epoch first.
+        // A new aggregator changes the members only after it has reissued the configuration under its own
+        // epoch.
         let mine = current.filter(|epoch| epoch.node == self.local && before.place().0 == *epoch);
         let Some(epoch) = mine else { return Answer::Elsewhere(current) };
         let living = if request == Request::Leave { self.answering(epoch).await } else { live };
-        let needed = |members| self.config.holders_among(members);
+        let needed = |members| self.config.replicas_among(members);
         let step = step(&before, (from, request), (&living, caught_up), needed);
         self.carry_out(epoch, from, before, step).await
     }
@@ -338,14 +343,15 @@ impl Core {
                 let next = before.become_of(nodes, 0);
                 self.commit_members(epoch, from).await == Commit::Done
                     && self.become_members(epoch, &before, next, from).await
-                    // Replacing a dead node takes two changes.
+                    // Replacing a dead node takes two changes, so the request is done only if this change was
+                    // about `from`.
                     && self.state().members.nodes().symmetric_difference(before.nodes()).any(|node| *node == from)
             }
         };
         if committed { Answer::Done } else { Answer::UnderWay }
     }
 
-    /// The request of this node to join, if it is not a member and does not want to leave.
+    /// Returns the join request that this node should send, or `None` if it has already joined or is leaving.
     pub(super) fn join_request(&self, replaces: Option<NodeId>) -> Option<Request> {
         let state = self.state();
         let gone = replaces.filter(|gone| state.members.contains(*gone));

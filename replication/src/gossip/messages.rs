@@ -1,24 +1,47 @@
-//! Messages between nodes that do not go through chitchat: the heads of their frames.
+//! The messages that nodes send directly rather than through chitchat. Each is encoded as the head of a
+//! frame.
 
 use serde::{Deserialize, Serialize};
 
 use super::announce::Announcement;
+use super::detector::Incarnations;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
 use crate::members::{Members, Place};
 
-/// Largest metadata that is sent with a rumour, in bytes.
+/// Maximum size of the metadata sent with a rumour, in bytes.
 pub(super) const MAX_RUMOUR_METADATA_BYTES: usize = 1024;
 
-/// Most holders named in a response.
+/// Maximum number of replicas listed in a response.
 pub(super) const MAX_REFERRALS: usize = 16;
+
+/// A probe that checks that the receiver is alive. Its fingerprints let the receiver detect whether the two
+/// nodes' states differ.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Ping {
+    /// Fingerprint of the sender's gossip state.
+    pub(super) state: [u8; 4],
+    /// Fingerprint of its table of suspicions.
+    pub(super) suspicions: [u8; 4],
+    /// The sender's table of suspicions. Empty unless the receiver probably lacks part of it.
+    pub(super) incarnations: Incarnations,
+}
+
+/// The response to a [`Ping`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Ack {
+    pub(super) state_differs: bool,
+    /// The receiver's table of suspicions, if it differs.
+    pub(super) incarnations: Option<Incarnations>,
+}
 
 /// Announces a new checkpoint.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Rumour {
     pub(super) announced: Announcement,
-    /// Sent only if it is small.
+    /// The checkpoint's metadata, if it is small. Otherwise the receiver requests it separately.
     pub(super) metadata: Option<Metadata>,
-    /// The caller of `put` sends the bytes to all nodes.
+    /// Whether the caller of `put` delivers the bytes to all nodes. If so, the receiver waits before it
+    /// fetches them.
     pub(super) carried: bool,
 }
 
@@ -27,11 +50,13 @@ pub(super) struct Rumour {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct RumourResponse {
     pub(super) fenced_by: Option<Epoch>,
-    /// Changes while the receiver pulls bytes. Shows a writer the progress of transfers between other nodes.
+    /// A counter that changes while the receiver is downloading bytes. It shows the checkpoint's writer that
+    /// transfers between other nodes are making progress.
     pub(super) pulled: u8,
 }
 
-/// The sender holds this checkpoint and has promised no later epoch.
+/// A replica's acknowledgement to the writer: the sender holds this checkpoint and has promised no later
+/// epoch.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Have {
     pub(super) id: CheckpointId,
@@ -50,19 +75,21 @@ pub(super) struct PromiseRequest {
     pub(super) members: Members,
 }
 
-/// The aggregator of an epoch asks the receiver to take over.
+/// A leadership transfer: the aggregator of an epoch asks the receiver to start an election.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct HandOver {
+pub(super) struct LeadershipTransfer {
     pub(super) epoch: Epoch,
-    /// The current members. Without them no peer would grant the receiver a promise.
+    /// The current members. The receiver needs them because peers refuse a candidate with an outdated
+    /// configuration.
     pub(super) members: Members,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum PromiseResponse {
-    /// The promise is made. The receiver holds these checkpoints.
+    /// The peer promises the candidate's epoch, and lists the checkpoints that it holds.
     Granted { holds: Vec<Announcement> },
-    /// The promise is refused. The fields say what the receiver knows.
+    /// The peer refuses, and reports the epoch that it has promised, the epoch that it follows and its
+    /// members.
     Refused { promised: Epoch, current: Option<Epoch>, members: Members },
 }
 
@@ -84,7 +111,7 @@ pub(super) enum MembersResponse {
     Refused { promised: Epoch },
 }
 
-/// Two nodes were aggregators at the same time. The sender is the one that yields.
+/// Reports that two nodes were aggregators at the same time. Sent by the aggregator that steps down.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Yield {
     pub(super) stays: Epoch,

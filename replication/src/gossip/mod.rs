@@ -1,8 +1,8 @@
 //! [`GossipStore`]: checkpoints replicated by gossip.
 //!
-//! chitchat disseminates small values: liveness, fitness, the current epoch, and the names of the checkpoints
-//! that each node holds. Bytes are pulled from any holder. A write is acknowledged when enough nodes hold it
-//! that have promised no later epoch.
+//! chitchat disseminates small values: each node's fitness, the current epoch, and the ids of the checkpoints
+//! that it holds. It is silent while nothing changes; SWIM-style probes detect failures. Bytes are pulled from
+//! any replica. A write is acknowledged once it is on enough nodes that have promised no later epoch.
 //!
 //! This module knows neither the workload nor how a transport reaches its peers.
 
@@ -23,6 +23,7 @@ mod inbox;
 mod membership;
 mod messages;
 mod network;
+mod probe;
 mod pull;
 mod recovery;
 mod refill;
@@ -38,23 +39,23 @@ use std::time::Duration;
 use async_trait::async_trait;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::announce::Announcement;
 use self::config::GossipConfig;
-pub use self::config::holders_among;
+pub use self::config::replicas_among;
 use self::core::{Core, MESSAGE_TIMEOUT};
 pub use self::detector::{Detector, MAX_TIMEOUT_GROWTH};
-use self::messages::HandOver;
+use self::messages::LeadershipTransfer;
 pub use self::settings::{GOSSIP, Gossip};
 use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
-use crate::lifeline::Follower;
+use crate::liveness::Follower;
 use crate::members;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
@@ -62,12 +63,16 @@ use crate::transfer::Transfers;
 use crate::transport::{Class, Frame, TransportError};
 use crate::wire;
 
-/// Most checkpoints that a node announces in its gossip state, beside those of named slots.
+/// Maximum number of checkpoints that a node announces in its gossip state, excluding named slots.
 const MAX_ANNOUNCED: usize = 64;
 
 /// How long a leadership transfer may take, beyond two detection timeouts.
-const HAND_OVER_GRACE: Duration = Duration::from_secs(2);
+const LEADERSHIP_TRANSFER_GRACE: Duration = Duration::from_secs(2);
 
+/// Maximum number of queued state exchanges.
+const MAX_EXCHANGES: usize = 16;
+
+/// The gossip backend on one node. Opened by [`crate::open`] with the settings in [`Gossip`].
 pub struct GossipStore {
     core: Arc<Core>,
     tasks: Mutex<JoinSet<()>>,
@@ -96,12 +101,13 @@ impl GossipStore {
 
     async fn start(config: GossipConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         let transfers = Transfers::open(&site)?;
-        let Site { transport, supervisor, observer, resources, storage, lifeline, joins, replaces, .. } =
+        let Site { transport, supervisor, observer, resources, storage, liveness, joins, replaces, .. } =
             site;
         let (local, mut config) = (transport.local(), config);
         config.validate(local)?;
         if joins {
-            // Only the founders remain. They decide whether writes are linear.
+            // Remove the joining node, so that the configuration lists only the initial members. Their number
+            // determines whether `replicas` is a majority.
             config.nodes.remove(&local);
         }
         let addresses = network::Addresses::new(&config.nodes);
@@ -110,14 +116,15 @@ impl GossipStore {
             recovery::Recovered::read(&config, local, joins, (storage, transfers.blobs())).await?;
         let id = network::Addresses::id(local, recovered.life);
         let rng = ChaCha8Rng::seed_from_u64(config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let chitchat = driver::chitchat_config(&config, id);
+        let chitchat = driver::chitchat_config(id);
+        let (to_exchange, exchanges) = mpsc::channel(MAX_EXCHANGES);
         let score = resources.score();
         let core = Arc::new(Core::new(
             config,
             (transport.clone(), transfers.clone(), observer),
             recovered,
-            score,
-            rng,
+            (score, rng),
+            to_exchange,
         ));
         let (bridge, ends) = network::Bridge::new(addresses.clone());
         transport.serve(Arc::new(inbox::Inbox { core: core.clone(), bridge: bridge.clone() }));
@@ -141,13 +148,13 @@ impl GossipStore {
             bridge,
             addresses,
             places: BTreeMap::new(),
-            suspicions: detector::Suspicions::new(&core.config),
-            pause_guard: {
-                let timeout = core.config.effective_timeout();
-                detector::PauseGuard::new(timeout, core.config.interval(), Instant::now())
-            },
+            exchanges,
         };
-        tasks.spawn(gossiping.supervise("gossip", driver.run()));
+        tasks.spawn(gossiping.clone().supervise("gossip", driver.run()));
+        tasks.spawn(gossiping.supervise("gossip probes", probe::run(core.clone())));
+        if core.config.linear() {
+            tasks.spawn(probe::check_quorum(core.clone()));
+        }
         tasks.spawn(transfers.maintain());
         tasks.spawn(candidate::run(core.clone()));
         tasks.spawn(membership::run(core.clone()));
@@ -158,7 +165,7 @@ impl GossipStore {
                 members::join(&*core.transport, aggregator, pause, || core.join_request(replaces)).await;
             });
         }
-        tasks.spawn(candidate::watch_lifeline(core.clone(), Follower::new(lifeline, local)));
+        tasks.spawn(candidate::watch_liveness(core.clone(), Follower::new(liveness, local)));
         Ok(Arc::new(Self { core, tasks: Mutex::new(tasks) }))
     }
 
@@ -208,12 +215,12 @@ impl GossipStore {
         Instant::now() + Duration::from_millis(self.core.config.min_put_timeout_ms)
     }
 
-    /// Waits before the next attempt to read: connections may come back, and other holders may become known.
+    /// Waits before retrying a read: connections may come back, and other replicas may become known.
     /// Fails after the deadline.
     async fn pause_until(&self, deadline: Instant, wanted: &Announcement) -> Result<(), StoreError> {
         if Instant::now() >= deadline || self.core.state().closed {
-            return Err(if self.holders_may_be_unreachable() {
-                let reason = "too many nodes are unreachable: all holders may be among them".into();
+            return Err(if self.replicas_may_be_unreachable() {
+                let reason = "too many nodes are unreachable: all replicas may be among them".into();
                 StoreError::Unavailable { reason }
             } else {
                 StoreError::Missing { digest: wanted.digest }
@@ -223,26 +230,27 @@ impl GossipStore {
         Ok(())
     }
 
-    /// Whether all holders of an acknowledged checkpoint may be unreachable. Applies in linear mode only:
-    /// with fewer holders a checkpoint can be lost together with them.
-    fn holders_may_be_unreachable(&self) -> bool {
+    /// Returns whether so many members are down that they could include all replicas of an acknowledged
+    /// checkpoint. Always false if writes need less than a majority, because such a checkpoint then counts as
+    /// lost rather than unavailable.
+    fn replicas_may_be_unreachable(&self) -> bool {
         let state = self.core.state();
         let away = state.members.len() - state.live_members(self.core.local).len();
-        self.core.config.linear() && away as u32 >= state.holders(&self.core.config)
+        self.core.config.linear() && away as u32 >= state.replicas(&self.core.config)
     }
 
     /// The epoch of this node.
     ///
     /// # Errors
-    /// [`StoreError::NotAggregator`] if another node leads, or none.
+    /// [`StoreError::NotAggregator`] if this node is not the aggregator.
     fn own_epoch(&self) -> Result<Epoch, StoreError> {
         let current = self.core.state().election.current();
         let own = current.filter(|epoch| epoch.node == self.core.local);
         own.ok_or(StoreError::NotAggregator { current })
     }
 
-    /// Whom to ask for a leadership transfer, in this order: the node `to` only, or else the members that can be reached, the
-    /// fittest first.
+    /// The nodes to ask for a leadership transfer: `to` if it is given, else the reachable members, the fittest
+    /// first.
     fn successors(&self, to: Option<NodeId>) -> Vec<NodeId> {
         let state = self.core.state();
         let others = || state.members.nodes().iter().copied().filter(|node| *node != self.core.local);
@@ -252,39 +260,43 @@ impl GossipStore {
         }
     }
 
-    async fn hand_over(&self, epoch: Epoch, successors: &[NodeId]) -> Result<Epoch, StoreError> {
+    async fn transfer_leadership(&self, epoch: Epoch, successors: &[NodeId]) -> Result<Epoch, StoreError> {
         let unavailable = |reason: String| StoreError::Unavailable { reason };
         let mut aggregator = self.aggregator();
-        let timeout =
-            self.core.timers.reply_timeout(self.core.config.effective_timeout()) * 2 + HAND_OVER_GRACE;
+        let timeout = self.core.timers.reply_timeout(self.core.config.effective_timeout()) * 2
+            + LEADERSHIP_TRANSFER_GRACE;
         let next = tokio::select! {
             biased;
             next = aggregator.wait_for(|now| *now > Some(epoch)) => {
-                *next.map_err(|_| StoreError::Closed { reason: "during a hand-over".into() })?
+                *next.map_err(|_| StoreError::Closed { reason: "during a leadership transfer".into() })?
             }
-            reason = self.ask_to_take_over(epoch, successors) => return Err(unavailable(reason)),
+            reason = self.ask_to_lead(epoch, successors) => return Err(unavailable(reason)),
             () = tokio::time::sleep(timeout) => {
-                return Err(unavailable(format!("no node took over in {timeout:?}")));
+                return Err(unavailable(format!("no new aggregator was elected within {timeout:?}")));
             }
         };
-        // If the successor did not appear, this node has won an election again.
+        // The new epoch may be this node's own: it starts another election if the successor does not win in
+        // time.
         let other = next.filter(|next| next.node != self.core.local);
         other.ok_or_else(|| unavailable("no other node took over".into()))
     }
 
-    /// Asks `successors` in turn to take over. Returns, with the reason, only if none of them does: each refuses, or is dead and
-    /// cannot be reached.
-    async fn ask_to_take_over(&self, epoch: Epoch, successors: &[NodeId]) -> String {
+    /// Asks each of `successors` in turn to accept a leadership transfer. Never returns once one accepts. If
+    /// all refuse or are unreachable, returns the last error.
+    async fn ask_to_lead(&self, epoch: Epoch, successors: &[NodeId]) -> String {
         let members = self.core.state().members.clone();
-        let order = Frame::new(wire::GOSSIP_HAND_OVER, wire::encode(&HandOver { epoch, members }));
+        let order = Frame::new(
+            wire::GOSSIP_TRANSFER_LEADERSHIP,
+            wire::encode(&LeadershipTransfer { epoch, members }),
+        );
         let mut reason = String::new();
         for to in successors {
-            reason = self.ask_one_to_take_over(*to, &order).await.to_string();
+            reason = self.ask_one_to_lead(*to, &order).await.to_string();
         }
         reason
     }
 
-    async fn ask_one_to_take_over(&self, to: NodeId, order: &Frame) -> TransportError {
+    async fn ask_one_to_lead(&self, to: NodeId, order: &Frame) -> TransportError {
         loop {
             let request = self.core.transport.request(to, Class::Election, order.clone());
             let error = match tokio::time::timeout(MESSAGE_TIMEOUT, request).await {
@@ -343,10 +355,10 @@ impl CheckpointStore for GossipStore {
         records
     }
 
-    fn held(&self) -> Option<Held> {
+    fn held(&self) -> Option<HeldCheckpoint> {
         let state = self.core.state();
         let newest = &state.catalogue.held_global()?.announced;
-        Some(Held { id: newest.id, digest: newest.digest })
+        Some(HeldCheckpoint { id: newest.id, digest: newest.digest })
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {
@@ -365,12 +377,14 @@ impl CheckpointStore for GossipStore {
         let state = self.core.state();
         let live = state.live(self.core.local);
         let of = |(node, peer): (&NodeId, &core::Peer)| {
-            // A node that has left is silent, and that is no failure.
-            if !state.members.contains(*node) {
+            // Report only members that were seen before. The silence of a node that has left is not a
+            // failure.
+            if !state.members.contains(*node) || !peer.seen {
                 return None;
             }
-            let (heard_at, timeout) = peer.silence?;
-            let suspicion = Suspicion::of(*node, heard_at.elapsed(), timeout);
+            let (suspected_for, timeout) =
+                state.suspicions.progress(*node, Instant::now()).unwrap_or_default();
+            let suspicion = Suspicion::of(*node, suspected_for, timeout);
             Some(if live.contains(node) { suspicion } else { suspicion.suspected() })
         };
         state.peers.iter().filter_map(of).collect()
@@ -384,12 +398,12 @@ impl CheckpointStore for GossipStore {
         }
         {
             let mut state = self.core.state();
-            state.handing_over = Some(epoch);
+            state.transferring_leadership = Some(epoch);
             state.election.await_successor(Instant::now());
         }
-        let outcome = self.hand_over(epoch, &successors).await;
+        let outcome = self.transfer_leadership(epoch, &successors).await;
         if outcome.is_err() {
-            self.core.state().handing_over = None;
+            self.core.state().transferring_leadership = None;
         }
         outcome
     }
@@ -407,14 +421,14 @@ impl CheckpointStore for GossipStore {
     }
 
     fn guarantees(&self) -> Guarantees {
-        let (holders, of) = {
+        let (replicas, of) = {
             let state = self.core.state();
-            (state.holders(&self.core.config), state.members.len() as u32)
+            (state.replicas(&self.core.config), state.members.len() as u32)
         };
         let linear = self.core.config.linear();
         Guarantees {
-            acknowledged: Guarantee::Holders { holders },
-            tolerated_losses: (holders - 1).min(of.saturating_sub(holders)),
+            acknowledged: Guarantee::Replicas { replicas },
+            tolerated_losses: (replicas - 1).min(of.saturating_sub(replicas)),
             linear,
             minority_refuses: linear,
             fails_over: of > 2,

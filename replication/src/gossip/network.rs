@@ -2,8 +2,10 @@
 //!
 //! A Syn travels as a request, its SynAck as the response, and the Ack as a request of its own. chitchat
 //! replies to the address that a message came from, so each request in flight has an address of its own.
-//! chitchat also gossips now and then with peers of its own, unseeded choice; those messages are dropped. Only messages to
-//! a [`gossip_address`](Addresses::gossip_address) are sent.
+//! chitchat also gossips occasionally with peers that it picks with an unseeded generator; those messages are
+//! dropped. Only messages to a [`gossip_address`](Addresses::gossip_address) are sent.
+//!
+//! chitchat stays at 0.11: later versions do not let a custom transport encode their messages.
 //!
 //! chitchat accepts anything about any node, and nodes join while others run. So a message is refused if it
 //! names a node with a wrong address, or more nodes than a cluster can have.
@@ -23,29 +25,31 @@ use crate::checkpoint::NodeId;
 use crate::transport::{Class, Frame, Refusal, Transport};
 use crate::wire;
 
-/// Most messages that wait for chitchat or for the transport. Further ones are dropped, as on any network.
+/// Maximum number of messages queued for chitchat or for the transport. Further ones are dropped.
 const MAX_QUEUED: usize = 64;
 
-/// Most exchanges in flight that this node started.
+/// Maximum number of exchanges in flight that this node started.
 const MAX_IN_FLIGHT: usize = 32;
 
-/// Timeout of a response, by chitchat or by a peer.
+/// How long to wait for the response to a gossip message, from the local chitchat instance or from a peer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Port of every node, used for Acks.
+/// Port in the virtual address by which chitchat knows each node. Acks are sent to this port.
 const NODE_PORT: u16 = 5000;
-/// Port to which a Syn is sent.
+/// Virtual port for the Syn messages that this backend requests. A Syn to any other port is dropped.
 const GOSSIP_PORT: u16 = 5001;
-/// First port of requests that wait for their response.
+/// First virtual port for incoming Syn requests. Each gets a port of its own (a ticket), so that chitchat's
+/// response can be matched to the request.
 const FIRST_TICKET: u16 = 10_000;
 
 /// Bytes of a node's heartbeat and versions in a digest.
 const NODE_DIGEST_BYTES: usize = 24;
 
-/// Most nodes whose addresses are remembered. A cluster has far fewer, but nodes join and leave.
-const MAX_NODES: usize = 4096;
+/// Maximum number of remembered node addresses. A cluster has far fewer, but nodes join and leave.
+pub(super) const MAX_NODES: usize = 4096;
 
-/// The addresses by which chitchat knows the nodes: the lower halves of their ids. Clones share their state.
+/// Maps nodes to the virtual IPv4 addresses by which chitchat knows them. An address is the lower 32 bits of
+/// the node id. Clones share their state.
 #[derive(Debug, Clone)]
 pub(super) struct Addresses(Arc<Mutex<BTreeMap<u32, NodeId>>>);
 
@@ -66,7 +70,8 @@ impl Addresses {
         (node.0 & u64::from(u32::MAX)) as u32
     }
 
-    /// Adds a node; false if there are too many, or another one has its address.
+    /// Registers the address of `node`. Returns false if too many nodes are known or another node has that
+    /// address.
     pub(super) fn learn(&self, node: NodeId) -> bool {
         let mut known = self.known();
         let full = known.len() >= MAX_NODES;
@@ -86,16 +91,17 @@ impl Addresses {
         self.known().get(&u32::from(*addr.ip())).copied()
     }
 
-    /// The name of a node in gossip state, in the given life.
+    /// Returns the id of a node in gossip state, for the restart counter `life`.
     pub(super) fn id(node: NodeId, life: u64) -> ChitchatId {
         ChitchatId::new(node.to_string(), life, Self::with_port(node, NODE_PORT))
     }
 
-    /// The node of a name, and its life.
+    /// Returns the node and the restart counter of a gossip id.
     pub(super) fn named(&self, id: &ChitchatId) -> Option<(NodeId, u64)> {
         let (name, life) = (&id.node_id, id.generation_id);
         let node = NodeId(name.parse().ok()?);
-        // As [`id`](Self::id) writes it, without making a text of it: a digest names every node.
+        // Accept only the canonical spelling of a node id. Formatting the id and comparing would be too slow,
+        // because a chitchat digest names every node.
         let as_written = &**name == "0" || !name.starts_with(['+', '0']);
         let addressed = id.gossip_advertise_addr == Self::with_port(node, NODE_PORT);
         (as_written && addressed && self.learn(node)).then_some((node, life))
@@ -106,7 +112,8 @@ impl Addresses {
         Self::with_port(node, GOSSIP_PORT)
     }
 
-    /// Decodes a message; refuses one that names impossible nodes.
+    /// Decodes a chitchat message. Refuses a message that is malformed or names a node with an invalid id or
+    /// address.
     pub(super) fn decode(&self, bytes: &[u8]) -> Result<ChitchatMessage, Refusal> {
         self.names_nodes_only(bytes).ok_or_else(|| Refusal("gossip about an impossible node".into()))?;
         let mut rest = bytes;
@@ -117,8 +124,9 @@ impl Addresses {
         }
     }
 
-    /// chitchat creates a node when a digest names it. Syn (0) and SynAck (1) begin with a digest: after
-    /// magic, version and type come a count and the ids, each with its heartbeat and versions.
+    /// Checks that all node ids in the message's digest are valid, because chitchat adds every node that a
+    /// digest names. Only Syn (type 0) and SynAck (type 1) have a digest. It follows the magic number,
+    /// version and type, and consists of a count and the ids, each with its heartbeat and versions.
     fn names_nodes_only(&self, bytes: &[u8]) -> Option<()> {
         let (head, mut rest) = bytes.split_at_checked(4)?;
         if head[3] > 1 {
@@ -140,7 +148,7 @@ type Inbound = (SocketAddr, ChitchatMessage);
 struct Outgoing {
     to: NodeId,
     message: Vec<u8>,
-    /// A Syn, whose response is passed to chitchat.
+    /// Whether the message is a Syn. Only the response to a Syn is passed back to chitchat.
     is_syn: bool,
 }
 
@@ -185,7 +193,8 @@ impl Bridge {
         self.processed.notified().await;
     }
 
-    /// Handles a message of a peer. The response to a Syn is chitchat's, the one to an Ack is empty.
+    /// Passes a peer's gossip message to chitchat. Answers a Syn with chitchat's SynAck, and an Ack with an
+    /// empty frame.
     pub(super) async fn on_message(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let message = self.addresses.decode(&request.head)?;
         let busy = || Refusal("too many gossip messages at once".into());
@@ -235,7 +244,7 @@ impl Bridge {
 
     async fn exchange(self, outgoing: Outgoing, transport: Arc<dyn Transport>) {
         let request = Frame::new(wire::GOSSIP_MESSAGE, outgoing.message);
-        let request = transport.request(outgoing.to, Class::Heartbeat, request);
+        let request = transport.request(outgoing.to, Class::Digest, request);
         let Ok(Ok(response)) = tokio::time::timeout(ANSWER_TIMEOUT, request).await else { return };
         if !outgoing.is_syn {
             return;
@@ -247,7 +256,7 @@ impl Bridge {
     }
 }
 
-/// Opens the socket of chitchat, once.
+/// The transport given to chitchat. It hands out its one prepared socket, and fails if it is opened again.
 struct Opener(Mutex<Option<Socket>>);
 
 struct Socket {
@@ -281,7 +290,8 @@ impl chitchat::transport::Transport for Opener {
 
 #[async_trait]
 impl chitchat::transport::Socket for Socket {
-    /// Queues a message. chitchat waits for this call, so it never blocks.
+    /// Queues a message, or drops it if the queue is full. This must not block, because it would stall
+    /// chitchat.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> Result<(), anyhow::Error> {
         let is_syn = matches!(message, ChitchatMessage::Syn { .. });
         if is_syn && to.port() != GOSSIP_PORT {
@@ -299,7 +309,7 @@ impl chitchat::transport::Socket for Socket {
     }
 
     async fn recv(&mut self) -> Result<Inbound, anyhow::Error> {
-        // chitchat receives the next message after it has processed the last one.
+        // chitchat calls `recv` only after it has processed the previous message, so signal that now.
         self.bridge.processed.notify_one();
         self.inbox.recv().await.ok_or_else(|| anyhow::anyhow!("closed"))
     }

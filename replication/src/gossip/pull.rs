@@ -20,7 +20,7 @@ use crate::transfer::{PullError, processing_time, provision_timeout, stall_timeo
 use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
-/// Shortest pause before a busy holder is asked again.
+/// Minimum pause before a busy replica is asked again.
 const BUSY_PAUSE: Duration = Duration::from_millis(5);
 
 impl Core {
@@ -38,13 +38,14 @@ impl Core {
         let wanted = state.catalogue.entries().filter(|entry| {
             !entry.held
                 && !state.fetching.contains(&entry.announced.digest)
-                && (!entry.holders.is_disjoint(&reachable) || reachable.contains(&entry.announced.writer()))
+                && (!entry.replicas.is_disjoint(&reachable) || reachable.contains(&entry.announced.writer()))
         });
         wanted.map(|entry| entry.announced).collect()
     }
 
-    /// Starts to fetch a checkpoint, unless its bytes are held or being fetched. If they are `carried`, waits
-    /// first until the caller of `put` has delivered them.
+    /// Starts to fetch a checkpoint, unless its bytes are held or being fetched. `carried` means that the
+    /// caller of `put` sends the bytes to all nodes. The fetch then downloads them only if that delivery is
+    /// overdue.
     pub(super) fn fetch(self: &Arc<Self>, announced: Announcement, carried: bool) {
         let digest = announced.digest;
         {
@@ -62,7 +63,7 @@ impl Core {
                 let known = || core.state().catalogue.find(announced.id).is_some();
                 core.transfers.is_overdue(digest, timeout, known).await;
             }
-            // Keeps the bytes until the catalogue refers to them.
+            // Pins the downloaded bytes, so that they are not discarded before the catalogue refers to them.
             let mut _pinned = None;
             if core.describe(&announced).await && !core.blobs.holds(digest) {
                 queued.turn().await;
@@ -75,15 +76,15 @@ impl Core {
         });
     }
 
-    /// The reachable nodes that are said to hold the bytes, and the writer.
+    /// Returns the reachable nodes that are reported to hold the bytes, and the writer.
     pub(super) fn sources(&self, announced: &Announcement) -> BTreeSet<NodeId> {
         let state = self.state();
-        let mut holders = state.catalogue.holders(announced.digest);
-        holders.insert(announced.writer());
-        state.reachable_of(holders)
+        let mut replicas = state.catalogue.replicas(announced.digest);
+        replicas.insert(announced.writer());
+        state.reachable_of(replicas)
     }
 
-    /// Awaits `work`, which depends on `peer`. Returns none if that becomes suspected.
+    /// Awaits `work`, which depends on `peer`. Gives up and returns `None` if `peer` is declared dead first.
     async fn unless_suspected<T>(&self, peer: NodeId, work: impl Future<Output = T>) -> Option<T> {
         let suspected = || !self.state().live(self.local).contains(&peer);
         tokio::select! {
@@ -114,14 +115,14 @@ impl Core {
         true
     }
 
-    /// Pulls from one holder after the other until all bytes are here, or no holder is left.
+    /// Pulls from one replica after another until all bytes have arrived or no replica is left.
     async fn pull(self: &Arc<Self>, announced: &Announcement) -> Option<PinnedBlob> {
         let Announcement { id, digest, bytes, .. } = *announced;
         let pulling = async {
             let mut fetch = Fetch::new(announced.writer());
             loop {
-                let holders = self.sources(announced);
-                let step = fetch.next(&holders, Instant::now(), &mut self.state().rng);
+                let replicas = self.sources(announced);
+                let step = fetch.next(&replicas, Instant::now(), &mut self.state().rng);
                 match step {
                     Step::Stuck => return None,
                     Step::WaitUntil(until) => tokio::time::sleep_until(until).await,
@@ -141,7 +142,7 @@ impl Core {
         let is_replaced = || self.state().catalogue.find(id).is_none().then_some(());
         tokio::select! {
             biased;
-            // A swarm or the caller may be faster.
+            // The bytes may arrive first by another route: from a swarm transfer or from the caller of `put`.
             blob = self.blobs.arrival(digest) => Some(blob),
             () = self.changes.until(is_replaced) => None,
             pulled = pulling => pulled,
@@ -150,11 +151,11 @@ impl Core {
 
     fn on_pull_error(&self, announced: &Announcement, fetch: &mut Fetch, peer: NodeId, error: PullError) {
         let mut state = self.state();
-        if let PullError::Busy(holders) = error {
+        if let PullError::Busy(replicas) = error {
             fetch.defer(peer, Instant::now(), BUSY_PAUSE + processing_time(announced.bytes), &mut state.rng);
-            for holder in holders.into_iter().take(MAX_REFERRALS) {
-                if state.peers.contains_key(&holder) && !fetch.is_banned(holder) {
-                    state.catalogue.held_by(announced.id, holder);
+            for replica in replicas.into_iter().take(MAX_REFERRALS) {
+                if state.peers.contains_key(&replica) && !fetch.is_banned(replica) {
+                    state.catalogue.held_by(announced.id, replica);
                 }
             }
             return;
@@ -163,7 +164,8 @@ impl Core {
         if error != PullError::Unanswered {
             state.catalogue.not_held_by(announced.digest, peer);
         }
-        // A node that has a newer checkpoint may have given up this one.
+        // Report a false claim only if no newer checkpoint is known. Otherwise the peer may just have evicted
+        // this one.
         let newest =
             state.catalogue.newest_first(announced.id.slot).next().map(|newest| newest.announced.order());
         drop(state);
@@ -172,17 +174,22 @@ impl Core {
         }
     }
 
-    /// Serves a pull, unless this node has done its share.
+    /// Sends the requested bytes to a peer. If this node has reached its upload limits, answers "busy" with a
+    /// list of other replicas instead.
     pub(super) async fn on_pull(&self, from: NodeId, pull: Pull) -> Result<Frame, Refusal> {
         if let Some(total) = self.blobs.get(pull.digest).map(|blob| blob.size()) {
             let (mut state, upload) = (self.state(), (from, pull.digest));
-            let mut holders = state.catalogue.holders(pull.digest);
-            holders.retain(|holder| *holder != from && *holder != self.local);
+            let mut replicas = state.catalogue.replicas(pull.digest);
+            replicas.retain(|replica| *replica != from && *replica != self.local);
             let left = pull.left_bytes.min(total);
-            if !state.uploads.admit(upload, (left, total), (!holders.is_empty(), pull.insist), Instant::now())
-            {
-                let holders = holders.into_iter().take(MAX_REFERRALS).collect();
-                return Ok(Frame::new(0, wire::encode(&Pulled::Busy { holders })));
+            if !state.uploads.admit(
+                upload,
+                (left, total),
+                (!replicas.is_empty(), pull.insist),
+                Instant::now(),
+            ) {
+                let replicas = replicas.into_iter().take(MAX_REFERRALS).collect();
+                return Ok(Frame::new(0, wire::encode(&Pulled::Busy { replicas })));
             }
             if pull.is_last {
                 state.uploads.finished(upload);
@@ -191,7 +198,7 @@ impl Core {
         self.transfers.on_pull(from, pull).await
     }
 
-    /// Handles a request for metadata.
+    /// Answers a peer's request for the metadata of a checkpoint, with `None` if the metadata is unknown.
     pub(super) fn on_describe(&self, request: &Frame) -> Result<Frame, Refusal> {
         let id: CheckpointId = wire::decode(&request.head)?;
         let metadata = self.state().catalogue.find(id).and_then(|entry| entry.metadata.clone());

@@ -16,7 +16,7 @@ use crate::storage::{Storage, StorageError};
 
 /// Key of the promises on disk.
 pub(super) const PROMISES: &str = "promises";
-/// Key of the number of starts with this storage.
+/// Key of the restart counter on disk.
 const LIFE: &str = "life";
 
 /// The state that a node starts with.
@@ -26,12 +26,12 @@ pub(super) struct Recovered {
     pub(super) catalogue: Catalogue,
     pub(super) promises: Promises,
     pub(super) members: Members,
-    /// Number of this start, from 1, so that no two lives share one. Always 0 without a storage.
+    /// The restart counter: unique for each start, from 1. Always 0 without a storage.
     pub(super) life: u64,
 }
 
 impl Recovered {
-    /// Reads the state of `local` from `storage` and starts its next life.
+    /// Reads the state of `local` from `storage` and increments its restart counter.
     ///
     /// # Errors
     /// [`StorageError`]: a file of another node or cluster, inconsistent rows, or a disk that cannot be
@@ -43,8 +43,11 @@ impl Recovered {
         (storage, blobs): (Option<Storage>, &Blobs),
     ) -> Result<Self, StorageError> {
         let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
-        let cluster = format!("gossip among nodes {} with {} holders", nodes.join(", "), config.holders);
-        // A refilled store has forgotten its earlier lives, but the peers have not.
+        // This label is compared with the one on disk, so its wording must not change.
+        let cluster = format!("gossip among nodes {} with {} holders", nodes.join(", "), config.replicas);
+        // A store that was refilled from its peers has lost its restart counter, but the peers remember the
+        // old values. The counter then starts from the storage's incarnation number, shifted above those
+        // values.
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
         let mut catalogue = Catalogue::new(config.retained);
@@ -58,7 +61,7 @@ impl Recovered {
             catalogue.arrived(record.digest, local);
         }
         let promises = archive.load_state(PROMISES)?.unwrap_or_default();
-        let initial = || if joins { Members::unknown() } else { Members::founding(config.nodes.clone()) };
+        let initial = || if joins { Members::unknown() } else { Members::initial(config.nodes.clone()) };
         let members = archive.load_state(members::STATE_KEY)?.unwrap_or_else(initial);
         let life = if archive.is_durable() {
             archive.load_state::<u64>(LIFE)?.unwrap_or(u64::from(incarnation) << 32) + 1
@@ -71,7 +74,7 @@ impl Recovered {
     }
 }
 
-/// Writes the promises. They are durable after the next flush.
+/// Queues this node's election promises for writing to disk. They are durable after the next flush.
 pub(super) fn keep_promises(archive: &Archive, promises: Promises) {
     archive.save_state(PROMISES, &promises);
 }

@@ -1,4 +1,5 @@
-//! Rebuilds a lost store: the highest promise and the newest checkpoints of all donors.
+//! Rebuilds a lost store from the stores of other nodes (the donors), taking their highest promise and their
+//! newest checkpoints.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +36,9 @@ impl Refill for GossipConfig {
         seed.keep(CHECKPOINTS, records, self.retained);
 
         let members = seed.keep_members(donors, &self.nodes)?;
-        let quorum = majority_of(members.len()).min(self.holders_among(members.len()) as usize);
-        // With a minority of holders, the job continues from what its leader has in any case.
+        let quorum = majority_of(members.len()).min(self.replicas_among(members.len()) as usize);
+        // If writes need less than a majority, the leader alone suffices as a donor, because the job resumes
+        // from the leader's checkpoints in any case.
         seed.complete = intersects_quorums(donors, &members, quorum)
             || (!self.linear() && includes_leader(donors, seed.epoch_counter));
         Ok(seed)

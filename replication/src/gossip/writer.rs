@@ -53,7 +53,7 @@ impl Core {
             }),
             () = self.timers.stalled(None, timeout) => {
                 let had = self.acknowledged(id).len();
-                let reason = format!("{had} of {} holders within {timeout:?}", self.state().holders(&self.config));
+                let reason = format!("{had} of {} replicas within {timeout:?}", self.state().replicas(&self.config));
                 Err(StoreError::Unavailable { reason })
             }
         }
@@ -78,8 +78,8 @@ impl Core {
             });
         }
         let own_slot = matches!(id.slot, Slot::Worker { node, .. } if node == self.local);
-        // The aggregator writes all slots but those of workers; a worker writes its own. Holders acknowledge
-        // to the writer, so nobody writes for another node.
+        // A worker may write only its own slots, and the aggregator writes all other slots. A node cannot
+        // write on behalf of another, because replicas send their acknowledgements to the slot's writer.
         if !own_slot && (id.epoch.node != self.local || matches!(id.slot, Slot::Worker { .. })) {
             return Err(StoreError::NotAggregator { current });
         }
@@ -90,7 +90,7 @@ impl Core {
         }
     }
 
-    /// The writer counts as a holder once the checkpoint is durable here.
+    /// Stores and replicates the checkpoint. The writer counts as a replica once its own copy is durable.
     async fn hold_and_replicate(
         self: &Arc<Self>,
         announced: Announcement,
@@ -103,9 +103,11 @@ impl Core {
             Ok::<_, StoreError>(())
         };
         let ((), receipt) = futures_util::try_join!(held, self.replicate(announced, carrier))?;
-        // Peers may have acknowledged before the local disk was done.
+        // Rebuild the receipt so that it lists this node too, in case the peers acknowledged before the local
+        // flush.
         let receipt = self.receipt(announced.id, announced.digest).unwrap_or(receipt);
-        // Whoever takes over finds this checkpoint or a newer one.
+        // Older checkpoints can be evicted now, because any future aggregator will find this checkpoint or a
+        // newer one.
         self.replace_older(&mut self.state(), announced.id);
         Ok(receipt)
     }
@@ -118,15 +120,15 @@ impl Core {
 
     /// The receipt of a checkpoint, if enough members hold it.
     fn receipt(&self, id: CheckpointId, digest: Digest) -> Option<Receipt> {
-        let (acknowledged, holders) = {
+        let (acknowledged, replicas) = {
             let state = self.state();
             let acknowledged =
                 state.catalogue.find(id).map(|entry| &entry.acknowledged & state.members.nodes());
-            (acknowledged?, state.holders(&self.config))
+            (acknowledged?, state.replicas(&self.config))
         };
-        let guarantee = Guarantee::Holders { holders };
-        let enough = acknowledged.len() >= holders as usize;
-        enough.then(|| Receipt { id, digest, guarantee, holders: acknowledged.into_iter().collect() })
+        let guarantee = Guarantee::Replicas { replicas };
+        let enough = acknowledged.len() >= replicas as usize;
+        enough.then(|| Receipt { id, digest, guarantee, replicas: acknowledged.into_iter().collect() })
     }
 
     /// Announces a checkpoint until enough nodes hold it.
@@ -153,13 +155,15 @@ impl Core {
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
             }
-            // A large checkpoint is worth waiting for even if its transfer pauses.
+            // If the caller's delivery has stalled, tell the peers to fetch the bytes themselves. Peers keep
+            // waiting for a large checkpoint, which is expensive to transfer twice.
             rumour.carried &=
                 announced.bytes >= swarm::LEAST_BYTES as u64 || self.timers.progress(None) != progress;
         }
     }
 
-    /// A worker announces its write to the aggregator first, which knows whether the epoch is still current.
+    /// Announces a worker's write to the aggregator before the other peers, to check that `epoch` is still
+    /// current.
     async fn ask_aggregator(&self, rumour: &super::messages::Rumour, epoch: Epoch) -> Result<(), StoreError> {
         let frame = Frame::new(wire::GOSSIP_RUMOUR, wire::encode(rumour));
         let response = loop {
@@ -177,7 +181,7 @@ impl Core {
     }
 }
 
-/// A node that has promised a later epoch does not write in this one.
+/// Fails with `Fenced` if this node has promised a later epoch, and therefore must not write in `epoch`.
 fn fenced(election: &Election, epoch: Epoch) -> Result<(), StoreError> {
     match election.fences(epoch) {
         Some(_) => Err(StoreError::Fenced { epoch, current: election.current() }),
@@ -185,8 +189,8 @@ fn fenced(election: &Election, epoch: Epoch) -> Result<(), StoreError> {
     }
 }
 
-/// The checkpoint that makes this one obsolete, if there is one. Checkpoints of earlier epochs count only as
-/// far as this epoch continues from them.
+/// Returns the known checkpoint that makes the write of `announced` obsolete, if any. A global checkpoint of
+/// an earlier epoch counts only if this aggregator resumed from it.
 fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId> {
     let id = announced.id;
     let place = (id.round, id.phase);
@@ -197,7 +201,8 @@ fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId
     }
     let before = if id.slot == Slot::Global { state.base? } else { newest.id };
     let later = place > (before.round, before.phase);
-    // Parts of a phase that the previous epoch did not finish are written again.
+    // A new epoch may rewrite the parts of the same round and phase, which the previous epoch may not have
+    // finished.
     let again = !id.slot.is_state() && place == (before.round, before.phase);
     let same_bytes =
         state.catalogue.find(before).is_some_and(|entry| entry.announced.digest == announced.digest);

@@ -1,7 +1,8 @@
-//! Members that were away, and nodes that are about to join, ask others for the blocks that they lack.
+//! Fetches missing blocks from peers, for members that fell behind and for joining nodes.
 //!
-//! A block comes with the signatures of those who decided. Where blocks were discarded, a snapshot takes their place: it counts
-//! if more members name the same one than can lie.
+//! Each block comes with the signatures of the quorum that decided it. If the peers have discarded the
+//! blocks, a snapshot is used instead. It is trusted only if more than a third of the members report the
+//! same one, so that at least one of them is correct.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,18 +19,19 @@ use crate::checkpoint::{Digest, NodeId};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// Asks whoever has more blocks, whenever this node hears of one.
+/// Fetches blocks whenever a peer reports a greater height than this node's.
 pub(super) async fn run(node: Arc<Node>, caught: mpsc::Sender<Caught>) {
     let mut tip = node.tip.subscribe();
     loop {
         if tip.wait_for(|tip| tip.0 > node.state().chain.height()).await.is_err() {
             return;
         }
-        // Mostly the decision is on its way.
+        // Wait one heartbeat interval before fetching, because this node is usually about to decide the block
+        // itself.
         tokio::time::sleep(node.heartbeat()).await;
         let (height, from) = *tip.borrow_and_update();
         if height > node.state().chain.height() && !fetch(&node, from, &caught).await {
-            // It may have lied, or is gone. Others will be heard of.
+            // The peer is Byzantine or unreachable. Forget its height and wait for reports from others.
             let own = node.state().chain.height();
             node.tip.send_if_modified(|tip| {
                 let unchanged = *tip == (height, from);
@@ -42,7 +44,7 @@ pub(super) async fn run(node: Arc<Node>, caught: mpsc::Sender<Caught>) {
     }
 }
 
-/// Fetches blocks of `from` that this node lacks; true if it has more of them afterwards.
+/// Fetches missing blocks from `from`. Returns whether they were appended to the local chain.
 async fn fetch(node: &Node, from: NodeId, caught: &mpsc::Sender<Caught>) -> bool {
     let own = node.state().chain.height();
     let Some(answer) = ask(node, from, Frame::new(BLOCKS, wire::encode(&own))).await else { return false };
@@ -62,7 +64,7 @@ async fn fetch(node: &Node, from: NodeId, caught: &mpsc::Sender<Caught>) -> bool
             return false;
         }
     }
-    // What is not proven is not taken over.
+    // The driver ignores blocks without a valid certificate, so this wait may time out.
     tokio::time::timeout(node.suspicion_timeout(), heights.wait_for(|height| *height >= wanted)).await.is_ok()
 }
 
@@ -71,10 +73,13 @@ async fn ask(node: &Node, peer: NodeId, frame: Frame) -> Option<Frame> {
     node.timers.transfer(Some(peer), node.put_timeout(0), request).await.ok()?.ok()
 }
 
-/// The newest snapshot that enough of the connected nodes name.
+/// Downloads the newest snapshot that more than a third of the members report.
 async fn snapshot(node: &Node) -> Option<(Snapshot, Chain)> {
     let connected = node.transport.connected().borrow().clone();
-    let needed = connected.len() / 3 + 1;
+    // Base the threshold on the number of known members or of connected peers, whichever is larger. In a
+    // partition the few connected peers may all be Byzantine, and the known members may be outdated.
+    let peers = node.state().chain.members().len().saturating_sub(1).max(connected.len());
+    let needed = peers / 3 + 1;
     let name = |peer| async move {
         let answer = ask(node, peer, Frame::new(SNAPSHOT, wire::encode(&false))).await?;
         let named: Option<(u64, Digest)> = wire::decode(&answer.head).ok()?;
@@ -87,9 +92,9 @@ async fn snapshot(node: &Node) -> Option<(Snapshot, Chain)> {
             named.entry(snapshot).or_default().push(peer);
         }
     }
-    let ((height, digest), holders) = named.into_iter().rfind(|(_, holders)| holders.len() >= needed)?;
-    for holder in holders {
-        let Some(answer) = ask(node, holder, Frame::new(SNAPSHOT, wire::encode(&true))).await else {
+    let ((height, digest), replicas) = named.into_iter().rfind(|(_, replicas)| replicas.len() >= needed)?;
+    for replica in replicas {
+        let Some(answer) = ask(node, replica, Frame::new(SNAPSHOT, wire::encode(&true))).await else {
             continue;
         };
         let state = answer.into_body();

@@ -1,8 +1,8 @@
-//! The chain of blocks as a pure state machine: which block may come next, and what it changes.
+//! The block chain as a pure state machine: validates the next block and applies it.
 //!
-//! A block carries the digest of the one before it, who leads from then on, and either checkpoints that are acknowledged
-//! with it or new members. Its author signs it, so that nobody can write in the name of another node, whoever proposes
-//! the block. This module knows neither votes nor the bytes of checkpoints.
+//! A block contains the digest of its predecessor, the epoch from then on, and either checkpoints to
+//! acknowledge or a new member set. Its author signs it, so that a proposer cannot write in another node's
+//! name. This module is independent of votes and of checkpoint bytes.
 
 use std::collections::BTreeSet;
 
@@ -14,24 +14,24 @@ use crate::checkpoint::{Digest, Epoch, MAX_CHECKPOINT_BYTES, MAX_METADATA_BYTES,
 use crate::transport::signer::{Signature, Signer};
 use crate::wire;
 
-/// Fewest members: with fewer, one that lies could not be outvoted.
+/// Minimum number of members. With fewer, a single Byzantine node could not be outvoted.
 pub(crate) const LEAST_MEMBERS: usize = 4;
 
-/// Most checkpoints in one block.
+/// Maximum number of checkpoints in one block.
 pub(super) const MAX_PUTS: usize = 64;
 
-/// How many of `members` have to agree: more than two thirds.
+/// Returns the quorum size: more than two thirds of `members`.
 pub(crate) fn quorum_of(members: usize) -> usize {
     members * 2 / 3 + 1
 }
 
-/// What a block says.
+/// The content of a block, without its signature.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Content {
     pub(crate) previous: Digest,
-    /// Who leads from this block on.
+    /// The epoch, and thus the aggregator, from this block on.
     pub(crate) epoch: Epoch,
-    /// Checkpoints that it acknowledges.
+    /// The checkpoints that this block acknowledges.
     pub(crate) puts: Vec<Record>,
     /// The members from the next block on, if they change.
     pub(crate) members: Option<BTreeSet<NodeId>>,
@@ -76,7 +76,7 @@ pub(crate) struct Chain {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// The verdict on each of its checkpoints, in order.
+    /// Whether each of the block's checkpoints was admitted, in order.
     pub(super) admissions: Vec<Admission>,
     /// Digests that no retained checkpoint refers to any more.
     pub(super) released: Vec<Digest>,
@@ -84,8 +84,8 @@ pub(super) struct Changes {
 }
 
 impl Chain {
-    /// A chain without blocks. It may begin with the checkpoints and the epoch of an earlier one.
-    pub(super) fn founded(
+    /// Creates a chain without blocks. It may inherit the checkpoints and the epoch of an earlier chain.
+    pub(super) fn bootstrap(
         members: BTreeSet<NodeId>,
         epoch: Option<Epoch>,
         acknowledged: Acknowledged,
@@ -98,7 +98,7 @@ impl Chain {
         Self { height, last, epoch, members, acknowledged }
     }
 
-    /// The state without its checkpoints.
+    /// Returns the height, last block digest, epoch and members: the chain's state without its checkpoints.
     pub(super) fn position(&self) -> Position {
         (self.height, self.last, self.epoch, self.members.clone())
     }
@@ -120,25 +120,25 @@ impl Chain {
         &self.acknowledged
     }
 
-    /// Who proposes the next block, in which order.
+    /// Returns the order of proposers for the next block.
     pub(super) fn turns(&self) -> Turns {
         Turns::of(&self.members, self.epoch)
     }
 
-    /// The next epoch, if `node` leads in it.
+    /// Returns the next epoch, with `node` as its aggregator.
     pub(super) fn next_epoch(&self, node: NodeId) -> Epoch {
         Epoch { counter: self.epoch.map_or(0, |epoch| epoch.counter).saturating_add(1), node }
     }
 
-    /// Content for the next block that changes nothing.
+    /// Returns the content of an empty next block in `epoch`.
     pub(super) fn continued(&self, epoch: Epoch) -> Content {
         Content { previous: self.last, epoch, puts: Vec::new(), members: None }
     }
 
-    /// Checks everything about the next block but the bytes of its checkpoints.
+    /// Checks that `block` is a valid next block. Does not check the bytes of its checkpoints.
     ///
     /// # Errors
-    /// Why it cannot be the next one.
+    /// Returns the rule that the block violates.
     pub(super) fn check(&self, block: &Block, signer: &dyn Signer) -> Result<(), &'static str> {
         let Block { content, author, signature } = block;
         let Content { previous, epoch, puts, members } = content;
@@ -154,11 +154,11 @@ impl Chain {
                 return Err("only the aggregator writes in its epoch");
             }
         } else if *epoch != self.next_epoch(epoch.node) || !self.members.contains(&epoch.node) {
-            return Err("it begins an epoch that cannot be the next one");
+            return Err("it starts an epoch that is not a valid next epoch");
         } else if epoch.node != *author && !leads {
-            return Err("only the aggregator hands over");
+            return Err("only the aggregator may transfer leadership");
         } else if !puts.is_empty() || members.is_some() {
-            return Err("the first block of an epoch changes nothing else");
+            return Err("the first block of an epoch must not contain checkpoints or membership changes");
         }
         let of_epoch = |record: &Record| record.id.epoch == *epoch && record.bytes <= MAX_CHECKPOINT_BYTES;
         if !puts.iter().all(of_epoch) || (puts.len() > 1 && !fits(puts)) {
@@ -171,7 +171,7 @@ impl Chain {
         };
         match members {
             Some(members) if !change_by_one(members) || !puts.is_empty() => {
-                Err("one member comes or goes at a time, and not the aggregator")
+                Err("it must add or remove exactly one member other than the aggregator")
             }
             _ => Ok(()),
         }
@@ -197,5 +197,5 @@ impl Chain {
     }
 }
 
-/// Number of blocks, the last one, the epoch and the members.
+/// The height, the digest of the last block, the epoch and the members.
 pub(super) type Position = (u64, Digest, Option<Epoch>, BTreeSet<NodeId>);

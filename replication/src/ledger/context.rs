@@ -1,4 +1,5 @@
-//! What the consensus core (Malachite) has to know of this ledger: blocks, votes, proposals, members and their turns.
+//! The ledger's types for the consensus core (Malachite): blocks, votes, proposals, members and proposer
+//! order.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -15,11 +16,11 @@ use crate::checkpoint::{Digest, Epoch, NodeId};
 use crate::transport::signer::Signature;
 use crate::wire;
 
-/// The types of this ledger, for the core.
+/// Binds the ledger's types to Malachite's `Context`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ledger;
 
-/// The place of a block in the chain, from 1.
+/// The position of a block in the chain, starting at 1.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Height(pub(crate) u64);
 
@@ -48,7 +49,7 @@ impl core::Height for Height {
 
 impl core::Address for NodeId {}
 
-/// A block with its digest, which names it in votes.
+/// A block with its digest, which identifies it in votes.
 #[derive(Debug, Clone)]
 pub(crate) struct Value {
     id: Digest,
@@ -97,7 +98,7 @@ impl core::Value for Value {
     }
 }
 
-/// Only the block travels. Whoever reads it computes the digest.
+/// Serializes only the block. The receiver computes the digest itself.
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.block.serialize(serializer)
@@ -151,7 +152,7 @@ impl core::Vote<Ledger> for Vote {
         &self.node
     }
 
-    // Votes are never extended here.
+    // The ledger does not use Malachite's vote extensions (application data attached to votes).
     fn extension(&self) -> Option<&SignedExtension<Ledger>> {
         None
     }
@@ -209,7 +210,7 @@ impl core::Proposal<Ledger> for Proposal {
     }
 }
 
-/// A member. All have one vote.
+/// A member (a validator in Malachite). Every member has one vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Member(NodeId);
 
@@ -261,7 +262,8 @@ impl core::ValidatorSet<Ledger> for Turns {
     }
 }
 
-/// Signatures of the transport's signer, which finds the public key by the node.
+/// The signature scheme of the transport's signer. Node ids stand in for public keys, which the signer looks
+/// up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Signing;
 
@@ -288,7 +290,8 @@ impl core::SigningScheme for Signing {
     }
 }
 
-/// Proposals carry whole blocks, so they have no parts.
+/// Placeholder for Malachite's proposal parts, which are unused because each proposal carries its whole
+/// block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoPart;
 

@@ -1,5 +1,5 @@
-//! The consensus core (Malachite) behind one function: an input goes in, and what has to be done comes out, in order.
-//! Pure, apart from signatures.
+//! Wraps the consensus core (Malachite) as a function from an input to an ordered list of actions. Pure,
+//! apart from signing.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,27 +19,27 @@ use super::message::{Certificate, Certified, Entry, Message, counted};
 use crate::checkpoint::NodeId;
 use crate::transport::signer::Signer;
 
-/// Messages of later heights that are kept until this node is there: for so many heights, and so many of each.
+/// Messages for future heights are buffered, for at most this many heights and `EARLY_MESSAGES` per height.
 const EARLY_HEIGHTS: usize = 8;
 const EARLY_MESSAGES: usize = 1024;
 
-/// What the core wants done.
+/// An action that the core asks the driver to perform.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Action {
-    /// Write this down, at the latest before the next [`Action::Send`].
+    /// Persist this entry before the next [`Action::Send`].
     Log(Entry),
-    /// Tell all other members.
+    /// Send this message to all other members.
     Send(Message),
     Arm(Timeout),
     Disarm(Timeout),
     DisarmAll,
-    /// A round has begun.
+    /// A round has started.
     Round(Round),
     /// It is this node's turn to propose a block.
     Propose(Round),
-    /// The members have agreed. The core waits for [`Core::begin`].
+    /// The members have decided this block. The core stays idle until [`Core::begin`] starts the next height.
     Decided(Certified),
-    /// This node has signed two messages of which one must be a lie.
+    /// The given node has signed two conflicting messages.
     Accuse(NodeId),
 }
 
@@ -53,7 +53,8 @@ impl Core {
         let params = Params {
             address: local,
             threshold_params: ThresholdParams::default(),
-            // Whether a block is valid is told once its bytes are here.
+            // In this mode Malachite votes for a proposal only after a separate input reports the block as
+            // valid. The driver sends that input once the checkpoint bytes have arrived.
             value_payload: ValuePayload::ProposalAndParts,
             enabled: true,
         };
@@ -61,12 +62,12 @@ impl Core {
         Self { state, signer }
     }
 
-    /// The height about which this node votes.
+    /// Returns the height that this node is voting on.
     pub(super) fn height(&self) -> u64 {
         self.state.height().0
     }
 
-    /// Begins to vote about the block at `height`.
+    /// Starts voting on the block at `height`.
     pub(super) fn begin(&mut self, height: u64, turns: Turns) -> Vec<Action> {
         self.state.params.enabled = true;
         self.start(height, turns, false)
@@ -77,7 +78,7 @@ impl Core {
         self.step(Input::StartHeight(Height(height), turns, is_restart, None, policy))
     }
 
-    /// Continues at `height` after a restart, from what was written down there.
+    /// Resumes at `height` after a restart by replaying its write-ahead `log`.
     pub(super) fn resume(&mut self, height: u64, turns: Turns, log: Vec<Entry>) -> Vec<Action> {
         let inputs: Vec<Input<Ledger>> = log.into_iter().map(Input::from).collect();
         self.state.index_wal_entries(&inputs);
@@ -86,7 +87,8 @@ impl Core {
             actions.extend(self.step(input));
         }
         self.state.reset_entries_index();
-        // It was written down and said before, and the last votes are repeated by a timer.
+        // Drop the replayed log writes and sends, which were done before the restart. A timer resends the
+        // last votes.
         actions.retain(|action| !matches!(action, Action::Log(_) | Action::Send(_)));
         actions
     }
@@ -107,7 +109,7 @@ impl Core {
             with: effect => Ok::<_, Infallible>(answer(effect, signer, &mut actions, &mut decided))
         );
         if let Err(error) = outcome {
-            // It must not say anything that may contradict what it said before.
+            // After an error, stop voting at this height rather than risk contradicting an earlier vote.
             tracing::error!(%error, height = %self.state.height(), "this node abstains from the next block");
             self.state.params.enabled = false;
         }
@@ -120,7 +122,8 @@ impl Core {
     }
 }
 
-/// Does what the core asks for now, and notes what is to be done later.
+/// Responds to an effect (a request) of Malachite. Signs and verifies immediately, and queues all other work
+/// in `actions` for the driver.
 fn answer(
     effect: Effect<Ledger>,
     signer: &dyn Signer,
@@ -164,7 +167,7 @@ fn answer(
             actions.push(Action::Propose(round));
             then.resume_with(())
         }
-        // A proposal carries its whole block, and is sent after this.
+        // Nothing to resend separately: the proposal that Malachite sends next carries the whole block.
         Effect::RestreamProposal(_, _, _, _, _, then) => then.resume_with(()),
         Effect::SignVote(vote, then) => {
             let signature = signer.sign(&vote.signed_bytes());
@@ -181,7 +184,7 @@ fn answer(
             };
             then.resume_with(signer.verifies(node, &bytes, &signed.signature))
         }
-        // Made here, of votes that were verified when they arrived.
+        // The certificate was built locally from votes that were verified on arrival.
         Effect::VerifyCommitCertificate(_, _, _, then) => then.resume_with(Ok(())),
         Effect::VerifyPolkaCertificate(polka, turns, _, then) => {
             let (height, round, value) = (polka.height, polka.round, NilOrVal::Val(polka.value_id));
@@ -211,19 +214,21 @@ fn answer(
             actions.extend(Entry::of(input).map(Action::Log));
             then.resume_with(())
         }
-        // Blocks that others have decided do not go through the core.
+        // Malachite's block sync is not used: the driver verifies and applies fetched blocks itself.
         Effect::VerifyExtendedCommitCertificate(_, _, _, _, then) => {
             then.resume_with(Err(CertificateError::VerificationError(None)))
         }
         Effect::CertVerifiedSyncValue(_, _, then) => then.resume_with(()),
         Effect::CertRejectedSyncValue(_, _, _, then) => then.resume_with(()),
-        // Votes are never extended.
+        // The ledger does not use vote extensions.
         Effect::ExtendVote(_, _, _, _, then) => then.resume_with(None),
         Effect::VerifyVoteExtension(_, _, _, _, _, _, then) => then.resume_with(Ok(())),
         Effect::Decide(_, _, then) => then.resume_with(()),
         Effect::Finalize(certificate, _, evidence, then) => {
-            let liars = evidence.votes.iter().map(|(node, _)| *node);
-            actions.extend(liars.chain(evidence.proposals.iter().map(|(node, _)| *node)).map(Action::Accuse));
+            let byzantine_nodes = evidence.votes.iter().map(|(node, _)| *node);
+            actions.extend(
+                byzantine_nodes.chain(evidence.proposals.iter().map(|(node, _)| *node)).map(Action::Accuse),
+            );
             let signatures = certificate.commit_signatures.into_iter();
             let signatures = signatures.map(|signed| (signed.address, signed.signature)).collect();
             *decided = Some((certificate.height.0, Certificate { round: certificate.round, signatures }));
@@ -271,7 +276,7 @@ mod tests {
             let nodes: BTreeSet<NodeId> = (1..=MEMBERS).map(NodeId).collect();
             let authority = Authority::new("core").unwrap();
             let keys = authority.public_keys(&nodes.iter().copied().collect::<Vec<_>>()).unwrap();
-            let chain = Chain::founded(nodes.clone(), None, Acknowledged::new(8));
+            let chain = Chain::bootstrap(nodes.clone(), None, Acknowledged::new(8));
             let core = |node: NodeId| {
                 let identity = authority.issue(node).unwrap().with_public_keys(keys.clone());
                 Core::new(node, chain.turns(), Arc::new(identity.keyring().unwrap()))
@@ -286,13 +291,14 @@ mod tests {
             }
         }
 
-        /// The block that node 1 proposes to lead.
+        /// Returns the block with which node 1 starts its epoch.
         fn claim(&self) -> Value {
             let content = self.chain.continued(self.chain.next_epoch(NodeId(1)));
             Value::new(content.signed_by(NodeId(1), self.cores[0].signer.as_ref()))
         }
 
-        /// Delivers what `from` and then others say to all but the silent ones, until nobody says anything more.
+        /// Performs the `actions` of `from` and delivers all resulting messages until none are left. The
+        /// `silent` members neither send nor receive.
         fn deliver(&mut self, from: usize, actions: Vec<Action>, silent: &[usize]) -> Outcome {
             let mut outcome = Outcome::default();
             let mut pending = vec![(from, actions)];
@@ -334,12 +340,12 @@ mod tests {
             let value = members.claim();
             let proposed = members.cores[0].propose(Round::ZERO, value);
             let outcome = members.deliver(0, proposed, silent);
-            assert_eq!(outcome.decided, expected.collect(), "{silent:?} say nothing");
+            assert_eq!(outcome.decided, expected.collect(), "silent members: {silent:?}");
         }
     }
 
     #[test]
-    fn after_a_restart_a_member_says_what_it_said_before() {
+    fn a_restarted_member_does_not_send_a_conflicting_proposal() {
         let mut members = Members::new();
         members.begin();
         let value = members.claim();
@@ -356,7 +362,7 @@ mod tests {
         let turns = members.chain.turns();
         let mut again = Core::new(NodeId(1), turns.clone(), members.cores[0].signer.clone());
         again.resume(1, turns, log);
-        // What it would propose now contradicts what it proposed then.
+        // This proposal conflicts with the one made before the restart.
         let other = Value::new(
             members
                 .chain
@@ -368,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn who_signs_two_votes_is_accused() {
+    fn a_member_that_signs_conflicting_votes_is_accused() {
         let mut members = Members::new();
         members.begin();
         let value = members.claim();

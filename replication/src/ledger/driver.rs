@@ -1,5 +1,5 @@
-//! The task that carries out what the consensus core wants: it keeps the timers, writes before it speaks, and turns
-//! decisions into the state of this member.
+//! The task that performs the consensus core's actions: it runs the timers, flushes the log before sending,
+//! and applies decided blocks to this member's state.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::message::{Entry, Message, checked};
 use super::node::{Caught, Event, Node};
 use crate::checkpoint::Epoch;
 use crate::event::StoreEvent;
-use crate::lifeline::{self, Follower};
+use crate::liveness::{self, Follower};
 use crate::storage::StorageError;
 use crate::transfer::provision_timeout;
 
@@ -27,11 +27,11 @@ pub(super) struct Driver {
     pub(super) core: Core,
     pub(super) events: mpsc::Receiver<Event>,
     pub(super) caught: mpsc::Receiver<Caught>,
-    pub(super) lifeline: Follower,
+    pub(super) liveness: Follower,
     timers: Vec<(Timeout, Instant)>,
-    /// The round in which this node is to propose a block, as soon as it has something to say.
+    /// The round in which this node is the proposer, while it has nothing to propose yet.
     turn: Option<Round>,
-    /// Entries in the log of the current height.
+    /// Number of entries in the write-ahead log for the current height.
     logged: u64,
     /// Whether something was written since the last flush.
     unflushed: bool,
@@ -42,14 +42,14 @@ impl Driver {
         node: Arc<Node>,
         core: Core,
         (events, caught): (mpsc::Receiver<Event>, mpsc::Receiver<Caught>),
-        lifeline: Follower,
+        liveness: Follower,
     ) -> Self {
         Self {
             node,
             core,
             events,
             caught,
-            lifeline,
+            liveness,
             timers: Vec::new(),
             turn: None,
             logged: 0,
@@ -57,11 +57,11 @@ impl Driver {
         }
     }
 
-    /// Votes until the store closes. `log` is what this member said about the next block in an earlier life.
+    /// Votes until the store closes. `log` is the write-ahead log for the next block from before a restart.
     pub(super) async fn run(mut self, log: Vec<Entry>) -> Result<(), StorageError> {
         self.logged = log.len() as u64;
         let mut connected = self.node.transport.connected();
-        // Alone a member would only suspect others that have not started yet.
+        // Wait for a quorum, or this member would suspect peers that have not started yet.
         while !self.node.has_quorum(&connected.borrow_and_update().clone()) {
             tokio::select! {
                 biased;
@@ -74,7 +74,7 @@ impl Driver {
         }
         self.begin(log).await?;
         loop {
-            self.lifeline.follow(self.node.current());
+            self.liveness.follow(self.node.current());
             let due = self.timers.iter().map(|(_, due)| *due).min();
             let timer = async {
                 match due {
@@ -97,13 +97,13 @@ impl Driver {
                     let actions = self.propose();
                     self.perform(actions, true).await?;
                 }
-                epoch = self.lifeline.ended() => self.suspect_after_crash(epoch).await?,
+                epoch = self.liveness.ended() => self.suspect_after_crash(epoch).await?,
                 () = timer => self.elapse().await?,
             }
         }
     }
 
-    /// Begins to vote about the next block, or continues.
+    /// Starts voting on the next block, or resumes from `log`.
     async fn begin(&mut self, log: Vec<Entry>) -> Result<(), StorageError> {
         let (height, turns) = {
             let mut state = self.node.state();
@@ -130,7 +130,7 @@ impl Driver {
         self.perform(actions, true).await
     }
 
-    /// Does what the core wants, and what follows from it.
+    /// Performs `actions` and any further actions that they cause.
     async fn perform(&mut self, actions: Vec<Action>, live: bool) -> Result<(), StorageError> {
         let mut actions = VecDeque::from(actions);
         while let Some(action) = actions.pop_front() {
@@ -168,7 +168,7 @@ impl Driver {
                 }
                 Action::Decided(block) => {
                     self.node.append(block, live, std::mem::take(&mut self.logged));
-                    self.lifeline.follow(self.node.current());
+                    self.liveness.follow(self.node.current());
                     let (height, turns) = {
                         let state = self.node.state();
                         (state.chain.height() + 1, state.chain.turns())
@@ -180,7 +180,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Something is proposed, so it has to come to a decision, whatever the aggregator's heartbeats say.
+    /// If `entry` is a proposal or a vote, sets or extends the deadline for deciding the block. After the
+    /// deadline, the aggregator's heartbeats no longer prevent a failover.
     fn note_vote(&self, entry: &Entry) {
         let (timeout, now) = (self.node.suspicion_timeout(), Instant::now());
         let due = match entry {
@@ -195,7 +196,7 @@ impl Driver {
         state.decision_due = state.decision_due.max(Some(due));
     }
 
-    /// Checks a proposed block. Its bytes may still be on their way.
+    /// Validates a proposed block. If its bytes have not arrived yet, waits for them in the background.
     fn check(&mut self, proposal: Proposal) -> Vec<Action> {
         let local = self.node.local();
         let height = self.core.height();
@@ -217,13 +218,13 @@ impl Driver {
         Vec::new()
     }
 
-    /// Proposes a block, if it is this node's turn and there is something to say.
+    /// Proposes a block, if it is this node's turn and there is something to propose.
     fn propose(&mut self) -> Vec<Action> {
         let Some(round) = self.turn else { return Vec::new() };
         let local = self.node.local();
         let content = {
             let mut state = self.node.state();
-            // Who is about to leave leaves its turn to the next.
+            // A leaving node skips its turn, so that it does not become the aggregator.
             if self.node.is_leaving() && !state.leads { None } else { state.next_content(local, round) }
         };
         let Some(content) = content else { return Vec::new() };
@@ -245,7 +246,7 @@ impl Driver {
             }
             TimeoutKind::Propose => node.suspicion_timeout() * round,
             TimeoutKind::Prevote | TimeoutKind::Precommit => {
-                lifeline::stagger(node.transport.as_ref()) * (round + 1)
+                liveness::stagger(node.transport.as_ref()) * (round + 1)
             }
             TimeoutKind::Rebroadcast => node.suspicion_timeout(),
             TimeoutKind::FinalizeHeight(_) => Duration::ZERO,
@@ -269,13 +270,17 @@ impl Driver {
             let silence_ns = Some(u64::try_from((now - state.contact).as_nanos()).unwrap_or(u64::MAX));
             let epoch = state.chain.epoch();
             if epoch.is_some() && state.chain.members().contains(&self.node.local()) {
-                self.node.observer.observe(StoreEvent::Suspected { epoch, silence_ns, lifeline: false });
+                self.node.observer.observe(StoreEvent::Suspected {
+                    epoch,
+                    silence_ns,
+                    connection_closed: false,
+                });
             }
         }
         self.input(Input::TimeoutElapsed(timeout)).await
     }
 
-    /// A lifeline has reported a crash of the aggregator: this node gives up on it at once.
+    /// Suspects the aggregator immediately, after the liveness connection has reported its crash.
     async fn suspect_after_crash(&mut self, epoch: Epoch) -> Result<(), StorageError> {
         let silence_ns = {
             let mut state = self.node.state();
@@ -285,11 +290,15 @@ impl Driver {
             state.follows = false;
             u64::try_from(state.contact.elapsed().as_nanos()).ok()
         };
-        self.node.observer.observe(StoreEvent::Suspected { epoch: Some(epoch), silence_ns, lifeline: true });
+        self.node.observer.observe(StoreEvent::Suspected {
+            epoch: Some(epoch),
+            silence_ns,
+            connection_closed: true,
+        });
         self.input(Input::TimeoutElapsed(Timeout::propose(Round::ZERO))).await
     }
 
-    /// Takes over what others have decided meanwhile; true if this node has to vote about another height now.
+    /// Applies a block or snapshot fetched from a peer. Returns whether the height has advanced.
     fn catch_up(&mut self, caught: Caught) -> bool {
         let (height, turns) = {
             let state = self.node.state();

@@ -1,4 +1,4 @@
-//! The aggregator's heartbeats, and what the answers tell it: who follows, and whether it still leads.
+//! The aggregator's heartbeats. The replies show which members follow it and whether it still leads.
 
 use std::sync::Arc;
 
@@ -15,22 +15,22 @@ use crate::error::StoreError;
 use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
-/// The aggregator is alive.
+/// A heartbeat from the aggregator.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     pub(super) epoch: Epoch,
-    /// Number of its blocks.
+    /// The height of the aggregator's chain.
     pub(super) height: u64,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct HeartbeatAnswer {
     pub(super) height: u64,
-    /// The receiver has voted for nobody else in the current height, and knows of no later epoch.
+    /// The receiver has not voted to replace the aggregator at the current height, and knows no later epoch.
     pub(super) follows: bool,
 }
 
-/// Sends heartbeats while this node leads, to all that are connected: also those that are about to join.
+/// Sends heartbeats to all connected nodes, including joining ones, while this node leads.
 pub(super) async fn run(node: Arc<Node>) {
     let mut interval = tokio::time::interval(node.heartbeat());
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -48,13 +48,13 @@ pub(super) async fn run(node: Arc<Node>) {
 }
 
 impl Node {
-    /// The epoch in which this node leads.
+    /// Returns the current epoch if this node is its aggregator.
     pub(super) fn led(&self) -> Option<Epoch> {
         let state = self.state();
         state.chain.epoch().filter(|_| state.leads)
     }
 
-    /// Sends a heartbeat to `peer`; returns nothing if it does not answer.
+    /// Sends a heartbeat to `peer`. Returns `None` if it does not answer.
     pub(super) async fn ask(&self, peer: NodeId, epoch: Epoch) -> Option<HeartbeatAnswer> {
         let height = self.state().chain.height();
         let frame = Frame::new(HEARTBEAT, wire::encode(&Heartbeat { epoch, height }));
@@ -65,7 +65,8 @@ impl Node {
         self.hear_of(peer, height);
         let mut state = self.state();
         state.answered.insert(peer, Instant::now());
-        // It has given up on a height in which nothing was proposed. The next one is a new start.
+        // The peer gave up on this aggregator while no block was being proposed. Propose an empty block,
+        // because the peer follows the aggregator again at the next height.
         if !follows && height == state.chain.height() && state.decided.elapsed() >= self.suspicion_timeout() {
             state.renew = true;
             drop(state);
@@ -74,7 +75,8 @@ impl Node {
         Some(answer)
     }
 
-    /// Whether `peer` follows this node. One that has yet to hear of this node's newest block, as after an election, is asked again.
+    /// Returns whether `peer` follows this node. Retries while the peer lacks this node's newest block, as
+    /// happens right after an election.
     async fn is_followed_by(&self, peer: NodeId, epoch: Epoch) -> bool {
         loop {
             let Some(HeartbeatAnswer { height, follows }) = self.ask(peer, epoch).await else { return false };
@@ -85,7 +87,8 @@ impl Node {
         }
     }
 
-    /// Who takes over from this node: `to`, or the member that was heard of last.
+    /// Chooses a connected member for a leadership transfer: `to`, or else the one that answered most
+    /// recently.
     pub(super) fn successor(&self, to: Option<NodeId>) -> Option<NodeId> {
         let (mut peers, connected) = (self.peers(), self.transport.connected().borrow().clone());
         let state = self.state();
@@ -93,10 +96,12 @@ impl Node {
         peers.into_iter().max_by_key(|node| state.answered.get(node))
     }
 
-    /// Makes sure that nobody else can have led before this call: a quorum still follows this node.
+    /// Confirms that a quorum still follows this node, so that no later epoch can have started before this
+    /// call.
     ///
     /// # Errors
-    /// [`StoreError::NotAggregator`] if `epoch` is not that of this node, [`StoreError::Unavailable`] without a quorum.
+    /// [`StoreError::NotAggregator`] if this node does not lead in `epoch`, [`StoreError::Unavailable`]
+    /// without a quorum.
     pub(super) async fn confirm_lead(&self, epoch: Epoch) -> Result<(), StoreError> {
         if self.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.current() });
@@ -118,7 +123,7 @@ impl Node {
             return Err(StoreError::NotAggregator { current: self.current() });
         }
         if following < needed {
-            let reason = format!("{following} nodes follow this one, {needed} have to");
+            let reason = format!("only {following} of the required {needed} nodes follow this node");
             return Err(StoreError::Unavailable { reason });
         }
         Ok(())

@@ -1,7 +1,7 @@
-//! Blocks and a snapshot for members that were away. Pure.
+//! Recent blocks and a snapshot, kept for members that fell behind. Performs no I/O.
 //!
-//! Every member makes a snapshot at the same heights. So whoever lacks blocks that were discarded can ask several members,
-//! and believes a snapshot that more of them name than can lie.
+//! All members take snapshots at the same heights. A node that needs discarded blocks can therefore ask
+//! several members, and trust a snapshot if more of them report it than can be Byzantine.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::wire;
 /// Blocks between two snapshots.
 const SNAPSHOT_BLOCKS: u64 = 64;
 
-/// Most bytes of blocks in one answer; at least one block.
+/// Limit on the block bytes in one response. A response always has room for one block.
 const MAX_ANSWER_BYTES: usize = 512 * 1024;
 
 /// The encoded state after a block.
@@ -55,13 +55,13 @@ impl History {
             return (Vec::new(), None);
         }
         self.snapshot = Some(Snapshot::of(chain));
-        // Who lags a little behind needs blocks from before it.
+        // Keep the blocks just before the snapshot for members that lag only slightly.
         let kept = self.blocks.split_off(&(height + 1).saturating_sub(SNAPSHOT_BLOCKS));
         let discarded = std::mem::replace(&mut self.blocks, kept);
         (discarded.into_keys().collect(), self.snapshot.clone())
     }
 
-    /// Begins anew with a snapshot of another member. Returns the heights that are discarded.
+    /// Replaces the history with another member's snapshot. Returns the discarded heights.
     pub(super) fn replace(&mut self, snapshot: Snapshot) -> Vec<u64> {
         self.snapshot = Some(snapshot);
         std::mem::take(&mut self.blocks).into_keys().collect()
@@ -71,10 +71,11 @@ impl History {
         self.snapshot.as_ref()
     }
 
-    /// The blocks after `height`, as many as fit into an answer; none if the next one is not there.
+    /// Returns as many blocks after `height` as fit into one response, or none if the next block is missing.
     pub(super) fn after(&self, height: u64) -> Vec<Certified> {
         let mut bytes = 0;
-        let next = self.blocks.range(height + 1..).zip(height + 1..);
+        let first = height.saturating_add(1);
+        let next = self.blocks.range(first..).zip(first..=u64::MAX);
         let next =
             next.take_while(|((height, _), expected)| *height == expected).map(|((_, block), _)| block);
         next.take_while(|block| {

@@ -1,12 +1,14 @@
-//! What a member has on disk: its state, the newest blocks, and what it said about the next one.
+//! A member's on-disk state: the chain state, recent blocks, and the write-ahead log for the next block.
 //!
 //! ```text
-//!   ledger          acknowledged checkpoints, by slot        ledger_position   number of blocks, epoch, members; a snapshot
-//!   ledger_blocks   blocks with their proofs, by height      ledger_log        votes and proposals for the next block
+//!   ledger            acknowledged checkpoints, by slot
+//!   ledger_position   height, epoch and members; the last snapshot
+//!   ledger_blocks     blocks with their certificates, by height
+//!   ledger_log        votes and proposals for the next block
 //! ```
 //!
-//! The rows of a block are written together. A member flushes its log before it says anything: after a restart it would
-//! contradict itself otherwise. Without storage nothing is kept.
+//! The rows of a block are written together. A member flushes its log before it sends a message, or it could
+//! contradict that message after a restart. Without storage nothing is persisted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,7 +28,7 @@ pub(super) const BLOCKS: &str = "ledger_blocks";
 pub(super) const LOG: &str = "ledger_log";
 pub(super) const POSITION_KEY: &[u8] = b"position";
 const SNAPSHOT_KEY: &[u8] = b"snapshot";
-/// Key of the epoch, for a new cluster from one survivor.
+/// Key of the epoch, which disaster recovery reads to seed a new cluster from one survivor.
 const EPOCH_KEY: &[u8] = b"epoch";
 
 /// A member's persistent state, if it has storage.
@@ -39,7 +41,7 @@ pub(super) struct Opened {
 
     pub(super) chain: Chain,
     pub(super) history: History,
-    /// What it said about the next block, in order.
+    /// The write-ahead log for the next block, in order.
     pub(super) log: Vec<Entry>,
 }
 
@@ -48,21 +50,22 @@ pub(super) fn key(number: u64) -> Bytes {
 }
 
 impl Journal {
-    /// Loads the state of `node` from `storage`. Without any, the ledger begins with the `founders`.
+    /// Loads the state of `node` from `storage`. If there is none, starts a new ledger whose initial members
+    /// are `initial_members`.
     ///
     /// # Errors
     /// [`StorageError`]: the file belongs to another node, or its content is invalid.
     pub(super) async fn open(
         (storage, blobs): (Option<Storage>, &Blobs),
         node: NodeId,
-        founders: BTreeSet<NodeId>,
+        initial_members: BTreeSet<NodeId>,
         retained: usize,
     ) -> Result<Opened, StorageError> {
         let Some(storage) = storage else {
-            let chain = Chain::founded(founders, None, Acknowledged::new(retained));
+            let chain = Chain::bootstrap(initial_members, None, Acknowledged::new(retained));
             return Ok(Opened { journal: Self(None), chain, history: History::default(), log: Vec::new() });
         };
-        let names: Vec<String> = founders.iter().map(NodeId::to_string).collect();
+        let names: Vec<String> = initial_members.iter().map(NodeId::to_string).collect();
         storage.claim(node, &format!("the ledger of nodes {}", names.join(", "))).await?;
 
         let row = |(slot, records): (Bytes, Bytes)| {
@@ -77,7 +80,7 @@ impl Journal {
             None => {
                 let epoch = storage.load(NODE_STATE)?.into_iter().find(|(key, _)| key[..] == *EPOCH_KEY);
                 let epoch = epoch.map(|(_, epoch)| storage.decode::<Option<Epoch>>(&epoch)).transpose()?;
-                Chain::founded(founders, epoch.flatten(), acknowledged)
+                Chain::bootstrap(initial_members, epoch.flatten(), acknowledged)
             }
         };
         let decode = |(_, block): (Bytes, Bytes)| storage.decode::<Certified>(&block);
@@ -100,7 +103,7 @@ impl Journal {
         storage.write(batch);
     }
 
-    /// Waits until everything that was written is on disk, also for space on a full one.
+    /// Waits until all writes are on disk. If the disk is full, waits for free space.
     ///
     /// # Errors
     /// [`StorageError`]: the disk failed.
@@ -111,7 +114,8 @@ impl Journal {
         }
     }
 
-    /// Writes the state after the newest block, whose checkpoints are in `slots`, and forgets the `logged` entries of its log.
+    /// Writes the state after the newest block, whose checkpoints are in `slots`, and removes the `logged`
+    /// entries from the write-ahead log.
     pub(super) fn commit(
         &self,
         chain: &Chain,
@@ -142,7 +146,7 @@ impl Journal {
         let mut epoch = Batch::default();
         epoch.put(NODE_STATE, EPOCH_KEY, Storage::encode(&chain.epoch()));
         storage.write_priority(epoch);
-        // Nothing waits for this, but a disaster recovery finds only the blocks on disk.
+        // Flush in the background, because disaster recovery finds only blocks that are on disk.
         storage.flush_then(drop);
     }
 

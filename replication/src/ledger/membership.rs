@@ -1,5 +1,5 @@
-//! Nodes that join and leave: the members decide about it in a block of its own, one node at a time. It counts from the next
-//! block on.
+//! Membership changes. Each adds or removes one node, is decided in its own block, and takes effect from the
+//! next block.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,13 +13,15 @@ use crate::checkpoint::{Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::members::{self, Answer, Members, Request, Step, step};
 
-/// How many members have to be alive: a quorum, and never fewer than a ledger takes.
+/// Returns how many members must be alive: a quorum, or [`LEAST_MEMBERS`] if the ledger would become too
+/// small.
 fn needed(members: usize) -> u32 {
     if members < LEAST_MEMBERS { LEAST_MEMBERS as u32 } else { quorum_of(members) as u32 }
 }
 
 impl Node {
-    /// Members that answer now, this one included. A crashed node stays connected for a while.
+    /// Returns the members that answer a heartbeat, including this node. Being connected is not enough, since
+    /// a crashed node stays connected for a while.
     async fn alive(&self, epoch: Epoch) -> BTreeSet<NodeId> {
         let answers =
             self.peers().into_iter().map(|peer| async move { self.ask(peer, epoch).await.map(|_| peer) });
@@ -34,18 +36,19 @@ impl Node {
         let state = self.state();
         let caught_up = match request {
             Request::Leave => true,
-            // It has one of the newest checkpoints, so it follows the blocks.
+            // A joining node counts as caught up if its newest checkpoint is still retained here, or if there
+            // is none yet.
             Request::Join { holds, .. } => {
                 let newest = state.chain.acknowledged().newest(Slot::Global);
                 newest.is_none()
                     || holds.is_some_and(|holds| state.chain.acknowledged().find(holds).is_some())
             }
         };
-        let members = Members::founding(state.chain.members().clone());
+        let members = Members::initial(state.chain.members().clone());
         step(&members, (from, request), (&alive, caught_up), needed)
     }
 
-    /// Checks that this node, which leads, may leave, before it hands over.
+    /// Checks that this aggregator may leave, before it transfers leadership.
     ///
     /// # Errors
     /// [`StoreError::TooFewWouldBeLeft`].
@@ -56,7 +59,8 @@ impl Node {
         }
     }
 
-    /// Handles a request to join or leave.
+    /// On the aggregator, performs the next step of the request of node `from` to join or leave. Any other
+    /// node answers with the current epoch, so that the sender can ask the aggregator.
     pub(super) async fn on_membership(&self, from: NodeId, request: Request) -> Answer {
         // One change at a time; other nodes repeat their request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
@@ -81,7 +85,7 @@ impl Node {
         }
     }
 
-    /// The request of this node to join, if it is not a member and does not want to leave.
+    /// Returns this node's join request, if it is not a member and is not leaving.
     fn join_request(&self, replaces: Option<NodeId>) -> Option<Request> {
         let state = self.state();
         let gone = replaces.filter(|gone| state.chain.members().contains(gone));

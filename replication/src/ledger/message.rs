@@ -1,4 +1,4 @@
-//! What members say to each other about the next block, and the proof that they have agreed on one.
+//! Consensus messages, write-ahead log entries, and the certificates that prove a decision.
 
 use arc_malachitebft_core_consensus::{Input, LivenessMsg, ProposedValue, SignedConsensusMsg};
 use arc_malachitebft_core_types::{
@@ -12,16 +12,16 @@ use super::context::{Height, Ledger, Proposal, Turns, Value, Vote};
 use crate::checkpoint::{Digest, NodeId};
 use crate::transport::signer::{Signature, Signer};
 
-/// A [`Message`]. The answer is the number of blocks that the receiver has.
+/// Frame tag of a consensus [`Message`]. The response is the height of the receiver's chain.
 pub(crate) const CONSENSUS: u8 = 64;
-/// The aggregator's heartbeat.
+/// Frame tag of the aggregator's heartbeat.
 pub(crate) const HEARTBEAT: u8 = 65;
-/// Asks for blocks after a height.
+/// Frame tag of a request for the blocks after a given height.
 pub(crate) const BLOCKS: u8 = 66;
-/// Asks for the state at the last snapshot.
+/// Frame tag of a request for the last snapshot, or only for its height and digest.
 pub(crate) const SNAPSHOT: u8 = 67;
 
-/// Latest round of a message that is read. Rounds are counted on from it.
+/// Upper bound for rounds in received messages, so that incrementing one cannot overflow.
 const MAX_ROUND: u32 = 1 << 30;
 
 /// A message of the consensus core.
@@ -36,7 +36,8 @@ pub(crate) enum Message {
         block: Digest,
         signatures: Vec<(NodeId, Signature)>,
     },
-    /// Votes that justify a round: a quorum of precommits, or votes of that round from more than a third.
+    /// Votes that let a lagging member move to a later round: a quorum of precommits, or votes in that round
+    /// from more than a third of the members.
     NextRound {
         height: Height,
         round: Round,
@@ -45,7 +46,7 @@ pub(crate) enum Message {
     },
 }
 
-/// A vote in a certificate, which states height and round for all.
+/// A vote inside a certificate. The certificate states the height and round once for all its votes.
 pub(crate) type RoundVote = (VoteType, NilOrVal<Digest>, NodeId, Signature);
 
 impl Message {
@@ -67,7 +68,7 @@ impl Message {
         }
     }
 
-    /// Whether its rounds are ones that the core can count on from.
+    /// Returns whether the message's rounds are valid and below [`MAX_ROUND`].
     pub(super) fn is_sound(&self) -> bool {
         let is_sound = |round: Round| round.as_u32().is_some_and(|round| round < MAX_ROUND);
         let polka = match self {
@@ -152,11 +153,12 @@ impl From<Message> for Input<Ledger> {
     }
 }
 
-/// What a node writes down before it says anything that depends on it, so that it says the same after a restart.
+/// An entry of the write-ahead log. It is persisted before any message that depends on it is sent, so that
+/// the node votes the same way after a restart.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Entry {
     Message(Message),
-    /// The verdict on a proposed block.
+    /// The result of validating a proposed block.
     Checked {
         proposal: Proposal,
         valid: bool,
@@ -165,7 +167,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    /// The entry for an input of the core; `None` for one that is not written down.
+    /// Returns the entry for an input of the core, or `None` if that input is not logged.
     pub(super) fn of(input: Input<Ledger>) -> Option<Self> {
         Some(match input {
             Input::Vote(vote) => Self::Message(Message::Vote(vote.message, vote.signature)),
@@ -185,7 +187,7 @@ impl Entry {
     }
 }
 
-/// The input that tells the core whether a proposed block is valid.
+/// Builds the input that reports to the core whether a proposed block is valid.
 pub(super) fn checked(proposal: Proposal, valid: bool) -> Input<Ledger> {
     let Proposal { height, round, value, pol_round, node } = proposal;
     let validity = Validity::from_bool(valid);
@@ -210,7 +212,7 @@ pub(crate) struct Certificate {
     pub(super) signatures: Vec<(NodeId, Signature)>,
 }
 
-/// A block on which the members have agreed, with the proof.
+/// A decided block with its certificate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Certified {
     pub(super) height: u64,
@@ -227,7 +229,7 @@ impl Certified {
         &self.value
     }
 
-    /// Whether a quorum of the members that decided at this height has signed for the block.
+    /// Returns whether a quorum of the members at this height, `turns`, has signed the block.
     pub(super) fn is_proven(&self, turns: &Turns, signer: &dyn Signer) -> bool {
         let (height, value) = (Height(self.height), NilOrVal::Val(self.value.id()));
         let (kind, round) = (VoteType::Precommit, self.certificate.round);
@@ -240,7 +242,8 @@ impl Certified {
     }
 }
 
-/// The number of votes, if all are of different members and signed by them.
+/// Counts `votes`. Returns `None` if a vote is a duplicate, comes from a non-member, or has an invalid
+/// signature.
 pub(super) fn counted(
     votes: impl Iterator<Item = (Vote, Signature)>,
     turns: &Turns,

@@ -1,22 +1,30 @@
-//! A ledger: Byzantine agreement on every checkpoint, with Malachite's consensus core (Tendermint).
+//! The ledger backend: Byzantine agreement on every checkpoint, using Malachite's consensus core
+//! (Tendermint).
 //!
 //! ```text
-//!   LedgerStore    the contract: put, latest, get, aggregator, step_down
-//!   chain          which block may come next, and what it changes: pure
-//!   core           the consensus core: an input goes in, actions come out
-//!   context, message   blocks, votes and proposals, as the core, the wire and the disk want them
-//!   driver         the task that carries the actions out       node          the state that all tasks share
-//!   writing        one write on the aggregator                 heartbeat     signs of life, and who follows
-//!   catching_up, history   blocks and snapshots for those that were away
-//!   journal        what is on disk                             membership    nodes that join and leave
+//!   LedgerStore            implements `CheckpointStore`
+//!   chain                  pure state machine: validates and applies blocks
+//!   core                   the consensus core: maps inputs to actions
+//!   context, message       blocks, votes and proposals for the core, the wire and the disk
+//!   driver                 the task that performs the core's actions
+//!   node                   the state that all tasks share
+//!   writing                one write on the aggregator
+//!   heartbeat              heartbeats and leadership confirmation
+//!   catching_up, history   blocks and snapshots for members that fell behind
+//!   journal                on-disk state
+//!   membership             nodes that join and leave
 //! ```
 //!
-//! The members agree on one block after the other. Each names its aggregator, who proposes first at every height. When it is
-//! silent, the others vote for no block, and the next in turn proposes one that begins its own epoch. The bytes of a checkpoint
-//! travel beside the blocks, and a member votes only for bytes that it holds. More than two thirds sign a block, so fewer than a
-//! third may lie: sign two votes, propose different blocks to different nodes, or serve wrong bytes. Nobody notices an
-//! aggregator that writes a wrong average.
+//! The members agree on one block at a time. Each block names the aggregator, which proposes first at the
+//! next height. If the aggregator is silent, the others vote nil, and the next proposer proposes a block that
+//! starts its own epoch. Checkpoint bytes are sent separately from the blocks, and a member votes only for a
+//! block whose bytes it has.
+//!
+//! More than two thirds of the members sign each block, so fewer than a third may be Byzantine: they may sign
+//! conflicting votes, propose different blocks to different nodes, or serve wrong bytes. The ledger does not
+//! detect an aggregator that writes an incorrect model average.
 
+mod byzantine;
 mod catching_up;
 mod chain;
 mod config;
@@ -28,7 +36,6 @@ pub(crate) mod fuzz;
 mod heartbeat;
 mod history;
 mod journal;
-mod lies;
 mod membership;
 mod message;
 mod network;
@@ -47,30 +54,35 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub(crate) use self::byzantine::contradict;
 use self::chain::quorum_of;
 use self::config::LedgerConfig;
 use self::core::Core;
 use self::driver::Driver;
 use self::journal::{Journal, Opened};
-pub(crate) use self::lies::contradict;
 use self::node::{Node, State};
 pub(crate) use self::settings::Everyone;
 pub use self::settings::LEDGER;
 use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Checkpoint, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::forward;
-use crate::lifeline::Follower;
+use crate::liveness::Follower;
 use crate::members;
 use crate::store::{Carrier, CheckpointStore, Confirmation, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
 use crate::transfer::{Distribution, Transfers, stall_timeout};
 
-/// Messages that wait for the consensus task. A sender waits while there is no room.
+/// Capacity of the consensus task's queues. Senders wait while a queue is full.
 const MAX_EVENTS: usize = 1024;
 
+/// One node's checkpoint store, replicated with Byzantine fault-tolerant consensus.
+///
+/// A write is acknowledged once more than two thirds of the members store its bytes and have signed its
+/// block. `n` members tolerate `(n - 1) / 3` crashed or Byzantine nodes, and at least four are required. Each
+/// block takes a number of messages that is quadratic in `n`.
 pub struct LedgerStore {
     node: Arc<Node>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
@@ -104,13 +116,13 @@ impl LedgerStore {
         config.validate()?;
         let transfers = Transfers::open(&site)?;
         let timers = transfers.timers().clone();
-        let Site { transport, supervisor, observer, storage, lifeline, joins, replaces, .. } = site;
+        let Site { transport, supervisor, observer, storage, liveness, joins, replaces, .. } = site;
         let local = transport.local();
         if !config.nodes.contains(&local) {
             return Err(ConfigError::NotANode(local));
         }
         if joins {
-            // Only the founders remain.
+            // Remove the joining node, so that the configuration lists only the initial members.
             config.nodes.remove(&local);
         }
         let Opened { journal, chain, history, log } =
@@ -142,7 +154,7 @@ impl LedgerStore {
         });
         transport.serve(Arc::new(network::Inbox(node.clone())));
         let mut tasks = JoinSet::new();
-        let driver = Driver::new(node.clone(), core, (said, caught_up), Follower::new(lifeline, local));
+        let driver = Driver::new(node.clone(), core, (said, caught_up), Follower::new(liveness, local));
         tasks.spawn(async move {
             if let Err(error) = supervisor.clone().supervise("Malachite", Box::pin(driver.run(log))).await {
                 supervisor.fail(&error.to_string());
@@ -161,7 +173,7 @@ impl LedgerStore {
         self.node.state().chain.acknowledged().select(query).cloned()
     }
 
-    /// Reads what this node knows. Its bytes may still be on their way.
+    /// Reads a checkpoint from the local chain, waiting for its bytes if they have not arrived yet.
     async fn read(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + self.node.put_timeout(0);
         loop {
@@ -216,11 +228,11 @@ impl CheckpointStore for LedgerStore {
         self.node.state().chain.acknowledged().records().cloned().collect()
     }
 
-    fn held(&self) -> Option<Held> {
+    fn held(&self) -> Option<HeldCheckpoint> {
         let (state, blobs) = (self.node.state(), self.node.transfers.blobs());
         let mut newest = state.chain.acknowledged().newest_first(Slot::Global);
         let held = newest.find(|record| blobs.holds(record.digest))?;
-        Some(Held { id: held.id, digest: held.digest })
+        Some(HeldCheckpoint { id: held.id, digest: held.digest })
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {
@@ -246,7 +258,8 @@ impl CheckpointStore for LedgerStore {
             .collect()
     }
 
-    /// There are no leases: nodes that lie could end one early. So a quorum is always asked.
+    /// Confirms leadership by asking a quorum, even if the caller would accept a lease. Byzantine nodes could
+    /// end a lease early.
     async fn confirm(&self, epoch: Epoch, _by: Confirmation) -> Result<(), StoreError> {
         self.node.confirm_lead(epoch).await
     }
@@ -257,27 +270,32 @@ impl CheckpointStore for LedgerStore {
         };
         let unavailable = |reason: &str| StoreError::Unavailable { reason: reason.into() };
         let mut aggregator = self.aggregator();
-        let successor =
-            self.node.successor(to).ok_or_else(|| unavailable("no other node follows this one"))?;
+        let successor = self
+            .node
+            .successor(to)
+            .ok_or_else(|| unavailable("no connected member can become the leader"))?;
         if self.node.ask(successor, epoch).await.is_none() {
-            return Err(unavailable(&format!("node {successor} is not ready to take over")));
+            return Err(unavailable(&format!("node {successor} is not ready to lead")));
         }
         if self.node.led() != Some(epoch) {
             return Err(StoreError::NotAggregator { current: self.node.current() });
         }
-        self.node.state().hand_over = Some(successor);
+        self.node.state().leadership_transfer = Some(successor);
         self.node.changed.notify_one();
         let taken = aggregator.wait_for(|now| *now > Some(epoch));
-        let timeout =
-            2 * self.node.timers.reply_timeout(Duration::from_millis(self.node.config.window.to_ms));
+        let timeout = 2 * self
+            .node
+            .timers
+            .reply_timeout(Duration::from_millis(self.node.config.election_timeout.to_ms));
         let outcome = match tokio::time::timeout(timeout, taken).await {
-            Ok(Ok(next)) => next.ok_or_else(|| unavailable("no node took over")),
-            Ok(Err(_)) => Err(StoreError::Closed { reason: "while handing over".into() }),
-            Err(_) => Err(unavailable(&format!("no node took over in {timeout:?}"))),
+            Ok(Ok(next)) => next.ok_or_else(|| unavailable("no other node became the leader")),
+            Ok(Err(_)) => Err(StoreError::Closed { reason: "transfer interrupted".into() }),
+            Err(_) => Err(unavailable(&format!("leadership transfer timed out after {timeout:?}"))),
         };
         if outcome.is_err() {
-            self.node.state().hand_over = None;
-            // It could not even propose a successor.
+            self.node.state().leadership_transfer = None;
+            // If the consensus task is stuck on the disk, this node cannot propose a successor. Resign
+            // instead, so that the other members start a failover.
             if self.node.flushing.load(Ordering::Relaxed) {
                 self.node.resign();
             }
@@ -318,7 +336,7 @@ impl CheckpointStore for LedgerStore {
         self.node.distribution.close();
         let mut background = std::mem::take(&mut *self.node.background());
         background.shutdown().await;
-        // Whoever waits for a write learns that there is no answer.
+        // Dropping the senders fails the pending writes.
         self.node.state().waiting.clear();
         self.node.journal.close().await;
     }

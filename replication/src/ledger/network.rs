@@ -28,11 +28,11 @@ impl Inbox {
     async fn consensus(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let body = request.into_body();
         if body.len() > MAX_MESSAGE_BYTES {
-            return Err(Refusal(format!("{} bytes are too many for a message", body.len())));
+            return Err(Refusal(format!("a message of {} bytes is too large", body.len())));
         }
         let message: Message = wire::decode(&body)?;
         if !message.is_sound() {
-            return Err(Refusal("the message names an impossible round".into()));
+            return Err(Refusal("the message has an invalid round".into()));
         }
         let own = self.0.state().chain.height();
         if message.height() > own {

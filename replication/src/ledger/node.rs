@@ -1,4 +1,4 @@
-//! One member's state, shared by its tasks, and its changes: a block that was decided, an epoch, a write that waits.
+//! The state that a member's tasks share, and its updates for decided blocks, epochs and pending writes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,25 +28,25 @@ use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
 
-/// What the consensus task is told.
+/// An input for the consensus task.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// Another member says something about the next block.
+    /// A consensus message from another member.
     Message(Message),
-    /// The bytes of a proposed block are here, or it is not valid.
+    /// A proposed block is valid, and its bytes are stored on this node.
     Checked(Proposal),
 }
 
-/// What a member learns from others after it was away.
+/// A block or snapshot fetched from a peer while catching up.
 #[derive(Debug)]
 pub(super) enum Caught {
     /// The next block.
     Block(Certified),
-    /// A later state.
+    /// A snapshot that is newer than this node's chain, with its decoded state.
     Snapshot(Snapshot, Chain),
 }
 
-/// A write that waits for its block.
+/// A pending write, which waits until a block with its checkpoint is decided.
 pub(super) struct Waiting {
     pub(super) record: Record,
     pub(super) outcome: oneshot::Sender<Admission>,
@@ -55,31 +55,32 @@ pub(super) struct Waiting {
 pub(super) struct State {
     pub(super) chain: Chain,
     pub(super) history: History,
-    /// Whether this node leads in the current epoch, which began in this life.
+    /// Whether this node leads the current epoch. False if it has restarted since the epoch started.
     pub(super) leads: bool,
-    /// The epoch that this node proposed to begin last, in this life.
+    /// The last epoch that this node has proposed for itself since it started.
     claimed: Option<Epoch>,
-    /// Whether the members vote about the next block in its first round, and this one has not given up on the aggregator.
+    /// Whether voting on the next block is in its first round and this node does not suspect the aggregator.
     pub(super) follows: bool,
-    /// When the aggregator gave the last sign of life.
+    /// Time of the last heartbeat or decided block.
     pub(super) contact: Instant,
-    /// Heartbeats count until then: once something is proposed, it has to come to a decision.
+    /// Deadline for deciding a proposed block. After it, heartbeats no longer reset the election timeout.
     pub(super) decision_due: Option<Instant>,
     /// When the last block was decided.
     pub(super) decided: Instant,
     pub(super) waiting: VecDeque<Waiting>,
-    /// An empty block is to be proposed, because a member has given up on this one.
+    /// Whether the aggregator should propose an empty block. A member that has timed out at the current
+    /// height follows the aggregator again only at the next height.
     pub(super) renew: bool,
-    /// Who is to take over from this node.
-    pub(super) hand_over: Option<NodeId>,
-    /// The members that there are to be.
+    /// The target of a leadership transfer in progress.
+    pub(super) leadership_transfer: Option<NodeId>,
+    /// The member set to propose, during a membership change.
     pub(super) members: Option<BTreeSet<NodeId>>,
-    /// When other nodes answered a heartbeat of this one last.
+    /// When each peer last answered a heartbeat.
     pub(super) answered: BTreeMap<NodeId, Instant>,
     pub(super) closed: bool,
 }
 
-/// What the tasks of a member share.
+/// The state and handles shared by a member's tasks.
 pub(super) struct Node {
     pub(super) config: LedgerConfig,
     pub(super) transport: Arc<dyn Transport>,
@@ -90,15 +91,15 @@ pub(super) struct Node {
     pub(super) journal: Journal,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
-    /// The greatest number of blocks that another member has, and which one it is.
+    /// The greatest height that a peer has reported, and that peer.
     pub(super) tip: watch::Sender<(u64, NodeId)>,
-    /// Number of this member's blocks.
+    /// The height of this member's chain.
     pub(super) heights: watch::Sender<u64>,
     pub(super) events: mpsc::Sender<Event>,
     pub(super) state: Mutex<State>,
     /// Wakes the consensus task: there may be something to propose.
     pub(super) changed: Notify,
-    /// One change of the members at a time.
+    /// Serializes membership changes.
     pub(super) changing: tokio::sync::Mutex<()>,
     /// This node wants to leave.
     pub(super) leaves: AtomicBool,
@@ -121,27 +122,27 @@ impl State {
             decided: now,
             waiting: VecDeque::new(),
             renew: false,
-            hand_over: None,
+            leadership_transfer: None,
             members: None,
             answered: BTreeMap::new(),
             closed: false,
         }
     }
 
-    /// The aggregator is alive.
+    /// Records a heartbeat from the aggregator, unless a decision is overdue.
     pub(super) fn hear_aggregator(&mut self, now: Instant) {
         if self.decision_due.is_none_or(|due| now < due) {
             self.contact = now;
         }
     }
 
-    /// Begins the next height.
+    /// Resets the timers and flags for the next height.
     fn decided(&mut self, now: Instant) {
         (self.contact, self.decided, self.decision_due) = (now, now, None);
         (self.follows, self.renew) = (true, false);
     }
 
-    /// What this node proposes in its turn; `None` if there is nothing yet.
+    /// Returns the content that this node proposes in its turn, or `None` if there is nothing to propose yet.
     pub(super) fn next_content(&mut self, local: NodeId, round: Round) -> Option<Content> {
         let epoch = self.chain.epoch().filter(|_| self.leads);
         let Some(epoch) = epoch else {
@@ -149,7 +150,7 @@ impl State {
             self.claimed = Some(epoch);
             return Some(self.chain.continued(epoch));
         };
-        if let Some(to) = self.hand_over {
+        if let Some(to) = self.leadership_transfer {
             return Some(self.chain.continued(self.chain.next_epoch(to)));
         }
         let mut content = self.chain.continued(epoch);
@@ -157,7 +158,7 @@ impl State {
             content.members = Some(members);
             return Some(content);
         }
-        // Nobody waits for a write that was given up.
+        // Drop writes whose callers have stopped waiting.
         self.waiting.retain(|waiting| !waiting.outcome.is_closed());
         for waiting in &self.waiting {
             content.puts.push(waiting.record.clone());
@@ -194,9 +195,9 @@ impl Node {
         Duration::from_millis(self.config.heartbeat_ms)
     }
 
-    /// Silence after which an aggregator is given up.
+    /// Returns the election timeout: how long the aggregator may be silent before it is suspected.
     pub(super) fn suspicion_timeout(&self) -> Duration {
-        let configured = Duration::from_millis(self.config.window.from_ms);
+        let configured = Duration::from_millis(self.config.election_timeout.from_ms);
         configured.mul_f64(self.timers.election_scale(configured, self.current().map(|epoch| epoch.node)))
     }
 
@@ -211,7 +212,7 @@ impl Node {
         peers
     }
 
-    /// Whether so many members are connected that they can decide.
+    /// Returns whether a quorum of members is connected, counting this node.
     pub(super) fn has_quorum(&self, connected: &[NodeId]) -> bool {
         let state = self.state();
         let members = state.chain.members();
@@ -219,7 +220,7 @@ impl Node {
         there + usize::from(members.contains(&self.local())) >= quorum_of(members.len())
     }
 
-    /// Another member has so many blocks.
+    /// Records that `node` has reported a chain of `height` blocks.
     pub(super) fn hear_of(&self, node: NodeId, height: u64) {
         self.tip.send_if_modified(|tip| {
             let newer = height > tip.0;
@@ -230,16 +231,17 @@ impl Node {
         });
     }
 
-    /// Publishes `epoch` as the current one. Called under the lock, so that epochs are published in order.
+    /// Publishes the chain's current epoch. Called under the lock, so that epochs are published in order.
     pub(super) fn publish(&self, state: &State) {
-        // What this node led in an earlier life is over.
+        // Publish no epoch if the chain names this node as aggregator but it has since restarted or resigned.
         let epoch = state.chain.epoch().filter(|epoch| epoch.node != self.local() || state.leads);
         if self.aggregator.send_if_modified(|known| std::mem::replace(known, epoch) != epoch) {
             self.observer.observe(StoreEvent::AggregatorChanged { epoch });
         }
     }
 
-    /// Appends a block that was decided: now, if `live`, or while this node was away. Forgets the `logged` entries of its log.
+    /// Appends a decided block and removes the `logged` entries from the write-ahead log. `live` is false if
+    /// the block was fetched from a peer or replayed after a restart.
     pub(super) fn append(self: &Arc<Self>, block: Certified, live: bool, logged: u64) {
         let state = &mut *self.state();
         let members = state.chain.members().clone();
@@ -255,14 +257,14 @@ impl Node {
                 }
             }
             while let Some(at) = state.waiting.iter().position(|waiting| waiting.record == *record) {
-                // The writer may have given up.
+                // Sending fails if the writer has stopped waiting, which is harmless.
                 let _ = state.waiting.remove(at).map(|waiting| waiting.outcome.send(*admission));
             }
         }
         let slots: BTreeSet<_> = content.puts.iter().map(|record| record.id.slot).collect();
         let (discarded, snapshot) = state.history.add(block.clone(), &state.chain);
         self.journal.commit(&state.chain, Some(&block), slots, &discarded, snapshot.as_ref(), logged);
-        // Only after the rows that refer to them are gone.
+        // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
         changes.released.into_iter().for_each(|digest| self.transfers.blobs().release(digest));
         if changes.new_epoch {
             let began_now = live || state.claimed == Some(content.epoch);
@@ -284,7 +286,7 @@ impl Node {
         self.heights.send_replace(state.chain.height());
     }
 
-    /// Replaces the state with a later one of other members.
+    /// Replaces the state with a newer snapshot from other members.
     pub(super) fn install(self: &Arc<Self>, snapshot: Snapshot, chain: Chain, logged: u64) {
         let state = &mut *self.state();
         let (before, blobs) = (state.chain.acknowledged().clone(), self.transfers.blobs());
@@ -311,14 +313,14 @@ impl Node {
         self.heights.send_replace(state.chain.height());
     }
 
-    /// Writes and changes of an epoch that is over: whoever waits for them learns that by the end of the channel.
+    /// Drops the pending writes and changes of an ended epoch. Waiting writers see their channel close.
     fn forget_writes(&self, state: &mut State) {
         state.waiting.clear();
         state.answered.clear();
-        (state.hand_over, state.members) = (None, None);
+        (state.leadership_transfer, state.members) = (None, None);
     }
 
-    /// Fetches the bytes of an acknowledged checkpoint, unless they come by themselves.
+    /// Fetches the bytes of an acknowledged checkpoint, unless a push delivers them first.
     fn complete(self: &Arc<Self>, record: Record) -> impl Future<Output = ()> + use<> {
         let (node, queued) = (self.clone(), self.transfers.enqueue(self.local(), record.id, record.bytes));
         async move {
@@ -334,7 +336,7 @@ impl Node {
         self.transfers.bytes_of(record, self.peers(), self.current(), self.config.seed).await
     }
 
-    /// Keeps the bytes of a proposed block until it is decided. Returns whether they are all here.
+    /// Keeps the bytes of a proposed block until it is decided. Returns whether this node has all of them.
     pub(super) fn stage(&self, content: &Content) -> bool {
         let stage = |record: &Record| {
             self.transfers.blobs().get(record.digest).map(|blob| blob.stage(Some(record.id)))
@@ -342,12 +344,12 @@ impl Node {
         content.puts.iter().all(|record| stage(record).is_some())
     }
 
-    /// Tells the consensus task that the bytes of a proposed block are here, once they are.
+    /// Obtains and flushes the bytes of a proposed block, then notifies the consensus task.
     pub(super) async fn obtain(self: Arc<Self>, proposal: Proposal, height: u64) {
         let missing = |record: &&Record| !self.transfers.blobs().holds(record.digest);
         let content = &proposal.value.block().content;
         for record in content.puts.iter().filter(missing) {
-            // Its writer sends them to everybody.
+            // The writer pushes the bytes to every member, so wait for that before pulling them.
             let mut wait = provision_timeout(record.bytes, self.config.nodes.len());
             let undecided = || self.state().chain.height() < height;
             while self.transfers.is_overdue(record.digest, wait, undecided).await
@@ -361,13 +363,13 @@ impl Node {
         }
         self.stage(content);
         if self.transfers.blobs().flush().await.is_ok() {
-            // The task ends with the store.
+            // Fails only when the store is closing.
             let _ = self.events.send(Event::Checked(proposal)).await;
         }
     }
 
-    /// Sends `message` to every other member. It is repeated for a while also after this node has decided: others may have
-    /// been unreachable.
+    /// Sends `message` to every other member. Retries for up to two election timeouts, even after this node
+    /// has decided, because a peer may be briefly unreachable.
     pub(super) fn tell_all(self: &Arc<Self>, message: &Message) {
         let class = if message.round() == Round::ZERO { Class::Digest } else { Class::Election };
         let frame = Frame::new(CONSENSUS, Vec::new()).with_segment(wire::encode(message));
@@ -390,7 +392,8 @@ impl Node {
         }
     }
 
-    /// Gives up the lead without a successor: this node does not send heartbeats any more, and others take over.
+    /// Gives up leadership without naming a successor. Heartbeats stop, so the other members start a
+    /// failover.
     pub(super) fn resign(&self) {
         let mut state = self.state();
         state.leads = false;

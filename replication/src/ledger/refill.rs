@@ -1,7 +1,9 @@
-//! Rebuilds a lost store: the newest state on which more donors agree than may lie.
+//! Rebuilds a lost store from the stores of other nodes (the donors). It uses the newest state that enough
+//! donors agree on for at least one of them to be correct.
 //!
-//! Its log gets all signed messages about the next block that the donors have, its own earlier votes among them. If it
-//! contradicts a vote nevertheless, it counts as one of the Byzantine nodes for that block.
+//! The new write-ahead log gets all the donors' signed messages about the next block, including this node's
+//! own earlier votes. If the node still contradicts an earlier vote, it counts as one of the Byzantine nodes
+//! for that block.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +62,9 @@ impl Refill for LedgerConfig {
     }
 }
 
-/// The donors' messages about the block at `height`, with the verdicts and timeouts that led `local` to its prevotes.
-/// Malachite does not repeat logged votes: it derives them again from these.
+/// Collects the donors' messages about the block at `height`, and adds the validation results and timeouts
+/// that led `local` to its prevotes. Malachite does not replay logged votes: it derives them again from these
+/// inputs.
 fn log(local: NodeId, donors: &Donors, height: u64) -> Result<Vec<Entry>, Refusal> {
     let rows: BTreeSet<_> = donors.values().flat_map(|donor| donor.rows(LOG)).map(|(_, row)| row).collect();
     let mut messages = Vec::new();

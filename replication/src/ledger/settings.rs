@@ -1,21 +1,21 @@
-//! What the ledger says of itself.
+//! Defaults and quorum rules of the ledger backend.
 
 use super::chain::{LEAST_MEMBERS, quorum_of};
 use crate::config::Payload;
 use crate::settings::{
-    Description, Holders, Medium, Membership, Messages, Quorum, Refusal, Rules, Shared, Why,
+    Description, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, StorageMedium,
 };
 
+/// Describes the `ledger` backend: Byzantine fault-tolerant consensus among all nodes. It has no options of
+/// its own, and requires at least four nodes and [`Payload::Digest`].
 pub const LEDGER: Description = Description {
     name: "ledger",
-    about: "More than two thirds of the nodes sign every checkpoint, so that a third may lie. From 4 nodes on.",
+    about: "More than two thirds of the nodes sign every checkpoint; fewer than a third may be Byzantine. Needs 4 or more nodes.",
     options: &[],
     payload: Payload::Digest,
     heartbeat_ns: 100_000_000,
-    idle_memory_bytes: 37_000_000,
-    put_round_trips: 4.0,
     elects: true,
-    medium: Medium::Either,
+    medium: StorageMedium::Either,
     has_log: true,
     ranks_nodes: false,
     replaces_voters: false,
@@ -23,55 +23,41 @@ pub const LEDGER: Description = Description {
     stores_signatures: true,
 };
 
-/// The rules of the ledger.
+/// Quorum rules and cost model of the `ledger` backend.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Everyone;
 
-/// From a proposer that is given up to the block of the next one: some round trips of a busy network, as transport estimates them.
-const NEXT_ROUND_NS: u64 = 200_000_000;
-
 impl Rules for Everyone {
-    fn check(&self, shared: &Shared, nodes: u64) -> Result<(), Refusal> {
+    fn check(&self, shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
         if nodes < LEAST_MEMBERS as u64 {
-            let wrong = "a ledger outvotes a node that lies only with three others";
-            return Err(Refusal::new("nodes", nodes, wrong, "use 4 or more, or another --backend"));
+            let wrong = "a ledger needs three correct nodes to outvote a Byzantine one";
+            return Err(InvalidSetting::new("nodes", nodes, wrong, "use 4 or more, or another --backend"));
         }
-        Refusal::unless_by_digest(shared.payload, &LEDGER, "its blocks name checkpoints")
+        InvalidSetting::unless_by_digest(shared.payload, &LEDGER, "its blocks contain only digests")
     }
 
     fn detection_ns(&self, shared: &Shared) -> (u64, u64) {
-        (shared.window_lo_ns, shared.window_lo_ns)
+        (shared.election_timeout_lo_ns, shared.election_timeout_lo_ns)
     }
 
     fn describe(&self, shared: &Shared) -> String {
-        format!("an aggregator is given up at the start of the window; {}", shared.timers())
+        format!("uses the minimum election timeout; {}", shared.timers())
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
         let of = &membership.members;
-        Quorum { of, what: "nodes", needed: quorum_of(of.len()), why: Why::TwoThirds }
+        Quorum { of, what: "nodes", needed: quorum_of(of.len()), why: QuorumRule::TwoThirds }
     }
 
-    fn holders(&self, membership: &Membership) -> Holders {
-        Holders::Nodes(membership.alive.clone())
+    fn replicas(&self, membership: &Membership) -> Replicas {
+        Replicas::Nodes(membership.alive.clone())
     }
 
     fn stores_everywhere(&self) -> bool {
         true
     }
 
-    /// A proposal, and two votes of every node to every other one.
-    fn messages(&self, shared: &Shared, nodes: u64) -> Messages {
-        let nodes = nodes as f64;
-        let heartbeats = Messages::of_heartbeats(shared, nodes - 1.0, 24.5);
-        Messages { per_checkpoint: 4.0 * nodes * (nodes - 1.0), checkpoint_bytes: 75.0, ..heartbeats }
-    }
-
-    fn succession_ns(&self, shared: &Shared, _nodes: u64) -> Option<u64> {
-        Some(shared.window_lo_ns.saturating_sub(shared.heartbeat_ns / 2) + NEXT_ROUND_NS)
-    }
-
-    fn least_members(&self, _founders: u64) -> u64 {
+    fn least_members(&self, _initial_members: u64) -> u64 {
         LEAST_MEMBERS as u64
     }
 }

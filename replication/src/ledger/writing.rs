@@ -1,4 +1,4 @@
-//! One write on the aggregator: the bytes to a quorum, and its record into a block.
+//! One write on the aggregator: sends the bytes to a quorum, then commits the record in a block.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +28,10 @@ impl Node {
             if state.closed {
                 return Err(StoreError::Closed { reason: "it was closed".into() });
             }
-            if state.hand_over.is_some() {
-                return Err(StoreError::Unavailable { reason: "this node is handing over".into() });
+            if state.leadership_transfer.is_some() {
+                return Err(StoreError::Unavailable {
+                    reason: "a leadership transfer is in progress".into(),
+                });
             }
             state.chain.acknowledged().admit(&record).into_result(id)?;
         }
@@ -64,8 +66,8 @@ impl Node {
         let known = Known::of(&record, self.state().chain.acknowledged());
         let peers = self.peers();
         let quorum = quorum_of(peers.len() + 1);
-        let enough = |holders: &BTreeSet<NodeId>| holders.len() >= quorum;
-        let holders = self.distribution.distribute(checkpoint, carrier, known, &peers, enough).await?;
+        let enough = |replicas: &BTreeSet<NodeId>| replicas.len() >= quorum;
+        let replicas = self.distribution.distribute(checkpoint, carrier, known, &peers, enough).await?;
         flushed.await?;
         let (outcome, decided) = oneshot::channel();
         self.state().waiting.push_back(Waiting { record, outcome });
@@ -75,6 +77,6 @@ impl Node {
         decided.await.map_err(lost)?.into_result(id)?;
         self.journal.flush().await?;
         let of = peers.len() as u32 + 1;
-        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, holders })
+        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
     }
 }

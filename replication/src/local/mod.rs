@@ -1,8 +1,9 @@
-//! No replication: the lowest node is always the aggregator and stores everything itself.
+//! The backends without replication: the node with the lowest id is always the aggregator and stores
+//! everything.
 //!
-//! Without storage the job ends with its aggregator (level 0 of self-recovery). With storage the same
-//! aggregator continues from its own disk after a restart (level 1), in the next epoch. The other nodes learn
-//! the epoch from it and send it their reads. There is no election, because no other node takes over.
+//! Without storage, the job is lost when the aggregator fails (self-recovery level 0). With storage, the
+//! aggregator resumes from its own disk after a restart, in a new epoch (level 1). The other nodes learn the
+//! epoch from the aggregator and forward their reads to it. There are no elections and no failover.
 
 mod settings;
 
@@ -21,7 +22,7 @@ pub use self::settings::{LOCAL, NONE};
 use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::archive::{Archive, Opened};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Resolved, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
@@ -33,14 +34,15 @@ use crate::transfer::{Transfers, stall_timeout};
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
 
-/// The aggregator announces its epoch to new connections at once, and to all peers once per this many
-/// heartbeat intervals.
+/// The aggregator announces its epoch to each new connection immediately, and to all peers at this multiple
+/// of the heartbeat interval.
 const ANNOUNCE_HEARTBEATS: u32 = 4;
 
-/// Key of the last epoch that the aggregator began.
+/// Key of the last epoch counter that the aggregator used.
 const COUNTER: &str = "counter";
 
-/// The lowest node is the aggregator. The heartbeat interval is also the pause before a request is retried.
+/// The configuration of this backend. The heartbeat interval doubles as the delay before a request is
+/// retried.
 type LocalConfig = Resolved<Alone>;
 
 struct State {
@@ -81,10 +83,11 @@ impl fmt::Display for LocalStore {
 }
 
 impl LocalStore {
-    /// Opens this node's store. The lowest node begins an epoch that is later than all epochs in its storage.
+    /// Opens this node's store. The lowest node starts an epoch that is later than all epochs in its storage.
     ///
     /// # Errors
-    /// Invalid parameters, a node that is not in the configuration or wants to join, or a storage that cannot be used.
+    /// Fails if the settings are invalid, the node is not in the configuration or tries to join, or the
+    /// storage cannot be used.
     pub(crate) fn open_with(config: LocalConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
@@ -131,7 +134,8 @@ impl LocalStore {
     }
 }
 
-/// Begins the next epoch. Its counter is flushed first, so that it is never used twice.
+/// Starts the aggregator's next epoch. Flushes the epoch counter to disk first, so that no epoch is reused
+/// after a restart.
 async fn begin(
     lowest: NodeId,
     archive: &Archive,
@@ -176,7 +180,7 @@ async fn announce(node: Arc<Node>, epoch: Epoch) {
             announcements.spawn(async move {
                 let frame = Frame::new(wire::LOCAL_EPOCH, wire::encode(&epoch));
                 let request = node.transport.request(peer, Class::Heartbeat, frame);
-                // A lost announcement is repeated soon.
+                // Errors can be ignored, because announcements are repeated periodically.
                 let _ = tokio::time::timeout(node.timeout(), request).await;
             });
         }
@@ -239,7 +243,7 @@ impl Node {
                 self.transfers.blobs().refer(id, digest);
                 self.archive.save(&state.acknowledged, [id.slot]);
             }
-            // Only after the rows that referred to them were replaced.
+            // Release blobs only after the rows that referred to them have been replaced.
             for digest in released {
                 self.transfers.blobs().release(digest);
             }
@@ -248,7 +252,7 @@ impl Node {
         if self.open()?.pending.remove(&id) {
             self.observer.observe(StoreEvent::Applied { id, digest, bytes });
         }
-        Ok(Receipt { id, digest, guarantee: self.guarantee(), holders: vec![self.lowest] })
+        Ok(Receipt { id, digest, guarantee: self.guarantee(), replicas: vec![self.lowest] })
     }
 
     fn guarantee(&self) -> Guarantee {
@@ -373,11 +377,11 @@ impl CheckpointStore for LocalStore {
         forward::records((self.node.transfers.timers(), &*self.node.transport), self.node.current()).await
     }
 
-    fn held(&self) -> Option<Held> {
+    fn held(&self) -> Option<HeldCheckpoint> {
         let State { acknowledged, pending, .. } = &*self.node.state();
         let mut held = acknowledged.newest_first(Slot::Global);
         let newest = held.find(|record| !pending.contains(&record.id))?;
-        Some(Held { id: newest.id, digest: newest.digest })
+        Some(HeldCheckpoint { id: newest.id, digest: newest.digest })
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {
@@ -420,7 +424,7 @@ impl CheckpointStore for LocalStore {
     }
 }
 
-/// Answers the replication plane's requests on one node.
+/// Answers the requests that other nodes send to this node's store.
 struct Inbox(Arc<Node>);
 
 impl Inbox {

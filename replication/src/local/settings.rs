@@ -1,19 +1,17 @@
-//! What the backends without replication say of themselves.
+//! Descriptions and rules of the backends without replication.
 
 use crate::config::Payload;
-use crate::settings::{Description, Holders, Medium, Membership, Quorum, Rules, Shared, Why};
+use crate::settings::{Description, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, StorageMedium};
 
-/// Level 0 of self-recovery.
+/// The `none` backend (self-recovery level 0): a fixed aggregator that keeps checkpoints in memory.
 pub const NONE: Description = Description {
     name: "none",
-    about: "Level 0 of self-recovery: the lowest node aggregates and keeps everything in memory; the job ends with it.",
+    about: "No replication (level 0): checkpoints are only in the aggregator's memory, and lost with it.",
     options: &[],
     payload: Payload::Inline,
     heartbeat_ns: 100_000_000,
-    idle_memory_bytes: 37_000_000,
-    put_round_trips: 0.0,
     elects: false,
-    medium: Medium::Memory,
+    medium: StorageMedium::Memory,
     has_log: false,
     ranks_nodes: false,
     replaces_voters: false,
@@ -21,15 +19,16 @@ pub const NONE: Description = Description {
     stores_signatures: false,
 };
 
-/// Level 1 of self-recovery.
+/// The `local` backend (self-recovery level 1): a fixed aggregator that keeps checkpoints on its own disk.
 pub const LOCAL: Description = Description {
     name: "local",
-    about: "Level 1: the same, on its own disk; `--fault restart@aggregator,...` has it go on from there.",
-    medium: Medium::Disk,
+    about: "No replication (level 1): the aggregator resumes from disk (`--fault restart@aggregator,...`).",
+    medium: StorageMedium::Disk,
     ..NONE
 };
 
-/// The rules of both: all is with the lowest node. What makes the difference is whether the store is given a storage.
+/// The rules of both backends: only the lowest node stores checkpoints. They differ only in whether the store
+/// has storage.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Alone;
 
@@ -39,14 +38,14 @@ impl Rules for Alone {
     }
 
     fn describe(&self, _shared: &Shared) -> String {
-        "the lowest node aggregates, and nobody takes over".into()
+        "the lowest node is the aggregator; no failover".into()
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
-        Quorum { of: membership.lowest(), what: "nodes", needed: 1, why: Why::Aggregator }
+        Quorum { of: membership.lowest(), what: "nodes", needed: 1, why: QuorumRule::Aggregator }
     }
 
-    fn holders(&self, membership: &Membership) -> Holders {
+    fn replicas(&self, membership: &Membership) -> Replicas {
         membership.living(membership.lowest())
     }
 }

@@ -1,7 +1,8 @@
-//! A complete node: a [`NodeConfig`] in, a running [`Node`] out.
+//! Starts a complete [`Node`] from a [`NodeConfig`].
 //!
-//! Starting a node binds its network, opens its disk, waits for [admission](crate::admission) to the cluster and opens the
-//! store. The daemon, the benchmark and the simulation all take this path; they differ in [`Network`] and [`Disk`] only.
+//! Starting a node binds its network, opens its disk, waits for [admission](crate::admission) to the cluster
+//! and opens the store. The daemon, the benchmark and the simulation all start nodes this way; they differ
+//! only in [`Network`] and [`Disk`].
 
 mod network;
 
@@ -11,7 +12,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-pub use self::network::{Addresses, Faults, IdleTimeouts, LearningPlane, Network, Planes, QuicNetwork};
+pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
 use crate::admission::{Bootstrap, ClusterId, admit, cluster_of};
 use crate::backend::{StoreConfig, open};
 use crate::blobs::PinnedBlob;
@@ -19,8 +20,8 @@ use crate::checkpoint::{NodeId, Record, Slot};
 use crate::config::{ConfigError, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, Silent};
-use crate::lifeline::LifelineError;
-use crate::settings::Refusal;
+use crate::liveness::LivenessError;
+use crate::settings::InvalidSetting;
 use crate::storage::{SimulatedDisk, Storage, StorageError};
 use crate::store::AnyStore;
 use crate::suitability::Resources;
@@ -29,10 +30,13 @@ use crate::transfer::{Courier, Transfers};
 use crate::transport::identity::{self, IdentityError};
 use crate::transport::quic::BindError;
 
-/// Everything that is needed to start a node.
+/// The configuration of one node, for [`Node::start`].
+///
+/// Create it with [`NodeConfig::new`], and override fields with struct update syntax. Set
+/// [`disk`](Self::disk) if checkpoints must survive a restart.
 #[derive(Clone)]
 pub struct NodeConfig {
-    /// The store, the same on every node.
+    /// The store's configuration, which must be the same on every node.
     pub store: StoreConfig,
     /// The network, which also determines the id of this node.
     pub network: Network,
@@ -46,18 +50,19 @@ pub struct NodeConfig {
     pub joins: bool,
     /// The failed node that a joining node replaces; see [`Site::replaces`].
     pub replaces: Option<NodeId>,
-    /// What this node has to offer, for backends that rank nodes.
+    /// This node's hardware resources, for backends that rank nodes.
     pub resources: Resources,
     /// Whether the caller sends checkpoint bytes over the learning plane itself; see [`Site::carrier`].
     pub carries_checkpoints: bool,
     /// Receives the events of admission and of the store.
     pub observer: Arc<dyn Observer>,
-    /// Distinguishes this start from all others. `None` draws a random number; simulations pass one to stay repeatable.
+    /// A number that is unique to this start of the node. `None` uses a random one; simulations set it to be
+    /// reproducible.
     pub nonce: Option<u64>,
 }
 
 impl NodeConfig {
-    /// A founding member that keeps its state in memory and reports no events.
+    /// Creates the configuration of an initial member that keeps its state in memory and ignores events.
     #[must_use]
     pub fn new(store: StoreConfig, network: Network) -> Self {
         Self {
@@ -112,22 +117,22 @@ impl Disk {
     }
 }
 
-/// Why a node did not start.
+/// An error that prevents a node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// The settings are invalid for this number of nodes.
     #[error(transparent)]
-    Settings(#[from] Refusal),
-    /// [`QuicNetwork::hosts`] lacks this node.
-    #[error("node {0} has no address")]
+    Settings(#[from] InvalidSetting),
+    /// [`QuicNetwork::hosts`] has no entry for this node.
+    #[error("the list of hosts has no address for node {0}")]
     NoAddress(NodeId),
     /// A UDP socket could not be bound.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The TCP socket of the lifelines could not be bound.
+    /// The TCP socket for liveness connections could not be bound.
     #[error(transparent)]
-    Lifeline(#[from] LifelineError),
-    /// The system provides no random numbers.
+    Liveness(#[from] LivenessError),
+    /// The operating system's random number generator failed.
     #[error(transparent)]
     Random(#[from] IdentityError),
     /// The disk is in use, damaged, inaccessible, or belongs to another node or cluster.
@@ -141,11 +146,13 @@ pub enum NodeError {
 /// A running node. Clones are handles to the same node.
 #[derive(Clone)]
 pub struct Node {
-    /// Its transports. The store serves the replication plane; the learning plane is the caller's to serve.
+    /// The node's transports. The store handles requests on the replication plane; the caller handles those
+    /// on the learning plane.
     pub planes: Planes,
-    /// Its replica of the store.
+    /// The node's handle to the replicated store.
     pub store: AnyStore,
-    /// The cluster of its store; `None` without a disk or without replicas. Nodes of different clusters ignore each other.
+    /// The cluster that the store belongs to, or `None` without a disk or without replicas. Nodes of
+    /// different clusters ignore each other.
     pub cluster_id: Option<ClusterId>,
     storage: Option<Storage>,
     transfers: Arc<Transfers>,
@@ -169,10 +176,10 @@ impl Node {
         })
     }
 
-    /// The first half of [`Node::start`]: validates the settings and binds the network.
+    /// Validates the settings and binds the network. This is the first half of [`Node::start`].
     ///
     /// # Errors
-    /// Invalid settings, or an address that cannot be bound.
+    /// Fails if the settings are invalid or an address cannot be bound.
     pub fn bind(config: NodeConfig) -> BoxFuture<'static, Result<Starting, NodeError>> {
         Box::pin(async {
             config.store.settings.check(config.store.nodes.len() as u64)?;
@@ -184,31 +191,33 @@ impl Node {
         })
     }
 
-    /// The id of this node.
+    /// Returns the id of this node.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.planes.replication.local()
     }
 
-    /// The bytes of `record`, which need not be acknowledged: local ones, or pulled from the first of `holders` that has them.
+    /// Returns the bytes of `record`, which need not be acknowledged. If they are not on this node, pulls
+    /// them from the first of `replicas` that has them.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if none serves them; [`StoreError::DiskFull`].
+    /// [`StoreError::Missing`] if no node serves them; [`StoreError::DiskFull`] if they do not fit.
     pub fn fetch<'a>(
         &'a self,
         record: &'a Record,
-        holders: &'a [NodeId],
+        replicas: &'a [NodeId],
     ) -> BoxFuture<'a, Result<PinnedBlob, StoreError>> {
         Box::pin(async move {
             if let Some(blob) = self.store.blobs().get(record.digest) {
                 return Ok(blob);
             }
             self.store.blobs().require_space(record.bytes)?;
-            self.transfers.fetch(record, holders).await
+            self.transfers.fetch(record, replicas).await
         })
     }
 
-    /// A courier on this node's learning plane, for blobs that share chunks with the checkpoints of `slot`.
+    /// Returns a [`Courier`] on this node's learning plane, for blobs that share chunks with the checkpoints
+    /// of `slot`.
     #[must_use]
     pub fn courier(&self, slot: Slot) -> Courier {
         Courier::beside(self.transfers.clone(), slot, self.planes.learning.clone())
@@ -217,14 +226,15 @@ impl Node {
     /// Waits until a task that the store depends on has failed, and returns the reason. The store is then closed, and the
     /// process should exit.
     pub async fn failure(&self) -> String {
-        // `None` means that all supervisors are dropped, but `self` holds one.
+        // `None` would mean that all supervisors were dropped, which cannot happen while `self` holds one.
         self.supervisor.failure().await.unwrap_or_default()
     }
 
-    /// Flushes the disk. A store stops when its disk fails, so call this to find the cause of an unexpected stop.
+    /// Flushes the disk. A store stops when its disk fails, so call this to find the cause of an unexpected
+    /// stop.
     ///
     /// # Errors
-    /// The failure of the disk.
+    /// Returns the disk's error if it has failed.
     pub async fn check_disk(&self) -> Result<(), StorageError> {
         let Some(storage) = &self.storage else { return Ok(()) };
         match storage.flush().await {
@@ -249,17 +259,17 @@ impl fmt::Debug for Node {
 /// A node whose network is bound, but whose store is not open yet.
 #[derive(Debug)]
 pub struct Starting {
-    /// Its transports.
+    /// The node's transports.
     pub planes: Planes,
     config: NodeConfig,
 }
 
 impl Starting {
-    /// The second half of [`Node::start`]. If `stop` completes while the node waits for admission, closes the network and
-    /// returns `None`.
+    /// Waits for admission and opens the store. This is the second half of [`Node::start`]. If `stop`
+    /// completes while the node waits for admission, closes the network and returns `None`.
     ///
     /// # Errors
-    /// A disk that cannot be used, or a backend that does not start.
+    /// Fails if the disk cannot be used or the backend does not start.
     pub fn open_unless<'a>(self, stop: BoxFuture<'a, ()>) -> BoxFuture<'a, Result<Option<Node>, NodeError>> {
         Box::pin(async move {
             let site = self.site().await?;
@@ -286,7 +296,7 @@ impl Starting {
             storage,
             joins: config.joins,
             replaces: config.replaces,
-            lifeline: planes.lifeline.clone(),
+            liveness: planes.liveness.clone(),
             exchange: config.store.settings.shared.exchange,
             compression: config.store.settings.shared.compression,
             carrier: config.carries_checkpoints.then(|| planes.learning.clone()),

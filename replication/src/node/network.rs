@@ -1,4 +1,4 @@
-//! The network of a node: the transports of both planes, their timeouts, and the lifeline.
+//! The network of a node: the transports of both planes, their timeouts, and the liveness connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,22 +8,29 @@ use std::time::Duration;
 use super::NodeError;
 use crate::backend::{Settings, StoreConfig};
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
-use crate::lifeline::{Lifeline, LifelineCount, TcpLifeline};
-use crate::transport::Transport;
+use crate::liveness::{Liveness, LivenessCount, TcpLiveness};
 use crate::transport::identity::{Identity, Plane};
 use crate::transport::quic::corrupt::Corruption;
 use crate::transport::quic::impair::{self, Impairment, InjectedFaults};
 use crate::transport::quic::{BindError, ConnectFailure, HANDSHAKE_TIMEOUT, QuicConfig, QuicTransport};
+use crate::transport::{IdleTimeouts, Transport};
 
-/// Stores detect a silent peer by their own heartbeats, so their connections may be quiet for longer. That matters because every
-/// pair of nodes has two, and keep-alives count as replication traffic.
+/// Minimum time without any packet from a peer before a connection on the replication plane is closed. The
+/// time can be long, because stores detect failures with their own heartbeats.
 const STORES_SILENCE: Duration = Duration::from_secs(7);
-/// The same for workloads that need no fast failure detection: their rounds take minutes, on links that may be metered.
+/// Used instead of [`STORES_SILENCE`] if the workload needs no fast failure detection. The longer timeout
+/// needs fewer keep-alive packets, which suits workloads whose rounds take minutes and whose links may be
+/// metered.
 const STORES_SILENCE_BESIDE_JOBS: Duration = Duration::from_secs(20);
-/// Lower bound of all idle timeouts, so that a busy machine is not taken for a dead one.
+/// Lower bound of all idle timeouts, so that a busy machine is not mistaken for a dead one.
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
-/// Lower bound of timeouts per node: a hundred nodes on few cores answer late, and have ten thousand connections to maintain.
+/// Idle timeouts are at least this duration times the number of nodes. Large clusters need the extra time:
+/// 100 nodes on a few cores maintain 10,000 connections and respond slowly.
 const TIMEOUT_PER_NODE: Duration = Duration::from_millis(100);
+/// The keep-alive interval of an unused connection is this duration times the number of nodes. A node
+/// therefore sends about two pings per second on each plane, whatever the size of the cluster.
+const QUIET_KEEP_ALIVE_PER_NODE: Duration = Duration::from_millis(500);
+const MIN_QUIET_KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// How a node reaches its peers.
 #[derive(Debug, Clone)]
@@ -34,18 +41,20 @@ pub enum Network {
     Provided(Planes),
 }
 
-/// QUIC on both planes, and TCP lifelines on the replication port if the settings ask for fast failover.
+/// A network that uses QUIC on both planes. With fast failover enabled, it also accepts liveness connections
+/// over TCP on the replication port.
 #[derive(Debug, Clone)]
 pub struct QuicNetwork {
     /// The id and the credentials of this node.
     pub identity: Identity,
     /// The addresses of every node, including those that may join later. This node binds its own.
     pub hosts: BTreeMap<NodeId, Addresses>,
-    /// The hosts to connect to at the start. [`Planes::set_peers`] changes them.
+    /// The hosts to connect to at startup. Change them later with [`Planes::set_peers`].
     pub peers: BTreeSet<NodeId>,
-    /// Other nodes that may connect on the learning plane. They are never dialled.
+    /// Nodes that are not peers but may connect to this node on the learning plane. This node never connects
+    /// to them itself.
     pub guests: BTreeSet<NodeId>,
-    /// What the workload needs of the learning plane.
+    /// The workload's requirements for the learning plane.
     pub learning: LearningPlane,
     /// See [`QuicConfig::bulk_unused_after`].
     pub bulk_unused_after: Option<Duration>,
@@ -56,17 +65,17 @@ pub struct QuicNetwork {
 /// The UDP addresses of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
-    /// On the learning plane.
+    /// The address on the learning plane.
     pub learning: SocketAddr,
-    /// On the replication plane. Lifelines use the same address with TCP.
+    /// The address on the replication plane. Liveness connections use the same address with TCP.
     pub replication: SocketAddr,
 }
 
 impl Addresses {
-    /// For a node whose address is not known. It may connect, but is not dialled.
+    /// Placeholder for a node whose address is unknown. That node may connect, but is never dialled.
     pub const UNKNOWN: Self = Self::new(IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED), 0, 0);
 
-    /// Two ports of one IP address.
+    /// Creates the addresses from one IP address and two ports.
     #[must_use]
     pub const fn new(ip: IpAddr, learning_port: u16, replication_port: u16) -> Self {
         Self {
@@ -83,20 +92,22 @@ impl Addresses {
     }
 }
 
-/// What a workload needs of the learning plane.
+/// A workload's requirements for the learning plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LearningPlane {
-    /// Whether nodes connect to each other on it.
+    /// Whether nodes connect to each other on this plane.
     pub peers: bool,
-    /// Whether nodes accept clients on it, which have certificates of their own.
+    /// Whether nodes accept connections from clients, which have their own certificates.
     pub clients: bool,
     /// Limit on the body of a frame, in bytes.
     pub max_body_bytes: u64,
-    /// Whether the workload relies on it to notice quickly that a node is gone. If not, both planes get longer idle timeouts.
+    /// Whether the workload relies on this plane to detect node failures quickly. If not, both planes get
+    /// longer idle timeouts.
     pub detects_failures: bool,
 }
 
-/// Faults in what a node sends. Clones share the handles, so faults can be changed while the node runs.
+/// Faults to inject into a node's outgoing traffic. Clones share the handles, so faults can be changed while
+/// the node runs.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
     /// Constant delay and loss of the link.
@@ -110,7 +121,8 @@ pub struct Faults {
 }
 
 impl QuicNetwork {
-    /// A network that connects to all `hosts` on the replication plane, and to none on the learning plane.
+    /// Creates a network that connects to all `hosts` on the replication plane, and to none on the learning
+    /// plane.
     #[must_use]
     pub fn new(
         identity: Identity,
@@ -142,13 +154,13 @@ impl QuicNetwork {
         let own = *self.hosts.get(&node).ok_or(NodeError::NoAddress(node))?;
         let replication = QuicTransport::bind(self.config(Plane::Replication, own.replication, store))?;
         let learning = QuicTransport::bind(self.config(Plane::Learning, own.learning, store))?;
-        let mut lifeline = None;
+        let mut liveness = None;
         if store.settings.shared.fast_failover {
-            lifeline =
-                Some(TcpLifeline::bind(self.identity.clone(), own.replication, self.lifeline_peers()).await?);
+            liveness =
+                Some(TcpLiveness::bind(self.identity.clone(), own.replication, self.liveness_peers()).await?);
         }
-        let planes = Planes::new(learning.clone(), replication.clone(), lifeline.clone().map(|tcp| tcp as _));
-        let sockets = Sockets { network: Mutex::new(self.clone()), learning, replication, lifeline };
+        let planes = Planes::new(learning.clone(), replication.clone(), liveness.clone().map(|tcp| tcp as _));
+        let sockets = Sockets { network: Mutex::new(self.clone()), learning, replication, liveness };
         Ok(Planes { sockets: Some(Arc::new(sockets)), ..planes })
     }
 
@@ -160,7 +172,7 @@ impl QuicNetwork {
         let nodes = self.hosts.len() as u32;
         let timeouts = IdleTimeouts::of(plane, self.learning, &store.settings, nodes.into());
         let seed = store.seed ^ self.identity.node().0;
-        // The port gives each plane its own schedule of losses.
+        // Mixing in the port gives each plane a different sequence of packet losses.
         let impaired = impair::wrapper(
             self.faults.link,
             seed ^ (u64::from(bind.port()) << 32),
@@ -169,6 +181,7 @@ impl QuicNetwork {
         let mut config = QuicConfig {
             peers: self.peers_on(plane),
             keep_alive: timeouts.keep_alive,
+            quiet_keep_alive: Some(timeouts.quiet_keep_alive).filter(|quiet| *quiet > timeouts.keep_alive),
             control_idle_timeout: timeouts.idle_timeout,
             bulk_unused_after: self.bulk_unused_after,
             probe_after: Duration::from_nanos(store.settings.shared.heartbeat_ns),
@@ -195,8 +208,9 @@ impl QuicNetwork {
         guests.chain(peers).map(|(node, addresses)| (*node, addresses.on(plane))).collect()
     }
 
-    /// Hosts that have not joined yet do no harm here: only the aggregator is dialled.
-    fn lifeline_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
+    /// Returns the addresses of all other hosts, for liveness connections. Including hosts that have not
+    /// joined yet is harmless, because a node opens a liveness connection only to the aggregator.
+    fn liveness_peers(&self) -> BTreeMap<NodeId, SocketAddr> {
         let others = self.hosts.iter().filter(|(node, _)| **node != self.identity.node());
         others.map(|(node, addresses)| (*node, addresses.replication)).collect()
     }
@@ -205,11 +219,11 @@ impl QuicNetwork {
 /// The transports of a node. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Planes {
-    /// For the messages of the workload.
+    /// Carries the workload's messages.
     pub learning: Arc<dyn Transport>,
-    /// For the messages of the store.
+    /// Carries the store's messages.
     pub replication: Arc<dyn Transport>,
-    pub(super) lifeline: Option<Arc<dyn Lifeline>>,
+    pub(super) liveness: Option<Arc<dyn Liveness>>,
     sockets: Option<Arc<Sockets>>,
 }
 
@@ -218,18 +232,18 @@ struct Sockets {
     network: Mutex<QuicNetwork>,
     learning: Arc<QuicTransport>,
     replication: Arc<QuicTransport>,
-    lifeline: Option<Arc<TcpLifeline>>,
+    liveness: Option<Arc<TcpLiveness>>,
 }
 
 impl Planes {
-    /// Transports for [`Network::Provided`].
+    /// Bundles existing transports for [`Network::Provided`].
     #[must_use]
     pub fn new(
         learning: Arc<dyn Transport>,
         replication: Arc<dyn Transport>,
-        lifeline: Option<Arc<dyn Lifeline>>,
+        liveness: Option<Arc<dyn Liveness>>,
     ) -> Self {
-        Self { learning, replication, lifeline, sockets: None }
+        Self { learning, replication, liveness, sockets: None }
     }
 
     /// Connects to those [`QuicNetwork::hosts`] that are among `nodes`, and to no others. Has no effect on provided transports.
@@ -246,19 +260,19 @@ impl Planes {
     /// # Errors
     /// See [`QuicTransport::reconfigure`].
     pub fn reconfigure(&self, change: impl FnOnce(&mut QuicNetwork)) -> Result<(), BindError> {
-        let Some(Sockets { network, learning, replication, lifeline }) = self.sockets.as_deref() else {
+        let Some(Sockets { network, learning, replication, liveness }) = self.sockets.as_deref() else {
             return Ok(());
         };
         let mut network = network.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut network);
-        if let Some(lifeline) = lifeline {
-            lifeline.reconfigure(network.identity.clone(), network.lifeline_peers())?;
+        if let Some(liveness) = liveness {
+            liveness.reconfigure(network.identity.clone(), network.liveness_peers())?;
         }
         learning.reconfigure(network.identity.clone(), network.peers_on(Plane::Learning))?;
         replication.reconfigure(network.identity.clone(), network.peers_on(Plane::Replication))
     }
 
-    /// Why `peer` is not connected on `plane`; see [`QuicTransport::failure`].
+    /// Returns the reason why `peer` is not connected on `plane`; see [`QuicTransport::failure`].
     #[must_use]
     pub fn failure(&self, plane: Plane, peer: NodeId) -> Option<ConnectFailure> {
         let sockets = self.sockets.as_deref()?;
@@ -268,61 +282,44 @@ impl Planes {
         }
     }
 
-    /// The traffic of the lifelines so far.
+    /// Returns the traffic of the liveness connections so far.
     #[must_use]
-    pub fn lifeline_count(&self) -> LifelineCount {
-        self.lifeline.as_ref().map(|lifeline| lifeline.count()).unwrap_or_default()
+    pub fn liveness_count(&self) -> LivenessCount {
+        self.liveness.as_ref().map(|liveness| liveness.count()).unwrap_or_default()
     }
 
-    /// Closes both transports and the lifeline. Idempotent.
+    /// Closes both transports and the liveness connections. Idempotent.
     pub async fn close(&self) {
         tokio::join!(self.learning.close(), self.replication.close());
-        if let Some(lifeline) = &self.lifeline {
-            lifeline.close();
+        if let Some(liveness) = &self.liveness {
+            liveness.close();
         }
     }
-}
-
-/// How long connections may be quiet.
-#[derive(Debug, Clone, Copy)]
-pub struct IdleTimeouts {
-    /// Until a keep-alive is sent.
-    pub keep_alive: Duration,
-    /// Until the connection is given up.
-    pub idle_timeout: Duration,
 }
 
 impl IdleTimeouts {
-    /// The timeouts of `plane` in a cluster of `nodes` nodes.
+    /// Returns the timeouts of `plane` in a cluster of `nodes` nodes.
     #[must_use]
     pub fn of(plane: Plane, learning: LearningPlane, store: &Settings, nodes: u64) -> Self {
-        match plane {
-            Plane::Learning if learning.detects_failures => Self::within(silence(store, nodes)),
-            Plane::Replication if !learning.detects_failures => {
-                Self::within(silence(store, nodes).max(STORES_SILENCE_BESIDE_JOBS))
-            }
-            _ => Self::of_stores(store, nodes),
-        }
-    }
-
-    /// The usual timeouts of the replication plane in a cluster of `nodes` nodes.
-    #[must_use]
-    pub fn of_stores(store: &Settings, nodes: u64) -> Self {
-        Self::within(silence(store, nodes).max(STORES_SILENCE))
-    }
-
-    fn within(silence: Duration) -> Self {
+        let silence = silence(store, nodes).max(match plane {
+            Plane::Learning if learning.detects_failures => Duration::ZERO,
+            Plane::Replication if !learning.detects_failures => STORES_SILENCE_BESIDE_JOBS,
+            _ => STORES_SILENCE,
+        });
         // The last packet may be up to one keep-alive interval old when the peer fails.
         let keep_alive = silence / 4;
-        Self { keep_alive, idle_timeout: silence - keep_alive }
+        let quiet_keep_alive =
+            MIN_QUIET_KEEP_ALIVE.max(QUIET_KEEP_ALIVE_PER_NODE * nodes as u32).max(keep_alive);
+        Self { keep_alive, idle_timeout: silence - keep_alive, quiet_keep_alive }
     }
 }
 
-/// How long a peer may be silent before its connections are given up: as long as the aggregator may be.
+/// Returns how long a peer may be silent before its connections are closed: the longest election timeout, but
+/// at least `LEAST_SILENCE`, and at least `TIMEOUT_PER_NODE` for each node.
 fn silence(store: &Settings, nodes: u64) -> Duration {
     let suspected_ns = match store.detection_ns() {
         // This backend has no failure detector.
-        (_, 0) => store.shared.window_hi_ns,
+        (_, 0) => store.shared.election_timeout_hi_ns,
         (_, latest_ns) => latest_ns,
     };
     let least = LEAST_SILENCE.max(TIMEOUT_PER_NODE * nodes as u32);
@@ -335,16 +332,16 @@ mod tests {
     use crate::backend::Scheme;
 
     #[test]
-    fn a_node_may_be_silent_for_as_long_as_an_aggregator() {
-        let silence_ms = |nodes, scheme, window_ms: u64| {
+    fn the_idle_timeout_follows_the_election_timeout() {
+        let silence_ms = |nodes, scheme, election_timeout_ms: u64| {
             let mut settings = Settings::new(scheme);
-            settings.shared.window_hi_ns = window_ms * 1_000_000;
+            settings.shared.election_timeout_hi_ns = election_timeout_ms * 1_000_000;
             silence(&settings, nodes).as_millis()
         };
         assert_eq!(silence_ms(5, Scheme::Raft, 2000), 2000);
         assert_eq!(silence_ms(5, Scheme::Raft, 20_000), 20_000);
-        assert_eq!(silence_ms(5, Scheme::None, 2000), 2000, "nobody takes over");
-        assert_eq!(silence_ms(5, Scheme::Raft, 300), 1000, "a busy machine is no dead one");
-        assert_eq!(silence_ms(100, Scheme::Raft, 2000), 10_000, "nor are many nodes");
+        assert_eq!(silence_ms(5, Scheme::None, 2000), 2000, "a backend without failover");
+        assert_eq!(silence_ms(5, Scheme::Raft, 300), 1000, "at least one second");
+        assert_eq!(silence_ms(100, Scheme::Raft, 2000), 10_000, "at least 100 ms per node");
     }
 }

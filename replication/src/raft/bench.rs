@@ -1,4 +1,4 @@
-//! Replication messages for the benches: encoding, decoding, and their rows in the log on disk.
+//! Exposes Raft's replication messages to the benchmarks: encoding, decoding and size on disk.
 
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry as _;
@@ -15,7 +15,7 @@ use crate::transport::{Frame, Refusal};
 pub struct Proposal(Append);
 
 impl Proposal {
-    /// An entry for each checkpoint, in order; `inline` ones carry the bytes.
+    /// Builds a request with one entry per checkpoint. With `inline`, the entries carry the bytes.
     #[must_use]
     pub fn of(checkpoints: &[Checkpoint], inline: bool) -> Self {
         let entry = |(index, checkpoint): (u64, &Checkpoint)| {
@@ -29,6 +29,7 @@ impl Proposal {
         Self(Append { vote, prev_log_id: Some(start), entries, leader_commit: Some(start) })
     }
 
+    /// Encodes the request for the wire.
     #[must_use]
     pub fn encode(&self) -> Frame {
         encode_append(&self.0)
@@ -37,12 +38,12 @@ impl Proposal {
     /// Decodes a request and verifies the bytes against their digests.
     ///
     /// # Errors
-    /// Why it is refused.
+    /// The frame is malformed, or its bytes do not match their digests.
     pub fn decode(frame: Frame) -> Result<Self, Refusal> {
         decode_append(frame).map(Self)
     }
 
-    /// Bytes of its entries' rows on disk.
+    /// Returns the encoded size of the entries in the on-disk log, in bytes.
     #[must_use]
     pub fn row_bytes(&self) -> usize {
         self.0.entries.iter().map(|entry| Storage::encode(entry).len()).sum()

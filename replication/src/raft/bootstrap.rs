@@ -1,9 +1,8 @@
-//! Bootstraps the Raft group. The lowest node coordinates it.
+//! Bootstraps the Raft group, coordinated by the node with the lowest id.
 //!
-//! If all nodes vote, the lowest node initializes the group itself, or the next one if it stays away.
-//! If only the most suitable ones vote, it
-//! collects the resources of all nodes, chooses the voters, and asks the first of them to initialize the
-//! group, since only a member can.
+//! If all nodes vote, that node initializes the group itself; if it is absent, the next lowest does. If only
+//! the most suitable nodes vote, the coordinator collects the resources of all nodes and chooses the voters.
+//! It then asks the first voter to initialize the group, since only a member can.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,11 +27,11 @@ use crate::wire;
 const WAIT_FOR_ALL: Duration = Duration::from_secs(3);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A node's report on itself.
+/// A node's resources and replication status, as sent to its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) resources: Resources,
-    /// Whether it knows a group.
+    /// Whether the node knows of an existing group.
     pub(crate) in_group: bool,
     /// Index of the last log entry that it has applied.
     pub(crate) applied: Option<u64>,
@@ -42,7 +41,7 @@ pub(crate) struct Report {
     pub(crate) leaving: bool,
 }
 
-/// Collects the reports of `peers`. Those that do not answer in time are left out.
+/// Collects the reports of `peers`, omitting peers that do not answer in time.
 pub(crate) async fn reports(
     transport: &Arc<dyn Transport>,
     peers: impl IntoIterator<Item = NodeId>,
@@ -59,7 +58,7 @@ pub(crate) async fn reports(
     asked.filter_map(std::future::ready).collect().await
 }
 
-/// Bootstraps the group if that falls to this node.
+/// Bootstraps the group if this node is responsible for it.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let nodes = &proposer.config.nodes;
     // A node with a log on disk already belongs to a group.
@@ -81,7 +80,8 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
         }
         Electorate::MostSuitable { voters, .. } => {
             let all = connected.wait_for(|peers| count(peers) == nodes.len());
-            // Nodes that connect later do not become voters for now.
+            // Wait briefly for all nodes. A node that connects later is not considered for the initial
+            // voters.
             let _ = tokio::time::timeout(WAIT_FOR_ALL, all).await.map(drop);
             if let Some(chosen) = choose(&proposer, voters as usize).await {
                 initialize_remotely(&proposer, &chosen).await;
@@ -90,7 +90,9 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     }
 }
 
-/// Returns true once all lower nodes have stayed away and a majority knows no group; false if there is one.
+/// Waits until this node may bootstrap the group in place of the node with the lowest id. That is the case
+/// when no node with a lower id answers and a majority knows of no group. Returns false if a group already
+/// exists.
 async fn stands_in(proposer: &Proposer) -> bool {
     let (local, nodes) = (proposer.transport.local(), &proposer.config.nodes);
     loop {
@@ -112,7 +114,7 @@ async fn initialize(raft: &RaftCore, voters: &BTreeSet<NodeId>) {
     let members: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (voter.0, EmptyNode {})).collect();
     // openraft makes this node a candidate at once.
     if let Err(error) = raft.initialize(members).await {
-        tracing::info!(%error, "the group exists already");
+        tracing::info!(%error, "the group already exists");
     }
 }
 
@@ -127,7 +129,8 @@ async fn choose(proposer: &Proposer, voters: usize) -> Option<Vec<NodeId>> {
         if reports.values().any(|report| report.in_group) {
             return None;
         }
-        // If a group existed, some node of a majority would know it.
+        // Choose only once a majority has reported: if a group already existed, one of those nodes would know
+        // of it.
         if reports.len() >= voters && reports.len() > proposer.config.nodes.len() / 2 {
             let scores = reports.iter().map(|(node, report)| (*node, report.resources.score()));
             let mut chosen = ranked(scores);
@@ -168,7 +171,7 @@ impl Proposer {
     pub(crate) async fn report(&self) -> Report {
         let in_group =
             self.group.notified_epoch().is_some() || self.raft.is_initialized().await.unwrap_or(true);
-        // In this order, `complete` covers at least the entries up to `applied`.
+        // Read `applied` before `complete`, so that `complete` covers at least the entries up to `applied`.
         let applied = self.applied();
         let blobs = self.transfers.blobs();
         let complete =
@@ -196,7 +199,7 @@ impl Proposer {
             return Err(Refusal("the voters do not match the configuration".into()));
         }
         if self.report().await.in_group {
-            return Err(Refusal("the group exists already".into()));
+            return Err(Refusal("the group already exists".into()));
         }
         initialize(&self.raft, voters).await;
         Ok(())

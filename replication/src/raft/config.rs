@@ -1,4 +1,4 @@
-//! Parameters of the Raft backend, their validation, and their translation to openraft.
+//! Configuration of the Raft backend: validation and translation to openraft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use crate::config::{ConfigError, Resolved};
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
 pub(super) const ENTRIES_KEPT: u64 = 4;
 
-/// The lease that openraft is configured with, in milliseconds. It only has to exceed two round trips; see
-/// [`super::lease`].
+/// The leader lease that openraft is configured with, in milliseconds. It must exceed two round trips. Its
+/// length does not delay a failover, because [`super::lease`] ends the lease early.
 const OPENRAFT_LEASE_MS: u64 = 30_000;
 
 pub(super) type RaftConfig = Resolved<Voting>;
 
-/// The settings that only Raft has.
+/// Raft-specific settings.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Voting {
     pub(crate) electorate: Electorate,
@@ -30,7 +30,7 @@ pub(crate) enum Electorate {
     /// even learners: they store nothing, and the leader informs them about the group.
     MostSuitable {
         voters: u32,
-        /// A voter that is unreachable for longer is replaced by the next most suitable node, in
+        /// How long a voter may be unreachable before the next most suitable node replaces it, in
         /// milliseconds.
         grace_ms: u64,
     },
@@ -40,9 +40,9 @@ impl RaftConfig {
     /// Checks the timers and the number of voters.
     ///
     /// # Errors
-    /// The settings that contradict each other.
+    /// The timers are inconsistent, or the number of voters is not between 1 and the number of nodes.
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
-        self.window.validate(self.heartbeat_ms)?;
+        self.election_timeout.validate(self.heartbeat_ms)?;
         let nodes = self.nodes.len() as u32;
         match self.electorate {
             Electorate::MostSuitable { voters, .. } if !(1..=nodes).contains(&voters) => {
@@ -52,7 +52,7 @@ impl RaftConfig {
         }
     }
 
-    /// Number of voters after the bootstrap.
+    /// Returns the number of voters after the bootstrap.
     pub(super) fn initial_voters(&self) -> u32 {
         match self.electorate {
             Electorate::Everyone => self.nodes.len() as u32,
@@ -60,28 +60,29 @@ impl RaftConfig {
         }
     }
 
-    /// How long a follower rejects candidates after the last contact with its leader. It ends before the election
-    /// timeout begins, or the first candidate would be rejected.
+    /// Returns how long a follower rejects candidates after the last contact with its leader. This is shorter
+    /// than the minimum election timeout, or the first candidate would be rejected.
     pub(super) fn lease(&self) -> Duration {
-        Duration::from_millis(self.window.from_ms * 3 / 4)
+        Duration::from_millis(self.election_timeout.from_ms * 3 / 4)
     }
 
     pub(super) fn openraft(&self, durable: bool) -> Result<Arc<openraft::Config>, ConfigError> {
-        let lease_ms = OPENRAFT_LEASE_MS.max(self.window.to_ms);
+        let lease_ms = OPENRAFT_LEASE_MS.max(self.election_timeout.to_ms);
         let config = openraft::Config {
             cluster_name: "checkpoints".into(),
-            // Only the timeout of a heartbeat, since `send_heartbeats` triggers them.
+            // openraft uses this value only as the timeout of a heartbeat, since `send_heartbeats` triggers
+            // the heartbeats.
             heartbeat_interval: lease_ms - 2,
             enable_heartbeat: false,
-            // Only the timeout of a vote request, since openraft's own elections are disabled.
+            // Used only as the vote request timeout, since openraft's own elections are disabled.
             election_timeout_min: lease_ms - 1,
             election_timeout_max: lease_ms,
             enable_elect: false,
-            // A restarted aggregator must begin a new epoch.
+            // A restarted aggregator must start a new epoch.
             enable_leader_restore: Some(false),
             enable_pre_vote: Some(true),
-            // A follower that was refilled from its peers may have a shorter log than before.
-            // Without storage there is no refill.
+            // Allow a follower's log to shrink, which happens when its lost store is refilled from its peers.
+            // Only stores on disk are refilled.
             allow_log_reversion: Some(durable),
             // An unreachable node is retried at every heartbeat.
             backoff: format!("{0}ms {0}ms {0}ms", self.heartbeat_ms),

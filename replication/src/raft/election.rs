@@ -1,12 +1,12 @@
 //! The election timeout: a pure timer, and the task that runs it.
 //!
-//! openraft's own election timer cannot express most windows (with its two timeouts, elections start between
-//! max + min and 2 max after the last contact), so it is disabled, and this task triggers elections. Votes,
-//! terms and the comparison of logs remain openraft's.
+//! openraft's own election timer cannot express most timeout ranges: its elections start between max + min
+//! and 2 * max after the last contact. It is therefore disabled, and this task triggers elections. openraft
+//! still handles votes, terms and log comparison.
 //!
-//! When a lifeline reports a crash of the leader, a voter gives up its lease and starts an election after a
-//! staggered delay instead of the election timeout. A candidate still needs a majority of voters that have
-//! given up their leases, so a single lifeline that breaks while the leader is healthy has no effect.
+//! When the liveness connection reports a leader crash, a voter releases its lease and starts an election
+//! after a staggered delay instead of the election timeout. A candidate still needs a majority of voters to
+//! have released their leases, so one broken liveness connection cannot depose a healthy leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,40 +24,41 @@ use super::notice::{GroupView, current_epoch};
 use crate::timers::Timers;
 
 use crate::checkpoint::{Epoch, NodeId};
-use crate::config::Window;
+use crate::config::ElectionTimeout;
 use crate::event::{Observer, StoreEvent};
-use crate::lifeline::{self, ELECTION_ATTEMPTS, Follower};
+use crate::liveness::{self, ELECTION_ATTEMPTS, Follower};
 use crate::transport::Transport;
 
-/// The election timeout. Drawn at random from the window after every contact.
+/// The election timeout, sampled from the configured range after every contact.
 #[derive(Debug)]
 pub(crate) struct Deadline {
-    window: Window,
+    election_timeout: ElectionTimeout,
     rng: ChaCha8Rng,
     at: Instant,
-    /// The timeout that was drawn at the last reset.
+    /// The timeout sampled at the last reset.
     drawn: Duration,
     /// Time of the last reset.
     since: Instant,
 }
 
 impl Deadline {
-    pub(crate) fn new(window: Window, rng: ChaCha8Rng, now: Instant) -> Self {
-        let mut deadline = Self { window, rng, at: now, drawn: Duration::ZERO, since: now };
+    pub(crate) fn new(election_timeout: ElectionTimeout, rng: ChaCha8Rng, now: Instant) -> Self {
+        let mut deadline = Self { election_timeout, rng, at: now, drawn: Duration::ZERO, since: now };
         deadline.reset(now);
         deadline
     }
 
     /// Restarts the timeout after a contact with the leader or the start of an election.
     pub(crate) fn reset(&mut self, now: Instant) {
-        let Window { from_ms, to_ms } = self.window;
+        let ElectionTimeout { from_ms, to_ms } = self.election_timeout;
         let draw_us = self.rng.random_range(from_ms * 1000..to_ms * 1000);
         self.drawn = Duration::from_micros(draw_us);
         self.at = now + self.drawn;
         self.since = now;
     }
 
-    /// Lengthens the drawn timeout by the factor `scale`. Returns whether it has expired nevertheless.
+    /// Sets the deadline to the last reset plus the sampled timeout times `scale`. Returns whether that has
+    /// passed.
     fn expires_with(&mut self, scale: f64, now: Instant) -> bool {
         self.at = self.since + self.drawn.mul_f64(scale);
         self.at <= now
@@ -68,14 +69,15 @@ impl Deadline {
     }
 }
 
-/// What the election task needs of this node.
+/// The parts of this node that the election task uses.
 pub(crate) struct Voter {
     pub(crate) raft: RaftCore,
     pub(crate) group: GroupView,
     pub(crate) lease: Arc<Lease>,
     pub(crate) timers: Timers,
     pub(crate) transport: Arc<dyn Transport>,
-    /// The term found on disk. Leaders up to this term count only after a new contact.
+    /// The term found on disk at startup. A leader of this or an earlier term may be gone, so it is reported
+    /// as the aggregator only after it has contacted this node again.
     pub(crate) restored_term: u64,
     pub(crate) observer: Arc<dyn Observer>,
 }
@@ -88,7 +90,7 @@ pub(crate) async fn run(
     mut deadline: Deadline,
 
     aggregator: watch::Sender<Option<Epoch>>,
-    mut lifeline: Follower,
+    mut liveness: Follower,
 ) {
     let Voter { raft, group, lease, timers, restored_term, observer, .. } = &voter;
     let _withdrawal = Withdrawal(&aggregator);
@@ -112,9 +114,10 @@ pub(crate) async fn run(
         let epoch = current_epoch(own, term, votes, notified_epoch);
         publish(&aggregator, epoch, observer.as_ref());
         changed.notify_one();
-        lifeline.follow(aggregator.borrow().filter(|_| eligible));
+        liveness.follow(aggregator.borrow().filter(|_| eligible));
         attempts = attempts.filter(|attempts| eligible && *aggregator.borrow() <= Some(attempts.epoch));
-        // The timeout does not run while a node leads or does not vote.
+        // Restart the election timeout when this node becomes a voting follower: it does not run on a leader
+        // or non-voter.
         if eligible && !was_eligible {
             deadline.reset(Instant::now());
         }
@@ -126,15 +129,17 @@ pub(crate) async fn run(
                 if contacted.is_err() { return }
                 had_contact = true;
                 deadline.reset(*contact.borrow_and_update());
-                // A message that the leader sent before it crashed may arrive later, and renews the lease.
+                // After a reported crash, release the lease again: a delayed message from the crashed leader
+                // has just renewed it.
                 if attempts.is_some() && lease.release().await.is_err() { return }
             }
             changed = metrics.changed() => if changed.is_err() { return },
             // `group` owns the sender, so this never fails.
             _ = notices.changed() => {}
-            ended = lifeline.ended() => {
+            ended = liveness.ended() => {
                 let silence_ns = Some(deadline.silence_ns());
-                observer.observe(StoreEvent::Suspected { epoch: Some(ended), silence_ns, lifeline: true });
+                let event = StoreEvent::Suspected { epoch: Some(ended), silence_ns, connection_closed: true };
+                observer.observe(event);
                 if lease.release().await.is_err() { return }
                 attempts = Some(voter.attempts(ended));
             }
@@ -144,12 +149,12 @@ pub(crate) async fn run(
                 deadline.reset(Instant::now());
             }
             () = tokio::time::sleep_until(deadline.at), if eligible => {
-                let shortest = Duration::from_millis(deadline.window.from_ms);
+                let shortest = Duration::from_millis(deadline.election_timeout.from_ms);
                 let scale = timers.election_scale(shortest, epoch.map(|epoch| epoch.node));
                 if !deadline.expires_with(scale, Instant::now()) { continue }
                 if lease.expire_after(shortest).await.is_err() { return }
                 let silence_ns = Some(deadline.silence_ns());
-                observer.observe(StoreEvent::Suspected { epoch, silence_ns, lifeline: false });
+                observer.observe(StoreEvent::Suspected { epoch, silence_ns, connection_closed: false });
                 if raft.trigger().elect(true).await.is_err() { return }
                 deadline.reset(Instant::now());
             }
@@ -166,8 +171,8 @@ impl Drop for Withdrawal<'_> {
     }
 }
 
-/// When a voter starts elections after its lifeline to the leader ended. Voters start at different times, so
-/// that they do not split the votes.
+/// The schedule of a voter's elections after its liveness connection to the leader closed. Voters start at
+/// different times to avoid split votes.
 struct Attempts {
     /// The epoch whose leader seems to have crashed.
     epoch: Epoch,
@@ -180,7 +185,7 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// The elections of the voter with index `rank` among `voters`.
+    /// Schedules the elections of the voter with index `rank` among `voters`.
     fn new(epoch: Epoch, rank: u32, voters: u32, stagger: Duration, now: Instant) -> Self {
         Self {
             epoch,
@@ -197,13 +202,13 @@ impl Attempts {
 }
 
 impl Voter {
-    /// This voter's elections. The survivors start theirs in ascending order.
+    /// Schedules this voter's elections. The surviving voters take turns in ascending order of id.
     fn attempts(&self, epoch: Epoch) -> Attempts {
         let local = self.transport.local();
         let survivors: Vec<NodeId> =
             self.group.voters().into_iter().filter(|node| *node != epoch.node).collect();
         let rank = survivors.iter().position(|node| *node == local).unwrap_or(survivors.len());
-        let stagger = lifeline::stagger(self.transport.as_ref());
+        let stagger = liveness::stagger(self.transport.as_ref());
         Attempts::new(epoch, rank as u32, survivors.len() as u32, stagger, Instant::now())
     }
 }
@@ -246,10 +251,10 @@ mod tests {
     }
 
     #[test]
-    fn draws_fill_the_window() {
+    fn election_timeouts_cover_the_configured_range() {
         let now = Instant::now();
-        let window = Window { from_ms: 150, to_ms: 300 };
-        let mut deadline = Deadline::new(window, ChaCha8Rng::seed_from_u64(1), now);
+        let election_timeout = ElectionTimeout { from_ms: 150, to_ms: 300 };
+        let mut deadline = Deadline::new(election_timeout, ChaCha8Rng::seed_from_u64(1), now);
         let mut draws = Vec::new();
         for _ in 0..1000 {
             deadline.reset(now);

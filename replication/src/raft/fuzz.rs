@@ -42,6 +42,6 @@ pub(crate) fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::RAFT_TRANSFER => stable(frame, again::<TransferLeaderResponse<TypeConfig>>),
         wire::REPORT => stable(frame, again::<Report>),
         wire::MEMBERSHIP => stable(frame, again::<joining::Answer>),
-        unknown => Err(Refusal(format!("nothing is read of an answer to message {unknown}"))),
+        unknown => Err(Refusal(format!("no decoder for the response to message {unknown}"))),
     }
 }

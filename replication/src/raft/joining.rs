@@ -1,14 +1,15 @@
-//! Nodes that join a running group, and nodes that leave it.
+//! Adds nodes to a running group and removes nodes that leave.
 //!
 //! If all nodes vote, a joining node repeats its request to the leader together with its replication
 //! progress. It becomes a learner, catches up (by snapshot if the log is compacted), and votes once it has
-//! the bytes of every retained checkpoint. If only the most suitable nodes vote, it need not ask: it is
-//! outside the group, and may be chosen when a voter is replaced. A leaving node transfers leadership if it
-//! leads, and asks the leader until it is no longer a member. Each step follows from the current membership,
-//! so a new leader continues where its predecessor stopped.
+//! the bytes of every retained checkpoint. If only the most suitable nodes vote, a new node sends no request:
+//! it stays outside the group, and may be chosen when a voter is replaced.
 //!
-//! A request counts for the node of the certificate, so a node joins and leaves only for itself. Followers
-//! answer with the current leader and do not forward requests.
+//! A leaving node transfers leadership if it leads, then repeats its request until it is no longer a member.
+//! Each step is derived from the current membership, so a new leader resumes where its predecessor stopped.
+//!
+//! A request applies to the node named in the sender's certificate, so a node can only add or remove itself.
+//! Followers reply with the current leader and do not forward requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,18 +32,18 @@ use crate::settings::majority_of;
 use crate::transport::{Class, Frame, Refusal, TransportError};
 use crate::wire;
 
-/// How many heartbeat intervals a removal waits for the remaining voters to catch up, before it is tried again later.
+/// How many heartbeat intervals a removal waits for the remaining voters to catch up before it is postponed.
 const CATCH_UP_HEARTBEATS: u32 = 10;
 
 /// A request to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     Join {
-        /// The failed node that it replaces.
+        /// The failed node that the joining node replaces, if any.
         replaces: Option<NodeId>,
-        /// Index of the last log entry that it has applied.
+        /// Index of the last log entry that the joining node has applied.
         applied: Option<u64>,
-        /// Whether it has the bytes of every acknowledged checkpoint.
+        /// Whether the joining node has the bytes of every acknowledged checkpoint.
         complete: bool,
     },
     Leave,
@@ -54,7 +55,7 @@ pub(crate) enum Answer {
     Done(Notice),
     /// The change is in progress: ask again.
     UnderWay,
-    /// The receiver does not lead; the current epoch, if it knows one.
+    /// The receiver is not the leader. Contains the current epoch, if known.
     Elsewhere(Option<Epoch>),
     /// The remaining live voters would not be a majority. Nothing was done.
     TooFew {
@@ -83,14 +84,14 @@ enum Step {
     Wait,
     AddLearner,
     Change(ChangeMembers<u64, EmptyNode>),
-    /// Replace the voter first; see `membership`.
+    /// Have a spare node replace the leaving voter, instead of just removing the voter; see `membership`.
     Replace,
     /// As [`Answer::TooFew`].
     TooFew {
         left: u32,
         needed: u32,
     },
-    /// Reject the request for good.
+    /// Reject the request permanently.
     Refuse(String),
 }
 
@@ -107,8 +108,9 @@ impl Members {
         let gone = gone.filter(|gone| *gone != node && self.votes(*gone));
         let votes = self.votes(node);
         if votes && applied.is_none() {
-            // It may have voted in this term, and could now vote again for another candidate.
-            return Step::Refuse(format!("node {node} is a member already and has lost its state"));
+            // A voter that lost its state may already have voted in this term, and could vote again for
+            // another candidate.
+            return Step::Refuse(format!("node {node} is already a member but has lost its state"));
         }
         if !self.settled() {
             return Step::Wait;
@@ -128,8 +130,8 @@ impl Members {
         Step::Change(ChangeMembers::Batch(change))
     }
 
-    /// The next step for a `node` that leaves. `living` are the nodes that answer, `spare` says whether one
-    /// of them could replace it.
+    /// Returns the next step for a leaving `node`. `living` are the nodes that respond; `spare` is true if
+    /// one of them could replace `node` as a voter.
     fn leaving(&self, node: NodeId, living: &BTreeSet<NodeId>, spare: bool) -> Step {
         if !self.settled() {
             return Step::Wait;
@@ -198,10 +200,11 @@ impl Proposer {
         Ok(Frame::new(wire::MEMBERSHIP, wire::encode(&answer)))
     }
 
-    /// The next step for a `node` that leaves.
+    /// Returns the next step for a leaving `node`.
     async fn leaving(&self, node: NodeId) -> Step {
         let connected = self.transport.connected().borrow().clone();
-        // A failed node stays connected for a while, so all peers are asked.
+        // Ask every peer for a report to find out which are alive, because a failed node stays connected for
+        // a while.
         let reports = reports(&self.transport, connected).await;
         let members = self.members();
         let chosen = self.config.electorate != Electorate::Everyone;
@@ -221,14 +224,14 @@ impl Proposer {
         }
     }
 
-    /// Performs the next step of a request of `from`.
+    /// Performs the next step of a request from node `from`.
     pub(super) async fn advance(&self, from: NodeId, request: Request) -> Result<Answer, Refusal> {
         // One change at a time: concurrent requests are repeated later.
         let Ok(_changing) = self.changing.try_lock() else { return Ok(Answer::UnderWay) };
         let chosen = self.config.electorate != Electorate::Everyone;
         let step = match request {
             Request::Join { .. } if chosen => {
-                return Err(Refusal("this group chooses its voters itself".into()));
+                return Err(Refusal("nodes cannot ask to vote: this group selects its own voters".into()));
             }
             Request::Join { replaces: Some(gone), .. } if self.is_connected(gone) => Step::Wait,
             Request::Join { replaces, applied, complete } => {
@@ -238,7 +241,8 @@ impl Proposer {
         };
         let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
         match step {
-            // A fresh notice: the receiver trusts it more than its own log.
+            // Reply with the current leader and voters. A removed node cannot learn of its removal from its
+            // own log.
             Step::Done => {
                 return Ok(self.group.notice().map_or(Answer::UnderWay, |(now, _)| Answer::Done(now)));
             }
@@ -260,8 +264,8 @@ impl Proposer {
         Ok(Answer::UnderWay)
     }
 
-    /// Whether a majority of `voters` has the bytes of every checkpoint in this leader's log, or gets them within a few
-    /// heartbeats. Raft itself only ensures that they have the entries.
+    /// Returns whether a majority of `voters` has the bytes of every checkpoint in this leader's log, waiting
+    /// a few heartbeats for them to catch up. Raft itself only ensures that they have the entries.
     async fn majority_holds_everything(&self, voters: &BTreeSet<u64>) -> bool {
         let last = self.raft.data_metrics().borrow_watched().last_log.map(|last| last.index);
         let holds_everything = async |voter: NodeId| {
@@ -292,7 +296,7 @@ impl Proposer {
         let next = voters_after(voters.clone(), &change);
         let mut _writes_wait = None;
         if !next.is_superset(&voters) {
-            // Asked first while writes go on, so that they do not wait for a voter that is far behind.
+            // Check once before blocking writes, so that writes do not wait for a voter that is far behind.
             if !self.majority_holds_everything(&next).await {
                 return tracing::info!("the remaining voters lack checkpoints");
             }
@@ -308,16 +312,16 @@ impl Proposer {
         }
     }
 
-    /// Sends the request to the leader, as far as this node or a connected peer knows it.
+    /// Sends the request to the leader. Asks the connected peers if this node does not know the leader.
     ///
     /// # Errors
-    /// The leader has rejected the request for good.
+    /// The leader has rejected the request permanently.
     pub(crate) async fn ask_leader(&self, request: Request) -> Result<Answer, Refusal> {
         let connected = self.transport.connected().borrow().clone();
         let mut next: Vec<NodeId> = connected.iter().rev().copied().collect();
         next.extend(self.aggregator.borrow().map(|epoch| epoch.node));
         let mut asked = BTreeSet::from([self.transport.local()]);
-        // The leader may need one timeout for the change itself.
+        // Wait twice the write timeout, because the leader may spend one write timeout on the change itself.
         let timeout = Duration::from_millis(2 * self.config.min_put_timeout_ms);
         while let Some(peer) = next.pop() {
             if !connected.contains(&peer) || !asked.insert(peer) {
@@ -422,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_which_there_is_no_majority_cannot_leave() {
+    fn a_node_needed_for_a_majority_cannot_leave() {
         let five = members(vec![[1, 2, 3, 4, 5].into()], &[]);
         let leaving = |living| five.leaving(NodeId(3), &living, false);
         assert_eq!(leaving(living([1, 2, 3])), Step::TooFew { left: 2, needed: 3 });

@@ -1,8 +1,9 @@
-//! A follower's promise not to vote while it hears from its leader.
+//! The follower lease: a follower does not vote while it hears from its leader.
 //!
-//! In openraft 0.10.0-alpha.37 one fixed duration is both this lease and the greatest age of heartbeat replies
-//! with which a leader accepts writes. The first must be short for a fast failover, and the second must exceed
-//! two round trips. So openraft is configured with a long lease, and this module ends it early.
+//! openraft 0.10.0-alpha.37 uses one fixed duration both for this lease and as the maximum age of the
+//! heartbeat replies that a leader needs to accept writes. The first must be short for a fast failover, and
+//! the second must exceed two round trips. So openraft is configured with a long lease, and this module ends
+//! it early.
 
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ pub(crate) struct Lease {
     raft: RaftCore,
     /// Time of the last contact with the leader, or with a candidate that got the vote of this node.
     contact: watch::Sender<Instant>,
-    /// Keeps a renewal from reaching openraft between the check for expiry and the release.
+    /// Held while the lease is checked and released, so that a concurrent renewal is not lost in between.
     expiring: Mutex<()>,
 }
 
@@ -35,7 +36,8 @@ impl Lease {
         self.contact.subscribe()
     }
 
-    /// Records a contact at time `at`.
+    /// Renews the lease: records that the leader, or a candidate that got this node's vote, made contact at
+    /// `at`.
     pub(super) async fn renew(&self, at: Instant) {
         let _expiring = self.expiring.lock().await;
         self.contact.send_if_modified(|last| {
@@ -52,7 +54,8 @@ impl Lease {
         if self.contact.borrow().elapsed() < duration {
             return Ok(());
         }
-        // In openraft, a leadership transfer to another node has this effect.
+        // End the lease by faking a leadership transfer to a nonexistent node, which makes openraft drop its
+        // lease.
         let vote = self.raft.server_metrics().borrow_watched().vote;
         self.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None)).await.map(drop)
     }

@@ -23,16 +23,16 @@ use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::Blob;
 use crate::storage::{Batch, Storage, StorageError};
 
-/// Limit on the checkpoint bytes of one replication message, which has at least one entry ...
+/// Limit on the checkpoint bytes in one replication message. A message always has at least one entry.
 const READ_LIMIT_BYTES: usize = 4 * 1024 * 1024;
-/// ... and on all other bytes, well below the limit of a frame's head.
+/// Limit on all other bytes in one replication message, well below the limit of a frame's head.
 const READ_LIMIT_HEAD_BYTES: usize = 512 * 1024;
 
 #[derive(Debug, Default)]
 struct Content {
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
-    /// Keeps the bytes of inline entries on disk, by index.
+    /// Pins that keep the checkpoint bytes of inline entries in the chunk store, by log index.
     pins: BTreeMap<u64, PinnedBlob>,
     inline_bytes: usize,
     committed: Option<LogId>,
@@ -65,7 +65,7 @@ pub(super) const STATE: &str = "raft_state";
 pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const PURGED: &[u8] = b"purged";
 
-/// The bytes that an entry carries.
+/// Returns the checkpoint bytes that an entry carries.
 pub(super) fn inline(entry: &Entry) -> Option<&Blob> {
     match &entry.payload {
         EntryPayload::Normal(command) => command.parameters.as_ref(),
@@ -73,7 +73,7 @@ pub(super) fn inline(entry: &Entry) -> Option<&Blob> {
     }
 }
 
-/// Clones share the content.
+/// The Raft log and vote of one node. Clones share the content.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RaftLog {
     content: Arc<Mutex<Content>>,
@@ -107,7 +107,8 @@ impl RaftLog {
                 let lacking = || storage.damaged(format!("the log lacks bytes {digest}"));
                 let pinned = blobs.get(digest).ok_or_else(lacking)?;
                 command.parameters = Some(pinned.load().await.map_err(|_| lacking())?);
-                // From now on the entry keeps them, and no longer than it is in the log.
+                // From now on only the entry's pin keeps the bytes, so they are released when the entry
+                // leaves the log.
                 pinned.unstage();
                 content.pins.insert(next, pinned);
             }
@@ -143,7 +144,8 @@ impl RaftLog {
         (content.entries.len(), content.inline_bytes)
     }
 
-    /// Writes changes, and only then releases the bytes of `removed` entries.
+    /// Writes `batch` and then releases the checkpoint bytes of the `removed` entries, so that no entry on
+    /// disk refers to missing bytes.
     fn write(&self, batch: Batch, removed: Vec<PinnedBlob>) {
         if let Some(storage) = self.storage() {
             storage.write(batch);
@@ -151,7 +153,7 @@ impl RaftLog {
         drop(removed);
     }
 
-    /// Inserts an entry whose bytes are `pinned`; returns the bytes of the one that it replaces.
+    /// Inserts an entry whose bytes are `pinned`. Returns the bytes of the entry that it replaces.
     fn insert(
         &self,
         content: &mut Content,
@@ -224,7 +226,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if let Some(storage) = self.storage() {
             let mut batch = Batch::default();
             batch.put(STATE, VOTE, Storage::encode(vote));
-            // A vote relies on no entry, so it may overtake them if the disk is full.
+            // A vote does not depend on any entry, so it may overtake queued entries if the disk is full.
             storage.write_priority(batch);
             storage.flush_priority_retrying().await?;
         }
@@ -245,8 +247,9 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // No backpressure here: it would block openraft's core. The callers that send or receive entries have
-        // already waited, and have written the chunks of large ones.
+        // Do not wait for room in the disk queue here, because that would block openraft's core. The code
+        // that proposes or receives entries has already waited, and has written the chunks of large
+        // checkpoints.
         let mut prepared = Vec::new();
         for entry in entries {
             let pinned = match self.disk.as_ref().zip(inline(&entry)) {
@@ -354,10 +357,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_entry_never_lacks_its_bytes_wherever_the_writes_end() {
+    async fn entries_have_their_bytes_after_a_crash_at_any_flush() {
         let recorder = Recorder::default();
         let storage = Storage::eager_on(recorder.clone()).unwrap();
-        // Drops the states before the database was complete.
+        // Discard the disk contents that were recorded while the database was still being created.
         recorder.flushed.lock().unwrap().clear();
         let mut log = open(storage).await;
         log.append((0..4).map(|index| entry(1, index, index)), IOFlushed::noop()).await.unwrap();
@@ -381,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_index_that_can_be_is_one_as_well() {
+    async fn an_entry_at_the_maximum_index_is_reloaded() {
         let recorder = Recorder::default();
         let storage = Storage::eager_on(recorder.clone()).unwrap();
         let mut log = open(storage).await;

@@ -34,7 +34,8 @@ pub(crate) type RaftCore = openraft::Raft<TypeConfig, Machine>;
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     pub(crate) acknowledged: Acknowledged,
-    /// Bytes that are sent with the snapshot: those of `inline` entries that are in memory. The others are pulled.
+    /// The checkpoint bytes that are sent with the snapshot: those of `inline` entries that are in memory.
+    /// The receiver fetches all other bytes separately.
     pub(crate) blobs: Vec<Blob>,
 }
 
@@ -43,7 +44,8 @@ struct State {
     applied: Option<LogId>,
     membership: StoredMembership,
     acknowledged: Acknowledged,
-    /// Whether the newest entry carried its bytes. Then snapshots do, too.
+    /// Whether the newest applied checkpoint carried its bytes in its log entry. If so, snapshots carry bytes
+    /// too.
     inline: bool,
     snapshot: Option<(SnapshotMeta, Image)>,
 }
@@ -54,8 +56,8 @@ pub(crate) struct Machine {
     state: Arc<Mutex<State>>,
     blobs: Blobs,
     observer: Arc<dyn Observer>,
-    /// Receives acknowledged checkpoints whose bytes are missing. Unbounded, but with at most one message per
-    /// log entry between snapshots.
+    /// Queue of acknowledged checkpoints whose bytes this node still has to fetch. The channel is unbounded,
+    /// but gets at most one message per log entry between snapshots.
     missing: mpsc::UnboundedSender<Record>,
     storage: Option<Storage>,
 }
@@ -107,7 +109,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The state on disk beside the acknowledged checkpoints: applied position, membership, and whether snapshots carry bytes.
+    /// Returns the applied position, the membership, and whether snapshots carry checkpoint bytes.
     pub(super) fn applied(&self) -> (Option<LogId>, StoredMembership, bool) {
         let state = self.state();
         (state.applied, state.membership.clone(), state.inline)
@@ -177,11 +179,13 @@ impl Machine {
         let (admission, released) = state.acknowledged.insert(record.clone());
         if admission == Admission::New {
             state.inline = inline;
-            // Large ones are on disk already, because the log has pinned them.
+            // Add the bytes to the chunk store. Large blobs are already there, because the log has pinned
+            // them.
             let _pinned = parameters.and_then(|blob| self.blobs.insert(&blob));
             self.acknowledge(record);
         }
-        // Only after this may the bytes be released that no row refers to any more.
+        // Save before releasing the bytes of evicted checkpoints, so that no record on disk refers to missing
+        // bytes.
         self.save(state, Some(slot));
         for digest in released {
             self.blobs.release(digest);
@@ -222,7 +226,8 @@ impl Machine {
     }
 }
 
-/// Whether `blob` can travel inside Raft's messages, where its size tells whether a manifest precedes it.
+/// Returns whether `blob` can be sent inside a Raft message. The receiver expects a manifest exactly if the
+/// blob is larger than one chunk, so a blob that breaks this rule must be sent separately.
 pub(super) fn fits_inline(blob: &Blob) -> bool {
     blob.manifest().is_some() == (blob.bytes().len() > MAX_CHUNK_BYTES)
 }
@@ -269,7 +274,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let latest = image.acknowledged.latest().map(|record| record.id);
         {
             let mut state = self.state();
-            // What cannot be inserted at once is pulled.
+            // Blobs that cannot be inserted immediately are pulled later.
             let _pinned: Vec<_> = image.blobs.iter().filter_map(|blob| self.blobs.insert(blob)).collect();
             let before = std::mem::replace(&mut state.acknowledged, image.acknowledged.clone());
             state.applied = meta.last_log_id;
@@ -285,7 +290,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
             state.snapshot = Some((meta.clone(), image));
         }
-        // The answer tells the leader that everything up to here is durable on this node.
+        // Flush before returning, because the reply tells the leader that the snapshot is durable on this
+        // node.
         let flushed = self.storage.as_ref().map(Storage::flush_retrying);
         if let Some(flushed) = flushed {
             flushed.await?;

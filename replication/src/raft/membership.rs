@@ -36,7 +36,7 @@ struct GroupState {
     leaving: BTreeSet<NodeId>,
     /// Whether the newest membership is committed.
     committed: bool,
-    /// Last acknowledgement of each node to this leader.
+    /// When each node last answered a heartbeat of this leader.
     acknowledged: BTreeMap<NodeId, Instant>,
 }
 
@@ -46,7 +46,7 @@ enum Step {
     Wait,
     /// Complete a joint change of an earlier leader.
     CompleteJointChange,
-    /// Remove learners that an earlier attempt left.
+    /// Remove the learners that an unfinished replacement of a voter left behind.
     RemoveLearners(BTreeSet<NodeId>),
     Replace(NodeId),
 }
@@ -55,8 +55,8 @@ enum Step {
 #[derive(Debug)]
 struct Monitor {
     local: NodeId,
-    /// How long a voter may be unreachable. Without it voters are not replaced, and learners are nodes that
-    /// are joining.
+    /// How long a voter may be unreachable. If `None`, voters are never replaced, and any learner is a
+    /// joining node.
     grace: Option<Duration>,
     term: u64,
     /// When this leader first saw each voter. A voter counts as reachable at that time.
@@ -97,7 +97,7 @@ impl Monitor {
                 Step::RemoveLearners(state.learners.clone())
             }
             [voters] => match unreachable.first().or(state.leaving.intersection(voters).next()) {
-                // A change needs a majority.
+                // Replace a voter only while a majority is reachable, or the change could not be committed.
                 Some(lost) if 2 * (voters.len() - unreachable.len()) > voters.len() => Step::Replace(*lost),
                 _ => Step::Wait,
             },
@@ -107,7 +107,7 @@ impl Monitor {
     }
 }
 
-/// The removed and the added voter between two configurations.
+/// Returns the voter that was removed and the voter that was added between two configurations.
 fn difference(before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> (Option<NodeId>, Option<NodeId>) {
     if before.is_empty() {
         return (None, None);
@@ -119,10 +119,10 @@ fn difference(before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> (Option<No
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let grace = match proposer.config.electorate {
         Electorate::Everyone => None,
-        // A leader has contact with healthy voters only once per heartbeat, so the grace period has a
-        // minimum.
+        // Raise the grace period to the maximum election timeout. The leader hears from a healthy voter only
+        // once per heartbeat, so a very short period would replace healthy voters.
         Electorate::MostSuitable { grace_ms, .. } => {
-            Some(Duration::from_millis(grace_ms.max(proposer.config.window.to_ms)))
+            Some(Duration::from_millis(grace_ms.max(proposer.config.election_timeout.to_ms)))
         }
     };
     let monitor = Monitor::new(proposer.transport.local(), grace);
@@ -202,7 +202,8 @@ impl VoterManager {
         let mut leaving = self.proposer.leaving_voters.lock().unwrap_or_else(PoisonError::into_inner);
         leaving.retain(|voter| voters.contains(voter));
         drop(leaving);
-        // If all nodes vote, the initial voters are known from the configuration.
+        // Emit no event for the initial voters if all nodes vote, because the configuration already lists
+        // them.
         let report = !initial || self.monitor.grace.is_some();
         if report && metrics.current_leader == Some(metrics.id) {
             let voters = voters.into_iter().collect();
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_replaced_without_a_majority() {
+    fn no_voter_is_replaced_without_a_majority() {
         let (start, mut monitor) = (Instant::now(), monitor());
         let mut state = state(start);
         monitor.next(&state, start);

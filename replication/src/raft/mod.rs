@@ -1,23 +1,23 @@
-//! Raft: all nodes vote and store every acknowledged checkpoint, or the most suitable ones do.
+//! The Raft backend. Either all nodes or only the most suitable ones vote and store checkpoints.
 //!
 //! ```text
-//!   RaftStore      the contract: put, latest, get, aggregator, step_down
+//!   RaftStore      implements `CheckpointStore`
 //!   proposer       one write: push the bytes (payload digest), propose, wait for the commit
 //!   election       election timeout                   types        log entries and their results
-//!   lease          when a follower may vote           validate     checks of what peers send
+//!   lease          when a follower may vote           validate     validation of peer messages
 //!   runtime        supervises openraft's tasks
 //!   network        openraft's messages over a transport
 //!   log, machine   openraft's storage: the log; acknowledged checkpoints and snapshots
 //!   bootstrap      the initial group                  membership   replacement of failed voters
 //!   joining        nodes that join and leave later
 //!   notice         informs nodes outside the group about leader and voters
-//!   remote_read    reads of nodes outside the group   restore      a node's state after a restart
-//!   recover        a new group from one survivor, after the majority was lost for good
+//!   remote_read    reads on nodes outside the group   restore      a node's state after a restart
+//!   recover        a new group from one survivor, after the majority was lost permanently
 //! ```
 //!
 //! openraft implements votes, terms, log replication and commitment (Ongaro and Ousterhout 2014, with
-//! pre-vote and leadership transfer from Ongaro's dissertation). This module knows neither rounds nor the
-//! transport.
+//! pre-vote and leadership transfer from Ongaro's dissertation). This module is independent of training
+//! rounds and of the transport implementation.
 
 #[cfg(feature = "bench")]
 pub(crate) mod bench;
@@ -74,28 +74,33 @@ pub(crate) use self::settings::Everyone;
 pub use self::settings::{EVERYONE, SUBSET, Subset};
 use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, Held, NodeId, Record, Slot};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::Payload;
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::forward;
-use crate::lifeline::Follower;
+use crate::liveness::Follower;
 use crate::storage::Storage;
 use crate::store::{Carrier, CheckpointStore, Confirmation, Guarantee, Guarantees, Receipt};
 use crate::suspicion::Suspicion;
 use crate::transfer::{Distribution, Queued, Transfers, provision_timeout, stall_timeout};
 
-/// The log is compacted above this many bytes of checkpoints ...
+/// The log is compacted when it holds more than this many checkpoint bytes.
 const MAX_LOG_BYTES: usize = 8 * 1024 * 1024;
-/// ... or this many entries.
+/// The log is compacted when it has more than this many entries.
 const MAX_LOG_ENTRIES: usize = 512;
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// One node's checkpoint store, replicated with Raft.
+///
+/// The Raft leader is the aggregator, and its term is the epoch counter. A write is acknowledged once a
+/// majority of the voters has committed its entry and stores its bytes. `n` voters tolerate `(n - 1) / 2`
+/// failures; a minority refuses writes. See [`EVERYONE`] and [`SUBSET`] for the two ways to choose voters.
 pub struct RaftStore {
     proposer: Arc<Proposer>,
     log: RaftLog,
-    /// The newest checkpoint of each slot that was returned. Keeps reads monotonic when they are answered by
-    /// different nodes.
+    /// The newest checkpoint that a read has returned, for each slot. Later reads never return an older one,
+    /// even if a different node answers them.
     returned: std::sync::Mutex<BTreeMap<Slot, CheckpointId>>,
     tasks: Mutex<JoinSet<()>>,
     storage: Option<Storage>,
@@ -126,11 +131,11 @@ impl fmt::Display for RaftStore {
 
 impl RaftStore {
     /// Opens this node's store. The lowest node bootstraps the group once a majority is connected. A node
-    /// whose storage holds a log continues with it at once.
+    /// that has a log on disk resumes from it immediately.
     ///
     /// # Errors
-    /// Invalid timers, an impossible number of voters, a node that is not in the configuration, or a storage
-    /// that cannot be used.
+    /// The timers or the number of voters are invalid, this node is not in the configuration, or the storage
+    /// cannot be used.
     pub(crate) fn open_with(config: RaftConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
@@ -139,7 +144,7 @@ impl RaftStore {
         config.validate()?;
         let transfers = Transfers::open(&site)?;
         let timers = transfers.timers().clone();
-        let Site { transport, supervisor, observer, resources, storage, joins, replaces, lifeline, .. } =
+        let Site { transport, supervisor, observer, resources, storage, joins, replaces, liveness, .. } =
             site;
         let local = transport.local();
         if !config.nodes.contains(&local) {
@@ -198,19 +203,19 @@ impl RaftStore {
         transport.serve(Arc::new(inbox));
 
         let rng = ChaCha8Rng::seed_from_u64(seed);
-        let deadline = election::Deadline::new(config.window, rng, Instant::now());
+        let deadline = election::Deadline::new(config.election_timeout, rng, Instant::now());
         let mut tasks = JoinSet::new();
         let group = proposer.group.clone();
         let changed = Arc::new(Notify::new());
         let voter =
             election::Voter { raft: raft.clone(), group, lease, timers, transport, restored_term, observer };
         let elections =
-            election::run(voter, changed.clone(), deadline, announce, Follower::new(lifeline, local));
+            election::run(voter, changed.clone(), deadline, announce, Follower::new(liveness, local));
         tasks.spawn(async move {
             elections.await;
             supervisor.fail("openraft has stopped");
         });
-        tasks.spawn(send_heartbeats(raft.clone(), Duration::from_millis(config.heartbeat_ms)));
+        tasks.spawn(send_heartbeats(proposer.clone()));
         tasks.spawn(transfers.maintain());
         tasks.spawn(compact(raft, log.clone()));
         tasks.spawn(complete(proposer.clone(), missing_records));
@@ -236,13 +241,13 @@ impl RaftStore {
         *self.proposer.aggregator.borrow()
     }
 
-    /// Bytes of the checkpoints in this node's chunk store.
+    /// Returns the size of the checkpoints in this node's chunk store, in bytes.
     #[must_use]
     pub fn held_bytes(&self) -> u64 {
         self.proposer.transfers.blobs().total_bytes()
     }
 
-    /// Number of entries in this node's log, and the bytes of the checkpoints in them.
+    /// Returns the number of entries in this node's log and the checkpoint bytes that they carry.
     #[must_use]
     pub fn log_size(&self) -> (usize, usize) {
         self.log.size()
@@ -289,8 +294,8 @@ impl RaftStore {
         }
     }
 
-    /// Confirms the leadership of this node and waits until it has applied everything acknowledged before;
-    /// returns its term.
+    /// Confirms that this node is still the leader, and waits until it has applied every write that was
+    /// acknowledged before the call. Returns the leader's term.
     async fn caught_up(&self, by: Confirmation) -> Result<u64, StoreError> {
         let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let unavailable = |reason: String| StoreError::Unavailable { reason };
@@ -301,7 +306,15 @@ impl RaftStore {
         };
         let policy = LinearizerOption::new(Some(max_age), true)
             .with_wait_timeout(self.proposer.timers.reply_timeout(lease));
-        match tokio::time::timeout(timeout, self.proposer.raft.ensure_linearizable(policy)).await {
+        let confirmed = async {
+            // Wait until a majority is connected. Confirming sends heartbeats, which would keep the remaining
+            // followers from electing a new leader.
+            while self.proposer.has_lost_quorum() {
+                tokio::time::sleep(Duration::from_millis(self.proposer.config.heartbeat_ms)).await;
+            }
+            self.proposer.raft.ensure_linearizable(policy).await
+        };
+        match tokio::time::timeout(timeout, confirmed).await {
             Ok(Ok(read)) => Ok(read.committed_leader_id().term),
             Ok(Err(error)) => Err(unavailable(error.to_string())),
             Err(_) => Err(unavailable(format!("no majority within {timeout:?}"))),
@@ -330,7 +343,8 @@ impl RaftStore {
                 Query::Named(_) => None,
             };
             let local = self.proposer.find(query);
-            // A new voter may still lag behind what it returned before it joined.
+            // A new voter's log may still lack a checkpoint that it read from another voter before it joined.
+            // It then keeps reading remotely, so that reads stay monotonic.
             let behind = local.as_ref().map(|record| record.id) < newest;
             if self.holds_state() && !behind {
                 return self.read(local).await;
@@ -352,7 +366,7 @@ impl RaftStore {
         let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
         let parameters = loop {
             match self.proposer.bytes(&record).await {
-                // The holders may reconnect.
+                // Retry until the deadline, because a replica that has the bytes may reconnect.
                 Err(StoreError::Missing { .. }) if Instant::now() < deadline => {
                     let arrival = self.proposer.transfers.blobs().arrival(record.digest);
                     let _ = tokio::time::timeout(pause, arrival).await;
@@ -390,7 +404,7 @@ impl CheckpointStore for RaftStore {
 
     fn provide(&self, blob: Blob) {
         let voters = self.proposer.group.voters();
-        // Before the bootstrap, this node may still become a voter.
+        // Keep the bytes only on a voter, or before the bootstrap, when this node may still become a voter.
         let outside = !voters.is_empty() && !voters.contains(&self.local());
         if self.guarantees().takes_provided && !outside {
             self.proposer.transfers.blobs().provide(blob);
@@ -422,14 +436,14 @@ impl CheckpointStore for RaftStore {
         Ok(self.proposer.known())
     }
 
-    fn held(&self) -> Option<Held> {
+    fn held(&self) -> Option<HeldCheckpoint> {
         if !self.holds_state() {
             return None;
         }
         let blobs = self.proposer.transfers.blobs();
         self.proposer.machine.read(|acknowledged| {
             let held = acknowledged.newest_first(Slot::Global).find(|record| blobs.holds(record.digest))?;
-            Some(Held { id: held.id, digest: held.digest })
+            Some(HeldCheckpoint { id: held.id, digest: held.digest })
         })
     }
 
@@ -448,7 +462,7 @@ impl CheckpointStore for RaftStore {
 
     fn suspicions(&self) -> Vec<Suspicion> {
         let watched = self.current().map(|epoch| epoch.node).filter(|leader| *leader != self.local());
-        // The election timeout is drawn from the window, so it has expired at the latest at its end.
+        // The actual election timeout is random, so report its upper bound.
         let timeout = self.proposer.election_timeout();
         let silence = self.contact.borrow().elapsed();
         let watched = watched.filter(|_| self.proposer.group.votes());
@@ -456,8 +470,8 @@ impl CheckpointStore for RaftStore {
     }
 
     async fn confirm(&self, epoch: Epoch, by: Confirmation) -> Result<(), StoreError> {
-        // The read index is at or after the first entry of the leader's term, so its term is that of the
-        // leadership.
+        // The returned term is that of the read index. It equals the leader's current term, because the read
+        // index is never before the first entry of that term.
         if epoch.node == self.local() && self.caught_up(by).await? == epoch.counter {
             return Ok(());
         }
@@ -475,11 +489,12 @@ impl CheckpointStore for RaftStore {
         let to = successor.ok_or_else(|| StoreError::Unavailable {
             reason: "there is no other voter to transfer leadership to".into(),
         })?;
-        // A transfer blocks writes, so it does not start unless it can succeed.
+        // Check first that the successor responds, because a leadership transfer blocks writes even if it
+        // fails.
         if bootstrap::reports(&self.proposer.transport, [to]).await.is_empty() {
-            return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to take over") });
+            return Err(StoreError::Unavailable { reason: format!("node {to} is not ready to lead") });
         }
-        // In the background, because the caller may stop waiting.
+        // Enforce the transfer's timeout in a background task, because the caller may cancel this call.
         self.proposer.background().spawn(expire_transfer(
             self.proposer.clone(),
             self.log.clone(),
@@ -494,11 +509,11 @@ impl CheckpointStore for RaftStore {
         match tokio::time::timeout(timeout, taken).await {
             Ok(Ok(epoch)) => {
                 let other = epoch.filter(|epoch| epoch.node != self.local());
-                other.ok_or_else(|| StoreError::Unavailable { reason: "no node took over".into() })
+                other.ok_or_else(|| StoreError::Unavailable { reason: "no other node was elected".into() })
             }
             Ok(Err(error)) => Err(closed(&error)),
             Err(_) => {
-                Err(StoreError::Unavailable { reason: format!("node {to} did not take over in {timeout:?}") })
+                Err(StoreError::Unavailable { reason: format!("node {to} was not elected in {timeout:?}") })
             }
         }
     }
@@ -555,7 +570,7 @@ impl CheckpointStore for RaftStore {
         tasks.shutdown().await;
         self.proposer.close();
         if let Err(error) = self.proposer.raft.shutdown().await {
-            tracing::warn!(%error, "raft did not shut down in order");
+            tracing::warn!(%error, "raft did not shut down cleanly");
         }
         if let Some(storage) = &self.storage {
             storage.close().await;
@@ -563,12 +578,12 @@ impl CheckpointStore for RaftStore {
     }
 }
 
-/// Resigns if this node still leads in `epoch` an election timeout after it began a leadership transfer. openraft
-/// cannot cancel a transfer, and refuses writes until the term ends.
+/// Resigns if this node still leads in `epoch` one election timeout after it started a leadership transfer.
+/// openraft cannot cancel a transfer, and refuses writes until the term ends.
 async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Epoch>, successor: NodeId) {
     tokio::time::sleep(proposer.election_timeout()).await;
     let Some(epoch) = epoch.filter(|_| *proposer.aggregator.borrow() == epoch) else { return };
-    // A vote for the successor in the next term ends this one.
+    // End this node's term by making it vote for the successor in the next term.
     let vote = types::Vote::new(epoch.counter + 1, successor.0);
     let resignation = VoteRequest { vote, last_log_id: log.last(), leadership_transfer: true };
     if proposer.raft.vote(resignation).await.is_ok() {
@@ -598,7 +613,7 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
     let mut fetching = FuturesUnordered::new();
     loop {
         tokio::select! {
-            // All missing checkpoints are queued before the first fetch begins, so that the newest goes first.
+            // Queue all missing checkpoints before the first fetch starts, so that the newest goes first.
             biased;
             record = missing.recv() => match record {
                 Some(record) => {
@@ -612,22 +627,25 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
     }
 }
 
-/// Has this node send its heartbeats while it leads. openraft 0.10.0-alpha.37 looks five times in an interval whether one has passed since
-/// the last heartbeat. It often looks some microseconds early, so that its heartbeats come up to a fifth of the interval late.
-async fn send_heartbeats(raft: RaftCore, interval: Duration) {
-    let mut ticks = tokio::time::interval(interval);
+/// Sends heartbeats while this node leads.
+///
+/// openraft 0.10.0-alpha.37 checks five times per interval whether a heartbeat is due. The check often runs a
+/// few microseconds early, which delays its own heartbeats by up to a fifth of the interval.
+async fn send_heartbeats(proposer: Arc<Proposer>) {
+    let mut ticks = tokio::time::interval(Duration::from_millis(proposer.config.heartbeat_ms));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        // Of a node that does not lead nothing is sent.
-        if raft.trigger().heartbeat().await.is_err() {
+        // Triggering a heartbeat does nothing unless this node is the leader.
+        if !proposer.has_lost_quorum() && proposer.raft.trigger().heartbeat().await.is_err() {
             return;
         }
     }
 }
 
-/// The writer of a checkpoint pushes its bytes to every voter. So they are awaited while it leads and the
-/// push may be in progress, and then pulled from other holders.
+/// Obtains the bytes of one acknowledged checkpoint. The leader that wrote it pushes the bytes to every
+/// voter, so this function first waits for that push. It fetches the bytes from other replicas once the push
+/// is overdue or the leader changes.
 async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
     let mut aggregator = proposer.aggregator.clone();
     let writer = record.id.epoch;
@@ -635,7 +653,7 @@ async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
     // Bytes are pushed only to voters, and only if the log does not carry them.
     if proposer.group.votes() && proposer.config.payload == Payload::Digest {
         let overdue = async {
-            // The writer gets time to notice a failed delivery first.
+            // Give the leader time to notice a failed push before this node fetches the bytes itself.
             tokio::time::sleep(stall_timeout(0)).await;
             let idle = provision_timeout(record.bytes, 1);
             proposer.transfers.is_overdue(record.digest, idle, needed).await
@@ -651,7 +669,7 @@ async fn complete_one(proposer: &Proposer, record: Record, queued: Queued) {
     while needed() {
         match proposer.bytes(&record).await {
             Ok(_) => return,
-            Err(error) => tracing::debug!(%error, id = %record.id, "no holder serves the bytes yet"),
+            Err(error) => tracing::debug!(%error, id = %record.id, "no replica serves the bytes yet"),
         }
         let pause = Duration::from_millis(proposer.config.heartbeat_ms * 10);
         if tokio::time::timeout(pause, proposer.transfers.blobs().arrival(record.digest)).await.is_ok() {

@@ -48,11 +48,11 @@ use crate::wire;
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Size of the log above which a slow follower no longer delays its compaction, in bytes.
+/// Log size in bytes above which a slow follower may no longer delay compaction.
 const MAX_PINNED_LOG_BYTES: usize = 32 * 1024 * 1024;
 
-/// Creates [`Peer`]s. Does not connect: the transport keeps its connections open, and openraft awaits this in
-/// its core.
+/// Creates the [`Peer`]s through which openraft sends messages. Creating one opens no connection: the
+/// transport keeps its own connections open, and waiting here would block openraft's core.
 #[derive(Clone)]
 pub(crate) struct Peers {
     pub(crate) log: RaftLog,
@@ -60,7 +60,7 @@ pub(crate) struct Peers {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timers: Timers,
     pub(crate) heartbeat_interval: Duration,
-    /// Shortest timeout of a small message.
+    /// Minimum timeout for a small message.
     pub(crate) reply_timeout: Duration,
 }
 
@@ -108,8 +108,9 @@ impl Peer {
         checked.map_err(|refusal| interrupted(refusal.0))
     }
 
-    /// Repeats a heartbeat at every interval until the first reply. openraft sends the next one only after that, and a
-    /// lost packet, a long round trip or a busy disk must not make the follower miss its leader.
+    /// Sends a heartbeat, and repeats it every heartbeat interval until the first reply. openraft itself
+    /// sends no further heartbeat before that reply, so a lost packet, a long round trip or a busy disk could
+    /// make the follower time out.
     async fn heartbeat(&self, frame: Frame) -> Result<Frame, TransportError> {
         let mut sent = FuturesUnordered::new();
         loop {
@@ -120,8 +121,9 @@ impl Peer {
         }
     }
 
-    /// Returns once the log is too large and entry `index` is due to be purged. openraft keeps entries for as long as it
-    /// is sending them; after an error it purges them and sends a snapshot instead.
+    /// Returns once sending entry `index` holds up compaction: the log is too large and the entry is due to
+    /// be purged. openraft keeps entries while it is sending them. The caller therefore fails the request,
+    /// after which openraft purges the entries and sends a snapshot instead.
     async fn blocks_compaction(&self, index: u64) {
         let Peers { log, machine, heartbeat_interval, .. } = &self.peers;
         while log.size().1 <= MAX_PINNED_LOG_BYTES || machine.snapshot_index() <= Some(index + ENTRIES_KEPT) {
@@ -217,7 +219,8 @@ pub(super) fn encode_append(rpc: &Append) -> Frame {
     frame
 }
 
-/// Appends `blob` to the body. A large one follows its manifest, and that its length as 4 bytes in network order.
+/// Appends `blob` to the body. A large blob is preceded by the length of its manifest (4 bytes, big-endian)
+/// and the manifest.
 fn append_blob(frame: &mut Frame, blob: &Blob) {
     if let Some(manifest) = blob.manifest().map(|manifest| manifest.encoded()) {
         frame.body.extend([Bytes::copy_from_slice(&(manifest.len() as u32).to_be_bytes()), manifest.clone()]);
@@ -246,7 +249,7 @@ fn take_verified(body: &mut Bytes, bytes: u64, digest: Digest) -> Result<Blob, R
 }
 
 fn nothing_left(body: &Bytes) -> Result<(), Refusal> {
-    if body.is_empty() { Ok(()) } else { Err(Refusal(format!("{} bytes belong to no entry", body.len()))) }
+    if body.is_empty() { Ok(()) } else { Err(Refusal(format!("{} trailing bytes in the body", body.len()))) }
 }
 
 pub(super) fn decode_append(frame: Frame) -> Result<Append, Refusal> {
@@ -255,7 +258,7 @@ pub(super) fn decode_append(frame: Frame) -> Result<Append, Refusal> {
     let mut body = frame.into_body();
     for entry in &mut rpc.entries {
         if entry.log_id.index != next {
-            return Err(Refusal(format!("entry {} instead of {next}", entry.log_id.index)));
+            return Err(Refusal(format!("got entry {}, expected {next}", entry.log_id.index)));
         }
         next = next.saturating_add(1);
         if let EntryPayload::Normal(command) = &mut entry.payload {
@@ -301,19 +304,20 @@ pub(super) fn decode_snapshot(frame: Frame) -> Result<(Vote, RaftSnapshot), Refu
     Ok((vote, RaftSnapshot { meta, snapshot: Image { acknowledged, blobs } }))
 }
 
-/// Answers the replication plane's requests on one node.
+/// Answers the requests that other nodes send to this node's Raft store.
 pub(crate) struct Inbox {
     pub(crate) raft: RaftCore,
     pub(crate) transfers: Arc<Transfers>,
     pub(crate) proposer: Arc<Proposer>,
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) lease: Arc<Lease>,
-    /// Present if the node has storage. Only stores on disk can be rolled back, and so diverge.
+    /// Used to stop the node if its log has diverged from the leader's. Set only if the node has storage,
+    /// because divergence results from restoring an old copy of a store on disk.
     pub(crate) supervisor: Option<Supervisor>,
 }
 
 impl Inbox {
-    /// Authenticates a message: the vote in it must name the node of the certificate.
+    /// Authenticates a message: its vote must name the node in the sender's certificate.
     fn authentic(&self, vote: &Vote, from: NodeId) -> Result<(), Refusal> {
         let claimed = NodeId(vote.leader_id.voted_for);
         let reason = if claimed != from {
@@ -326,14 +330,15 @@ impl Inbox {
         Err(self.refuse(from, reason))
     }
 
-    /// Checks that `positions` in the log of the leader with `vote` agree with what this node has applied. They do not if
-    /// that leader was elected with the vote of a rolled-back store.
+    /// Checks that the log `positions` sent by the leader of `vote` are consistent with what this node has
+    /// applied. They can conflict if a node whose store was restored from a backup helped to elect that
+    /// leader.
     fn fits_log(&self, vote: &Vote, positions: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
         let applied = self.raft.data_metrics().borrow_watched().last_applied;
         let own = self.raft.server_metrics().borrow_watched().vote;
         let (term, leader) = (vote.leader_id.term, NodeId(vote.leader_id.voted_for));
         if term < own.leader_id.term.max(applied.map_or(0, |applied| applied.committed_leader_id().term)) {
-            // openraft rejects a deposed leader.
+            // The message is from a deposed leader. Let it through, because openraft rejects it anyway.
             return Ok(());
         }
         let by_rival = |record: &Record| record.id.epoch.counter == term && record.id.epoch.node != leader;
@@ -365,8 +370,7 @@ impl Inbox {
         validate::append(&rpc)
             .and_then(|()| self.fits_log(&rpc.vote, entries.chain(rpc.prev_log_id).chain(rpc.leader_commit)))
             .map_err(|refusal| self.refuse(from, refusal.0))?;
-        // The contact counts at once: the answer waits for the disk, possibly longer than the election
-        // timeout.
+        // Renew the lease now: the reply waits for the disk, which may take longer than the election timeout.
         let own = self.raft.server_metrics().borrow_watched().vote;
         if rpc.vote.leader_id.term >= own.leader_id.term {
             self.lease.renew(received).await;
@@ -465,8 +469,8 @@ impl Inbox {
     }
 }
 
-/// Runs `answering` to completion even if the peer cancels the request: openraft has already received its
-/// content.
+/// Runs `answering` to completion even if the peer cancels the request. openraft processes the message in any
+/// case, so the steps that follow, such as renewing the lease, must run too.
 async fn uncancelled(
     answering: impl Future<Output = Result<Frame, Refusal>> + Send + 'static,
 ) -> Result<Frame, Refusal> {
@@ -521,7 +525,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn entries_come_with_their_bytes_and_no_others(
+        fn entries_round_trip_and_a_wrong_body_length_is_refused(
             bytes in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..50), any::<bool>()), 0..5),
         ) {
             let entries = (0..).zip(&bytes).map(|(index, (bytes, inline))| entry(index, bytes.clone(), *inline));
@@ -538,7 +542,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_messages_or_refused(
+        fn decoding_arbitrary_bytes_does_not_panic(
             head in prop::collection::vec(any::<u8>(), 0..100), body in prop::collection::vec(any::<u8>(), 0..100),
         ) {
             let frame = Frame::new(0, head).with_segment(body.into());

@@ -1,8 +1,9 @@
-//! What a node knows about the Raft group, and how nodes outside the group learn about it.
+//! A node's view of the Raft group, and the notices that inform nodes outside the group.
 //!
-//! A member learns the membership from its own log. Other nodes learn leader and voters from notices of the
-//! leader. Of log and notice the newer one counts, by log position: so a voter that was replaced while it was
-//! unreachable learns about its removal from a notice, and one that rejoins learns about that from its log.
+//! A member learns the membership from its own log. Other nodes learn the leader and the voters from notices
+//! that the leader sends. If log and notice differ, the later log position wins. So a voter that was replaced
+//! while unreachable learns of its removal from a notice, and a voter that rejoins learns of that from its
+//! log.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,20 +22,20 @@ use crate::transport::{Class, Frame};
 use crate::wire;
 
 /// Notices are repeated after this many heartbeats, in case one was lost.
-pub(super) const REPEATED_AFTER_HEARTBEATS: u64 = 10;
+const REPEATED_AFTER_HEARTBEATS: u64 = 10;
 
-/// Leader and voters of the group.
+/// The leader's message to nodes outside the Raft group, which names the current leader and voters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Notice {
     pub(crate) epoch: Epoch,
-    /// The committed log entry of this membership.
+    /// Position of the committed log entry that established these voters.
     pub(crate) since: Option<LogId>,
     pub(crate) voters: BTreeSet<NodeId>,
 }
 
 impl Notice {
-    /// Combines the newer epoch with the newer membership: a new leader may not know yet that the newest
-    /// membership is committed.
+    /// Merges two notices, taking the newer epoch and the newer membership independently. A new leader's
+    /// notice may have an older membership, if the leader does not know yet that the newest one is committed.
     fn merged(known: Option<&Self>, received: Self) -> Self {
         let Some(known) = known else { return received };
         let newer = if received.since > known.since { &received } else { known };
@@ -42,7 +43,7 @@ impl Notice {
     }
 }
 
-/// The voters of a membership, in a joint configuration those of both.
+/// Returns the voters of a membership; for a joint configuration, the union of both sets.
 pub(crate) fn voters(membership: &StoredMembership) -> BTreeSet<NodeId> {
     membership.voter_ids().map(NodeId).collect()
 }
@@ -54,8 +55,8 @@ fn newest_voters(own: &StoredMembership, notice: Option<&Notice>) -> BTreeSet<No
     }
 }
 
-/// The current epoch, from the own Raft state (`own`, in `term`) or from a notice. A voter in a later term
-/// knows that the epoch of the notice has ended.
+/// Returns the current epoch, from this node's Raft state (`own`, in `term`) or from a notice. A voter in a
+/// later term ignores the notice, because that epoch has ended.
 pub(crate) fn current_epoch(
     own: Option<Epoch>,
     term: u64,
@@ -104,7 +105,8 @@ impl GroupView {
         newest_voters(&metrics.membership_config, self.received.borrow().as_ref())
     }
 
-    /// Number of voters, in a joint configuration of the smaller one. 0 before the bootstrap.
+    /// Returns the number of voters: that of the smaller set in a joint configuration, 0 before the
+    /// bootstrap.
     pub(crate) fn size(&self) -> u32 {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -122,18 +124,19 @@ impl GroupView {
         self.voters().contains(&NodeId(*self.raft.node_id()))
     }
 
-    /// Whether `holders` include a majority of the voters, in a joint configuration of both.
-    pub(crate) fn is_majority(&self, holders: &BTreeSet<NodeId>) -> bool {
+    /// Returns whether `replicas` include a majority of the voters (of both sets in a joint configuration).
+    pub(crate) fn is_majority(&self, replicas: &BTreeSet<NodeId>) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let configurations = metrics.membership_config.get_joint_config();
         let majority_of = |voters: &BTreeSet<u64>| {
-            2 * voters.iter().filter(|voter| holders.contains(&NodeId(**voter))).count() > voters.len()
+            2 * voters.iter().filter(|voter| replicas.contains(&NodeId(**voter))).count() > voters.len()
         };
         !configurations.is_empty() && configurations.iter().all(majority_of)
     }
 
-    /// If this node leads: the notice for nodes outside the group, and the members of the group.
+    /// Returns the notice to send to nodes outside the group, together with the set of group members. Returns
+    /// `None` if this node is not the leader.
     pub(crate) fn notice(&self) -> Option<(Notice, BTreeSet<NodeId>)> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();

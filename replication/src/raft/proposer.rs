@@ -48,8 +48,9 @@ pub(crate) struct Proposer {
     pub(super) leaving_voters: Mutex<BTreeSet<NodeId>>,
     /// Whether this node is leaving or has left.
     pub(super) leaving: AtomicBool,
-    /// Held for reading by a write from when a majority has its bytes until it is committed, and for writing while voters are
-    /// removed. So no write is acknowledged on the strength of holders that no longer vote.
+    /// A write holds the read lock from when a majority has its bytes until it is committed. Removing voters
+    /// takes the write lock. This keeps a write from being acknowledged based on replicas that no longer
+    /// vote.
     pub(super) voters_stay: tokio::sync::RwLock<()>,
 }
 
@@ -58,6 +59,17 @@ impl Proposer {
         let idle =
             if self.config.payload == Payload::Inline { frame_timeout(bytes) } else { stall_timeout(bytes) };
         Duration::from_millis(self.config.min_put_timeout_ms).max(idle)
+    }
+
+    /// Returns whether this node leads but is not connected to a majority of the voters. It must then send no
+    /// heartbeats (check-quorum), or the followers that it still reaches would never elect a successor.
+    pub(super) fn has_lost_quorum(&self) -> bool {
+        let local = self.transport.local();
+        if self.aggregator.borrow().is_none_or(|epoch| epoch.node != local) {
+            return false;
+        }
+        let reached = self.transport.connected().borrow().iter().copied().chain([local]).collect();
+        !self.group.is_majority(&reached)
     }
 
     pub(crate) async fn put(
@@ -84,7 +96,8 @@ impl Proposer {
             () = epoch_ended => Err(StoreError::Unavailable { reason: "this node lost its leadership during the write".into() }),
             () = self.timers.stalled(None, timeout) => {
                 let reason = format!("no majority of {} voters within {timeout:?}", self.voters());
-                // The full disk is the reason even though a majority of the others would have sufficed.
+                // If the local disk is full, report that as the cause of the timeout, although a majority of
+                // the other voters could have committed the write without this node.
                 let full = self.transfers.blobs().is_full();
                 Err(if full { StoreError::DiskFull { reason } } else { StoreError::Unavailable { reason } })
             }
@@ -112,12 +125,12 @@ impl Proposer {
     /// The factor by which measured round trips lengthen the election timeout.
     pub(super) fn election_scale(&self) -> f64 {
         let leader = self.aggregator.borrow().map(|epoch| epoch.node);
-        self.timers.election_scale(Duration::from_millis(self.config.window.from_ms), leader)
+        self.timers.election_scale(Duration::from_millis(self.config.election_timeout.from_ms), leader)
     }
 
-    /// The longest election timeout at the current round trips.
+    /// Returns the upper bound of the election timeout, scaled for the currently measured round-trip times.
     pub(super) fn election_timeout(&self) -> Duration {
-        Duration::from_millis(self.config.window.to_ms).mul_f64(self.election_scale())
+        Duration::from_millis(self.config.election_timeout.to_ms).mul_f64(self.election_scale())
     }
 
     async fn replicate(
@@ -133,7 +146,7 @@ impl Proposer {
             }
             Payload::Digest => None,
         };
-        let (mut holders, mut _voters_stay) = (None, None);
+        let (mut replicas, mut _voters_stay) = (None, None);
         if parameters.is_none() {
             checkpoint.blob().stage(Some(checkpoint.id()));
             let flushed = self.transfers.blobs().flush();
@@ -142,7 +155,7 @@ impl Proposer {
             loop {
                 let guard = self.voters_stay.read().await;
                 if self.group.is_majority(&reached.iter().copied().collect()) {
-                    (holders, _voters_stay) = (Some(reached), Some(guard));
+                    (replicas, _voters_stay) = (Some(reached), Some(guard));
                     break;
                 }
                 drop(guard);
@@ -164,15 +177,15 @@ impl Proposer {
                 });
             }
         }
-        let holders = match holders {
-            Some(holders) => holders,
+        let replicas = match replicas {
+            Some(replicas) => replicas,
             None => self.majority_of(log_id).await,
         };
         let of = self.voters();
-        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, holders })
+        Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
     }
 
-    /// Sends the bytes to the voters, until a majority has them. Returns the holders.
+    /// Sends the bytes to the voters until a majority has them. Returns the nodes that do.
     async fn distribute(
         &self,
         checkpoint: &Checkpoint<PinnedBlob>,
@@ -181,7 +194,7 @@ impl Proposer {
         loop {
             let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
             let (voters, mut metrics) = (self.group.voters(), self.raft.server_metrics());
-            // The old voters may not include a majority of the new ones.
+            // Start over if the voters change: the old set may not include a majority of the new one.
             let voters_changed = async {
                 while metrics.changed().await.is_ok() {
                     if self.group.voters() != voters {
@@ -190,10 +203,10 @@ impl Proposer {
                 }
                 std::future::pending().await
             };
-            let enough = |holders: &_| self.group.is_majority(holders);
+            let enough = |replicas: &_| self.group.is_majority(replicas);
             tokio::select! {
                 biased;
-                holders = self.distribution.distribute(checkpoint, carrier, known, &voters, enough) => return holders,
+                replicas = self.distribution.distribute(checkpoint, carrier, known, &voters, enough) => return replicas,
                 () = voters_changed => {}
             }
         }
@@ -211,8 +224,9 @@ impl Proposer {
         self.background().abort_all();
     }
 
-    /// Proposes until openraft accepts. It rejects proposals, without writing them, while the lease of this
-    /// leader has expired or a leadership transfer is in progress. The caller sets the timeout.
+    /// Proposes `command` and waits until it is applied. Retries while openraft rejects proposals without
+    /// logging them, which it does while the leader's lease has expired or a leadership transfer is in
+    /// progress. The caller must apply a timeout.
     async fn propose(&self, command: Command) -> Result<(Answer, LogId), StoreError> {
         loop {
             match self.raft.client_write(command.clone()).await {
@@ -233,33 +247,35 @@ impl Proposer {
         }
     }
 
-    /// The voters that hold a committed entry. openraft answers the writer before it updates its metrics.
+    /// Returns the voters that hold a committed entry. Waits for openraft's metrics, which are updated only
+    /// after the writer gets its response.
     async fn majority_of(&self, log_id: LogId) -> Vec<NodeId> {
         let mut metrics = self.raft.data_metrics();
         loop {
-            let holders = self.holders_of(log_id);
-            if holders.len() > self.group.voters().len() / 2 {
-                return holders;
+            let replicas = self.replicas_of(log_id);
+            if replicas.len() > self.group.voters().len() / 2 {
+                return replicas;
             }
-            // A node that has lost leadership meanwhile gets no more metrics about the others.
+            // Stop waiting if this node has lost leadership, because it then gets no more replication
+            // metrics.
             let leads = metrics.borrow_watched().replication.is_some();
             let patience = Duration::from_millis(self.config.heartbeat_ms);
             if !leads || !matches!(tokio::time::timeout(patience, metrics.changed()).await, Ok(Ok(()))) {
-                return holders;
+                return replicas;
             }
         }
     }
 
-    fn holders_of(&self, log_id: LogId) -> Vec<NodeId> {
+    fn replicas_of(&self, log_id: LogId) -> Vec<NodeId> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.iter().flatten();
-        let mut holders: BTreeSet<NodeId> = matched
+        let mut replicas: BTreeSet<NodeId> = matched
             .filter(|(_, matched)| matched.is_some_and(|matched| matched.index >= log_id.index))
             .map(|(node, _)| NodeId(*node))
             .collect();
-        holders.insert(self.transport.local());
-        holders.intersection(&self.group.voters()).copied().collect()
+        replicas.insert(self.transport.local());
+        replicas.intersection(&self.group.voters()).copied().collect()
     }
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {
@@ -273,7 +289,7 @@ impl Proposer {
         metrics.borrow_watched().last_applied.map(|applied| applied.index)
     }
 
-    /// The voter with the longest log among those that answer heartbeats.
+    /// Returns the voter with the longest log, preferring voters that answer heartbeats.
     pub(super) fn most_caught_up(&self) -> Option<NodeId> {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();

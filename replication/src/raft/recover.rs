@@ -1,12 +1,12 @@
-//! Disaster recovery: a new group from one node's storage, after the majority of the old group was lost for
-//! good.
+//! Disaster recovery: creates a new group from one node's storage after the old group has permanently lost
+//! its majority.
 //!
-//! The state consists of everything the node had applied and the later entries of its log. Those may have
-//! been acknowledged; if not, their writers know that the outcome is unknown. Checkpoints that were
-//! acknowledged without this node are lost. This module cannot detect that, so the caller has to accept it;
-//! nor does it look at other nodes.
+//! The recovered state is everything the node had applied plus the later entries of its log. Those entries
+//! may have been acknowledged; if not, their writers were told that the outcome is unknown. Checkpoints that
+//! were acknowledged without this node are lost. This module reads no other node and cannot detect that loss,
+//! so the caller has to accept the risk.
 //!
-//! Every node of the new group starts with the same state, so none of them can be elected without it.
+//! Every node of the new group starts with the recovered state, so any elected leader has it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use super::machine::{APPLIED, CHECKPOINTS, Machine};
 use super::types::{LogId, StoredMembership, Vote};
 use crate::archive::copy_blobs;
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, Held, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, HeldCheckpoint, NodeId, Record, Slot};
 use crate::event::Silent;
 use crate::storage::{Batch, Storage, StorageError};
 
-/// The state of a group in one node's storage.
+/// The state of a Raft group as found in one surviving node's storage, from which a new group can be seeded.
 #[derive(Debug, Clone)]
 pub struct Survivor {
     applied: LogId,
@@ -38,14 +38,15 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Reads `storage` without writing to it; `None` if it never belonged to a group.
+    /// Reads `storage` without writing to it. Returns `None` if it never belonged to a group.
     ///
     /// # Errors
     /// [`StorageError`]: the content is invalid.
     pub(crate) async fn read(storage: &Storage, found: &Blobs) -> Result<Option<Self>, StorageError> {
         let mut log = RaftLog::open(storage.clone(), found.clone()).await?;
         let (missing, _missed) = mpsc::unbounded_channel();
-        // With a chunk store of its own, because applying entries releases blobs.
+        // Replay the log against a separate chunk store, so that applying entries releases none of the
+        // survivor's blobs.
         let machine = Machine::new(DEFAULT_RETAINED, Blobs::default(), Arc::new(Silent), missing);
         machine.load(storage, DEFAULT_RETAINED)?;
         let next = machine.applied().0.map_or(0, |applied| applied.index.saturating_add(1));
@@ -72,20 +73,20 @@ impl Survivor {
         Ok(Some(Self { applied, membership, inline, term, slots, bytes, lacking }))
     }
 
-    /// Term and index of the last log entry. Of two survivors, the one with the greater position has seen
-    /// more.
+    /// Returns the term and index of the last log entry. The survivor with the greatest position is the most
+    /// up to date.
     #[must_use]
     pub fn position(&self) -> (u64, u64) {
         (self.applied.committed_leader_id().term, self.applied.index)
     }
 
-    /// The newest term the node has seen; epochs of the new group are later.
+    /// Returns the newest term the node has seen. All epochs of the new group are later.
     #[must_use]
     pub fn term(&self) -> u64 {
         self.term
     }
 
-    /// The voters, in ascending order.
+    /// Returns the voters in ascending order.
     #[must_use]
     pub fn voters(&self) -> Vec<NodeId> {
         self.membership.membership().voter_ids().map(NodeId).collect()
@@ -96,25 +97,26 @@ impl Survivor {
         self.slots.values().flatten()
     }
 
-    /// The newest checkpoint of the job's state whose bytes are available.
+    /// Returns the newest checkpoint of the global slot whose bytes are available.
     #[must_use]
-    pub fn newest(&self) -> Option<Held> {
+    pub fn newest(&self) -> Option<HeldCheckpoint> {
         self.newest_of(Slot::Global)
     }
 
-    /// The newest checkpoint of `slot` whose bytes are available.
+    /// Returns the newest checkpoint of `slot` whose bytes are available.
     #[must_use]
-    pub fn newest_of(&self, slot: Slot) -> Option<Held> {
+    pub fn newest_of(&self, slot: Slot) -> Option<HeldCheckpoint> {
         let record = self.slots.get(&slot)?.back()?;
-        Some(Held { id: record.id, digest: record.digest })
+        Some(HeldCheckpoint { id: record.id, digest: record.digest })
     }
 
+    /// Returns the blob with `digest`, if a recovered checkpoint refers to it.
     #[must_use]
     pub fn bytes(&self, digest: Digest) -> Option<&PinnedBlob> {
         self.bytes.get(&digest)
     }
 
-    /// Acknowledged checkpoints whose bytes are missing. The new group starts without them.
+    /// Returns the acknowledged checkpoints whose bytes are missing. The new group starts without them.
     #[must_use]
     pub fn lacking(&self) -> &[CheckpointId] {
         &self.lacking
@@ -126,14 +128,14 @@ impl Survivor {
     /// [`StorageError`]: it is not empty, or cannot be written.
     pub async fn seed(&self, storage: &Storage, node: NodeId) -> Result<(), StorageError> {
         if !storage.load(STATE)?.is_empty() || !storage.load(APPLIED)?.is_empty() {
-            return Err(storage.damaged("it should be empty, and holds a group's state".into()));
+            return Err(storage.damaged("it should be empty, but holds a group's state".into()));
         }
         copy_blobs(self.bytes.values(), storage).await?;
         storage.write(self.rows(node, &self.membership));
         storage.flush().await
     }
 
-    /// The changes that turn the survivor's own `storage` into that of a group with `node` as its only voter.
+    /// Returns the changes that turn the survivor's own `storage` into a group with `node` as its only voter.
     pub(crate) fn alone(&self, storage: &Storage, node: NodeId) -> Result<Batch, StorageError> {
         let mut batch = Batch::default();
         for table in [ENTRIES, CHECKPOINTS] {
@@ -152,8 +154,8 @@ impl Survivor {
         let applied = Storage::encode(&(Some(self.applied), membership, self.inline));
         batch.put(APPLIED, APPLIED.as_bytes(), applied);
         batch.put(STATE, PURGED, Storage::encode(&self.applied));
-        // As if the node had been an unsuccessful candidate in this term: every new leader gets a later term
-        // than all leaders of the old group.
+        // Record a vote for the node itself in the newest known term, as if it had lost an election. Every
+        // leader of the new group then has a later term than the old leaders that the survivor knew.
         batch.put(STATE, VOTE, Storage::encode(&Vote::new(self.term, node.0)));
         batch
     }

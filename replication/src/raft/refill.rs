@@ -1,4 +1,5 @@
-//! Rebuilds a lost store: a copy of the most up-to-date log, with a vote that rules out voting again in any known term.
+//! Rebuilds a lost store from the most up-to-date log among the other nodes (the donors). Also writes a vote,
+//! so that the node cannot vote again in any term known to the donors.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use crate::settings::majority_of;
 use crate::transport::Refusal;
 use crate::wire;
 
-/// A donor's state machine, and the log entries after it.
+/// A donor's Raft state: its applied position and membership, and the log entries that it has not applied
+/// yet.
 struct Log<'a> {
     donor: &'a Donor,
     term: u64,
@@ -57,7 +59,8 @@ impl Refill for RaftConfig {
         let mut seed = Seed { epoch_counter: term, ..Seed::default() };
         let best = logs.into_iter().max_by_key(|log| (log.last(), log.applied));
         let Some(best) = best.filter(|log| log.last().is_some()) else {
-            // No donor has a log, so the voters are unknown.
+            // No donor has a log, so the voters are unknown. Check the donors against all configured nodes
+            // instead.
             seed.complete =
                 intersects_quorums(donors, &self.nodes, majority_of(self.initial_voters() as usize));
             return Ok(seed);

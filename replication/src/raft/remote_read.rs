@@ -15,7 +15,7 @@ use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
 impl Query {
-    /// Whether a node may return `found` if it returned `newest` before: reads are monotonic.
+    /// Returns whether a node may return `found` after having returned `newest`. Reads must be monotonic.
     fn is_met_by(self, found: Option<CheckpointId>, newest: Option<CheckpointId>) -> bool {
         match self {
             Self::Newest(_) => found >= newest,
@@ -25,8 +25,8 @@ impl Query {
 }
 
 impl Proposer {
-    /// Asks the voters, the leader first. The next one is asked when one refuses, or does not answer within
-    /// the election timeout.
+    /// Reads a checkpoint from the voters, starting with the leader. Asks the next voter when one refuses or
+    /// does not answer within the election timeout.
     ///
     /// # Errors
     /// [`StoreError::Unavailable`] if no answer is as new as `newest`.
@@ -43,7 +43,7 @@ impl Proposer {
         voters.retain(|voter| connected.contains(voter));
         let mut next = voters.into_iter();
         let mut asked = FuturesUnordered::new();
-        let hedge_after = Duration::from_millis(self.config.window.to_ms);
+        let hedge_after = Duration::from_millis(self.config.election_timeout.to_ms);
         loop {
             let more = next.next().inspect(|voter| asked.push(self.ask_one(*voter, query)));
             if more.is_none() && asked.is_empty() {
@@ -87,7 +87,7 @@ impl Proposer {
         self.machine.read(|acknowledged| acknowledged.records().cloned().collect())
     }
 
-    /// Answers a read of a node outside the group.
+    /// Answers a read from a node outside the group.
     pub(crate) async fn on_read(&self, request: &Frame) -> Result<Frame, Refusal> {
         let query: Query = wire::decode(&request.head)?;
         if !self.group.votes() {

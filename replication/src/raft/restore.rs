@@ -22,7 +22,8 @@ pub(super) async fn restore(
 ) -> Result<(RaftLog, Machine), StorageError> {
     let machine = Machine::new(config.retained, blobs.clone(), observer, missing);
     let Some(storage) = storage else { return Ok((RaftLog::default(), machine)) };
-    // A group with a name keeps its identity when its nodes change.
+    // The storage is bound to this description of the group. If the cluster has a name and all nodes vote,
+    // omit the node list, so that the storage stays valid when the configured nodes change.
     let group = if config.electorate == Electorate::Everyone && storage.has_cluster_name()? {
         "a Raft group of all nodes".into()
     } else {

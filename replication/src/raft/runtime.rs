@@ -1,5 +1,5 @@
-//! openraft's Tokio runtime, with every task under the [`Supervisor`] of the task that spawns it. openraft
-//! itself does not notice the death of all of its tasks.
+//! A Tokio runtime for openraft that runs each spawned task under the [`Supervisor`] of the spawning task.
+//! This is needed because some of openraft's tasks can die without openraft noticing.
 
 use std::time::Duration;
 

@@ -1,30 +1,28 @@
-//! What Raft says of itself, among all nodes and among the most suitable ones.
+//! Options, defaults and quorum rules of the `raft` and `raft-subset` backends.
 
 use serde::{Deserialize, Serialize};
 
-use super::notice::REPEATED_AFTER_HEARTBEATS;
 use super::{Electorate, Voting};
 use crate::checkpoint::NodeId;
 use crate::config::Payload;
 use crate::settings::{
-    Conditions, Description, Given, Holders, Kind, Medium, Membership, Messages, Quorum, Refusal, Rules,
-    Setting, Shared, Why, exact_ms, first_suspicion_ns, majority_of,
+    Conditions, Description, GivenOptions, InvalidSetting, Kind, Membership, Quorum, QuorumRule, Replicas,
+    Rules, Setting, Shared, StorageMedium, exact_ms, majority_of,
 };
 
-/// How long a voter may be away, unless asked for otherwise.
+/// Lower bound of the default voter grace period, in nanoseconds.
 const LEAST_GRACE_NS: u64 = 10_000_000_000;
 
-/// Raft among all nodes.
+/// Describes the `raft` backend, in which every node votes and stores checkpoints. It has no options of its
+/// own.
 pub const EVERYONE: Description = Description {
     name: "raft",
-    about: "Full Raft: every node votes and stores. Level 3; 2 with --stateless, 4 with --profile workers.",
+    about: "Full Raft: every node votes and stores checkpoints. Level 3; 2 with --stateless, 4 with --profile workers.",
     options: &[],
     payload: Payload::Inline,
     heartbeat_ns: 100_000_000,
-    idle_memory_bytes: 64_000_000,
-    put_round_trips: 3.5,
     elects: true,
-    medium: Medium::Either,
+    medium: StorageMedium::Either,
     has_log: true,
     ranks_nodes: false,
     replaces_voters: false,
@@ -32,7 +30,8 @@ pub const EVERYONE: Description = Description {
     stores_signatures: false,
 };
 
-/// Raft among the most suitable nodes.
+/// Describes the `raft-subset` backend, in which only the most suitable nodes vote and store checkpoints.
+/// Configured by [`Subset`].
 pub const SUBSET: Description = Description {
     name: "raft-subset",
     about: "Raft among the most suitable nodes; the others store nothing.",
@@ -40,16 +39,16 @@ pub const SUBSET: Description = Description {
         Setting {
             name: "voters",
             value: "K",
-            about: "How many nodes vote and store, the most suitable ones [default: 2 x --survive + 1].",
+            about: "Number of nodes that vote and store checkpoints; the most suitable are chosen [default: 2 x --survive + 1].",
             kind: Kind::Count,
-            elsewhere: "it does not choose who votes",
+            elsewhere: "it does not select voters",
         },
         Setting {
             name: "voter-grace",
             value: "DURATION",
-            about: "A voter that is away for longer is replaced (seconds unless a unit is given) [default: 10s, or twice the end of --window].",
+            about: "Replace a voter that is unreachable for this long (seconds unless a unit is given) [default: 10s, or twice the upper bound of --election-timeout if longer].",
             kind: Kind::Duration,
-            elsewhere: "it replaces no voters",
+            elsewhere: "it does not replace voters",
         },
     ],
     ranks_nodes: true,
@@ -58,23 +57,35 @@ pub const SUBSET: Description = Description {
     ..EVERYONE
 };
 
-/// The rules of Raft among all nodes.
+/// Quorum rules and cost model of the `raft` backend.
 #[derive(Debug)]
 pub(crate) struct Everyone;
 
-/// Settings of Raft among the most suitable nodes.
+/// Settings of the `raft-subset` backend.
+///
+/// Only the `voters` nodes with the best resources form the Raft group. The other nodes store nothing, read
+/// from the voters, and serve as spares. Replication traffic thus depends on the number of voters rather than
+/// on the cluster size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subset {
+    /// Number of nodes that vote and store checkpoints (`--voters`), from 1 to the number of nodes. Tolerates
+    /// `(voters - 1) / 2` simultaneous failures. Defaults to `2 * --survive + 1`, capped at the number of
+    /// nodes.
     pub voters: u32,
-    /// A voter that is away for longer is replaced.
+    /// How long a voter may be unreachable before the most suitable spare replaces it (`--voter-grace`), in
+    /// nanoseconds.
+    ///
+    /// Must be at least two heartbeat intervals. A value below the maximum election timeout is raised to it.
+    /// Defaults to 10 s or twice the maximum election timeout, whichever is longer.
     pub voter_grace_ns: u64,
 }
 
 impl Subset {
-    /// With the options that were given. Unless asked for otherwise, those who survive the losses are a majority.
-    pub(crate) fn with(given: &Given, shared: &Shared, conditions: &Conditions) -> Self {
-        // A voter that is away is missed first.
-        let grace_ns = LEAST_GRACE_NS.max(2 * shared.window_hi_ns);
+    /// Builds the settings from the given options. By default, a majority of the voters survives the
+    /// configured number of losses.
+    pub(crate) fn with(given: &GivenOptions, shared: &Shared, conditions: &Conditions) -> Self {
+        // Leave time for an election before a voter is replaced.
+        let grace_ns = LEAST_GRACE_NS.max(2 * shared.election_timeout_hi_ns);
         Self {
             voters: given.count("voters", 2 * conditions.losses + 1, conditions.nodes),
             voter_grace_ns: given.0.get("voter-grace").copied().unwrap_or(grace_ns),
@@ -88,7 +99,7 @@ impl Subset {
 }
 
 fn majority<'a>(of: &'a [NodeId], what: &'static str) -> Quorum<'a> {
-    Quorum { of, what, needed: majority_of(of.len()), why: Why::Majority }
+    Quorum { of, what, needed: majority_of(of.len()), why: QuorumRule::Majority }
 }
 
 impl Rules for Everyone {
@@ -97,32 +108,17 @@ impl Rules for Everyone {
     }
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
-        // The group votes as it is, whatever is about to join.
+        // Nodes that are still joining do not count towards the quorum.
         majority(if membership.voters.is_empty() { &membership.members } else { &membership.voters }, "nodes")
     }
 
-    fn holders(&self, membership: &Membership) -> Holders {
-        Holders::Nodes(membership.alive.clone())
+    fn replicas(&self, membership: &Membership) -> Replicas {
+        Replicas::Nodes(membership.alive.clone())
     }
 
     fn stores_everywhere(&self) -> bool {
         true
     }
-
-    fn messages(&self, shared: &Shared, nodes: u64) -> Messages {
-        among(shared, nodes)
-    }
-
-    fn succession_ns(&self, shared: &Shared, nodes: u64) -> Option<u64> {
-        Some(first_suspicion_ns(shared, nodes as f64 - 1.0))
-    }
-}
-
-/// What `voters` send each other. An entry is appended and committed with a request to each follower.
-fn among(shared: &Shared, voters: u64) -> Messages {
-    let followers = voters as f64 - 1.0;
-    let heartbeats = Messages::of_heartbeats(shared, followers, 28.0);
-    Messages { per_checkpoint: 4.0 * followers, checkpoint_bytes: 48.0, ..heartbeats }
 }
 
 impl Rules for Subset {
@@ -130,13 +126,13 @@ impl Rules for Subset {
         vec![("voters", self.voters.into()), ("voter-grace", self.voter_grace_ns)]
     }
 
-    fn check(&self, shared: &Shared, nodes: u64) -> Result<(), Refusal> {
-        Refusal::unless_possible("voters", self.voters, (nodes, nodes), "nobody would vote")?;
+    fn check(&self, shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
+        InvalidSetting::unless_possible("voters", self.voters, (nodes, nodes), "no node would vote")?;
         let least = shared.heartbeat_ns.saturating_mul(2);
         if self.voter_grace_ns < least {
-            let wrong = "a voter would be replaced for one late heartbeat";
+            let wrong = "one late heartbeat would get a voter replaced";
             let remedy = format!("use {} or more", exact_ms(least));
-            return Err(Refusal::new("voter-grace", exact_ms(self.voter_grace_ns), wrong, remedy));
+            return Err(InvalidSetting::new("voter-grace", exact_ms(self.voter_grace_ns), wrong, remedy));
         }
         Ok(())
     }
@@ -148,31 +144,25 @@ impl Rules for Subset {
 
     fn quorum<'a>(&self, membership: &'a Membership) -> Quorum<'a> {
         if membership.voters.is_empty() {
-            // Nobody has told who they are.
+            // The voters have not been reported yet.
             let needed = majority_of(self.voters as usize);
-            return Quorum { of: &membership.members, what: "nodes", needed, why: Why::Majority };
+            return Quorum { of: &membership.members, what: "nodes", needed, why: QuorumRule::Majority };
         }
         majority(&membership.voters, "voters")
     }
 
-    fn holders(&self, membership: &Membership) -> Holders {
+    fn replicas(&self, membership: &Membership) -> Replicas {
         if membership.voters.is_empty() {
-            return Holders::AnyOf(majority_of(self.voters as usize));
+            return Replicas::AnyOf(majority_of(self.voters as usize));
         }
         membership.living(&membership.voters)
     }
 
-    /// The leader also says at times to every other node who votes.
-    fn messages(&self, shared: &Shared, nodes: u64) -> Messages {
-        let (voters, others) = (u64::from(self.voters), nodes.saturating_sub(self.voters.into()) as f64);
-        let among = among(shared, voters);
-        let notices =
-            Messages::of_heartbeats(shared, others, 0.0).idle_per_s / REPEATED_AFTER_HEARTBEATS as f64;
-        Messages { idle_per_s: among.idle_per_s + notices, idle_pairs: among.idle_pairs + others, ..among }
-    }
-
-    fn succession_ns(&self, shared: &Shared, _nodes: u64) -> Option<u64> {
-        (self.voters > 1).then(|| first_suspicion_ns(shared, f64::from(self.voters) - 1.0))
+    fn is_repairing(&self, membership: &Membership) -> bool {
+        let Membership { voters, alive, .. } = membership;
+        voters.iter().any(|voter| !membership.lives(*voter))
+            && alive.iter().any(|node| !voters.contains(node))
+            && self.quorum(membership).shortfall(membership).is_none()
     }
 
     fn electorate<'a>(&self, members: &'a [NodeId]) -> &'a [NodeId] {
@@ -185,7 +175,7 @@ impl Rules for Subset {
             return Vec::new();
         }
         vec![format!(
-            "--voters {voters}: an even number tolerates no more losses than one less; {} would do the same for less",
+            "--voters {voters}: an even number of voters adds no fault tolerance; {} would tolerate as many losses at a lower cost",
             voters.saturating_sub(1)
         )]
     }

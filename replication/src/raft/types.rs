@@ -8,8 +8,8 @@ use super::runtime::Supervised;
 use crate::acknowledged::Admission;
 use crate::checkpoint::{Blob, Record};
 
-/// The Tokio runtime with a seeded generator for openraft's random choices (the phase of its ticks). Tasks
-/// must be spawned in its scope.
+/// The Tokio runtime with a seeded random generator, which makes the timing of openraft's ticks reproducible.
+/// openraft must be started inside `Seeded::scope`.
 pub(crate) type Seeded = openraft_rt::deterministic_rng::DeterministicRng<Supervised>;
 
 openraft::declare_raft_types!(
@@ -58,9 +58,10 @@ impl fmt::Display for Command {
 pub(crate) enum Answer {
     /// A blank or membership entry.
     Nothing,
-    /// The verdict of the order rules.
+    /// The entry holds a checkpoint. Contains whether the checkpoint was accepted, given those already in its
+    /// slot.
     Admitted(Admission),
-    /// The entry was proposed in a term other than its checkpoint's epoch.
+    /// The checkpoint was rejected, because its epoch differs from the term in which the entry was proposed.
     Fenced,
 }
 

@@ -1,4 +1,5 @@
-//! Checks that a peer's message is one that a correct Raft node can send. openraft assumes this of its input.
+//! Checks that a peer's message could have come from a correct Raft node, which openraft assumes of its
+//! input.
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::{EmptyNode, EntryPayload, Membership};
@@ -6,7 +7,7 @@ use openraft::{EmptyNode, EntryPayload, Membership};
 use super::types::{LogId, SnapshotMeta, TypeConfig, Vote};
 use crate::transport::Refusal;
 
-/// Upper bound for terms and log indexes. It leaves room to count on from any value that a peer sends.
+/// Upper bound for terms and log indexes, so that incrementing a value from a peer cannot overflow.
 pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
 
 fn require(holds: bool, otherwise: &str) -> Result<(), Refusal> {
@@ -21,7 +22,7 @@ pub(super) fn vote(vote: &Vote) -> Result<(), Refusal> {
     require(vote.leader_id.term <= MAX_COUNTER, "the term is out of range")
 }
 
-/// Checks a log position that the owner of `vote` names.
+/// Checks that a log position is in range, and not from a later term than the sender's `vote`.
 fn position(log_id: Option<&LogId>, vote: &Vote) -> Result<(), Refusal> {
     let possible = |log_id: &LogId| log_id.index <= MAX_COUNTER && term(log_id) <= vote.leader_id.term;
     require(log_id.is_none_or(possible), "a log position is out of range")

@@ -1,6 +1,6 @@
-//! The chunk file: one sparse file beside the database, with the bytes of all large checkpoints.
+//! The chunk file: one sparse file next to the database that holds the bytes of all large checkpoints.
 //!
-//! This module only does the IO. The rows that say what is where belong to [`crate::blobs`].
+//! This module only does the IO. [`crate::blobs`] maintains the rows that locate each chunk.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use super::error::StorageError;
 
-/// Disk space that chunks leave to the database, in bytes. Deleting a checkpoint takes a commit too.
+/// Disk space reserved for the database, in bytes. Chunks must not use it, because even deleting a checkpoint
+/// needs a commit.
 pub const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug)]
@@ -27,17 +28,18 @@ enum Backing {
     Absent,
 }
 
-/// Every method blocks.
+/// The open chunk file. Every method blocks.
 #[derive(Debug)]
 pub(crate) struct ChunkFile {
     name: String,
     backing: Backing,
     /// Length of the file in bytes. Locked while it changes.
     length: Mutex<u64>,
-    /// Why the file may not be changed any more. Changes hold the read lock.
+    /// If set, all further changes to the file fail with this error. Each change holds the read lock while it
+    /// runs, so setting the error waits for running changes.
     unwritable: RwLock<Option<StorageError>>,
     full: AtomicBool,
-    /// When each running change began.
+    /// Start times of the changes in progress.
     running: Mutex<Vec<Instant>>,
 }
 
@@ -107,13 +109,13 @@ impl ChunkFile {
         *locked(&self.length)
     }
 
-    /// Whether the last write found no space, and there has been none since.
+    /// Returns whether the last write failed for lack of space, and no space has been freed since.
     pub(super) fn is_full(&self) -> bool {
         self.full.load(Ordering::Relaxed)
             && (matches!(self.backing, Backing::Simulated(_)) || self.require_space().is_err())
     }
 
-    /// Fails if the disk has only its reserve left.
+    /// Fails if the disk has less than `RESERVED_BYTES` of free space.
     pub(crate) fn require_space(&self) -> Result<(), StorageError> {
         let Backing::File(file) = &self.backing else { return Ok(()) };
         let space = require_reserve(file).map_err(|error| explain(&self.name, &error));
@@ -121,13 +123,14 @@ impl ChunkFile {
         space
     }
 
-    /// When the oldest running change began.
+    /// Returns the start time of the oldest change in progress.
     pub(super) fn busy_since(&self) -> Option<Instant> {
         locked(&self.running).iter().min().copied()
     }
 
     pub(crate) fn read(&self, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
-        // With few sizes, the allocator can reuse the buffers.
+        // Round the capacity up to a power of two: with few distinct sizes, the allocator can reuse the
+        // buffers.
         let mut buffer = Vec::with_capacity(bytes.next_power_of_two());
         buffer.resize(bytes, 0);
         match &self.backing {
@@ -169,7 +172,8 @@ impl ChunkFile {
         written
     }
 
-    /// Makes all writes durable. An error is permanent: the kernel may have dropped them.
+    /// Makes all writes durable. After a failed sync all further changes are refused, because the kernel may
+    /// have dropped the unsynced writes.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         let synced = self.change(|| {
             let synced = match &self.backing {
@@ -182,7 +186,8 @@ impl ChunkFile {
         synced.inspect_err(|error| self.refuse_changes(error.clone()))
     }
 
-    /// Returns the space of `range` to the file system. Where that is not supported, later chunks reuse it.
+    /// Returns the disk space of `range` to the file system by punching a hole. If the file system does not
+    /// support holes, the space stays allocated until later chunks reuse it.
     pub(crate) fn discard(&self, range: &Range<u64>) {
         if let Backing::File(file) = &self.backing {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -192,7 +197,7 @@ impl ChunkFile {
 
     /// Shortens the file to at most `bytes`. Nothing beyond that may be in use.
     pub(crate) fn truncate(&self, bytes: u64) {
-        // A file that stays longer only looks larger.
+        // Failure is harmless: it only affects the apparent size of the file.
         let _ = self.change(|| {
             let mut length = locked(&self.length);
             match &self.backing {

@@ -18,16 +18,17 @@ use redb::{
 };
 
 use super::error::StorageError;
-use super::medium::Medium;
+use super::medium::SharedBackend;
 use super::overlay::Overlay;
 
 /// Version of the table format.
 const FORMAT: u32 = 2;
 
-/// The format without a chunk file, in which every blob is one row. Its rows can still be read.
+/// The previous format, which has no chunk file and stores every blob in one row. It can still be read.
 const OLD_FORMAT: u32 = 1;
 
-/// Rows are read only once, when a node starts, so redb's default of 1 GiB is not needed.
+/// Size of redb's page cache. Rows are read only once, when a node starts, so the default of 1 GiB is not
+/// needed.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
 /// The table that holds the format.
@@ -52,10 +53,11 @@ fn rows(table: &str) -> TableDefinition<'_, &'static [u8], &'static [u8]> {
     TableDefinition::new(table)
 }
 
-/// Catches panics of redb, which asserts the structure of a file that may be damaged.
+/// Runs `operation`, and converts a panic into `StorageError::Damaged`. redb panics on some damaged files
+/// instead of returning an error.
 fn guarded<T>(file: &str, operation: impl FnOnce() -> Result<T, StorageError>) -> Result<T, StorageError> {
     catch_unwind(AssertUnwindSafe(operation)).unwrap_or_else(|_| {
-        Err(StorageError::Damaged { file: file.into(), reason: "redb refuses its content".into() })
+        Err(StorageError::Damaged { file: file.into(), reason: "redb cannot read its content".into() })
     })
 }
 
@@ -84,21 +86,21 @@ fn explain(file: &str, error: impl Into<redb::Error>) -> StorageError {
 
 impl Database {
     /// Opens the file, or creates it. Returns the medium too, so that the database can be reopened.
-    pub(super) fn open(path: &Path) -> Result<(Self, Medium), StorageError> {
+    pub(super) fn open(path: &Path) -> Result<(Self, SharedBackend), StorageError> {
         Self::make(path)?;
-        let opened = Self::open_with(path, |file| Ok(Medium::of_file(file)?))?;
+        let opened = Self::open_with(path, |file| Ok(SharedBackend::of_file(file)?))?;
         opened.0.require_current_format().map(|()| opened)
     }
 
-    /// Opens the file so that all changes stay in memory.
-    pub(super) fn inspect(path: &Path) -> Result<(Self, Medium), StorageError> {
-        Self::open_with(path, |file| Ok(Medium::of(Box::new(Overlay::new(FileBackend::new(file)?)?))))
+    /// Opens the database without modifying the file. Anything that redb writes is kept in memory.
+    pub(super) fn inspect(path: &Path) -> Result<(Self, SharedBackend), StorageError> {
+        Self::open_with(path, |file| Ok(SharedBackend::of(Box::new(Overlay::new(FileBackend::new(file)?)?))))
     }
 
     fn open_with(
         path: &Path,
-        medium: fn(fs::File) -> Result<Medium, redb::Error>,
-    ) -> Result<(Self, Medium), StorageError> {
+        medium: fn(fs::File) -> Result<SharedBackend, redb::Error>,
+    ) -> Result<(Self, SharedBackend), StorageError> {
         let file = path.display().to_string();
         let io = |error: std::io::Error| explain(&file, redb::Error::Io(error));
         // redb's locks need a file that is open for writing.
@@ -131,25 +133,26 @@ impl Database {
         let mut unfinished = path.as_os_str().to_owned();
         unfinished.push(".new");
         let unfinished = PathBuf::from(unfinished);
-        // A file that an earlier start did not finish holds no data.
+        // A file left over from an interrupted start holds no data.
         match fs::remove_file(&unfinished) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(io(error)),
             _ => {}
         }
         let made = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&unfinished);
-        let medium = Medium::of_file(made.map_err(io)?).map_err(|error| explain(&file, error))?;
+        let medium = SharedBackend::of_file(made.map_err(io)?).map_err(|error| explain(&file, error))?;
         drop(Self::on(medium, file.clone())?);
         fs::rename(&unfinished, path).map_err(io)?;
         super::sync_parent(path).map_err(io)
     }
 
     /// Opens the database on `medium`; initializes an empty medium.
-    pub(super) fn on(medium: Medium, file: String) -> Result<Self, StorageError> {
+    pub(super) fn on(medium: SharedBackend, file: String) -> Result<Self, StorageError> {
         let name = file.clone();
         guarded(&name, || {
             let opened = builder().create_with_backend(medium);
             let mut redb = opened.map_err(|error: DatabaseError| explain(&file, error))?;
-            // `false` means that redb rebuilt its allocator state, on which no row depends.
+            // A result of `false` is not an error: it means that redb rebuilt its allocator state, which
+            // affects no row.
             redb.check_integrity().map_err(|error| explain(&file, error))?;
             let database = Self { redb, file };
             database.check_format()?;
@@ -166,7 +169,9 @@ impl Database {
             }
             Some(found) => Err(StorageError::OtherFormat {
                 file: self.file.clone(),
-                found: format!("{:?}", &found[..]),
+                found: found[..]
+                    .try_into()
+                    .map_or_else(|_| "unknown".into(), |bytes| u32::from_le_bytes(bytes).to_string()),
                 expected: FORMAT,
             }),
             None if meta.is_empty() && self.is_empty()? => {
@@ -229,7 +234,8 @@ impl Database {
         }
     }
 
-    /// Commits the changes atomically. No row may be in two of them. Blocks until the disk has flushed them.
+    /// Commits all `changes` in one transaction, and blocks until they are on disk. A row must not appear in
+    /// more than one element of `changes`.
     pub(super) fn commit(&self, changes: &[&Changes]) -> Result<(), StorageError> {
         guarded(&self.file, || {
             let mut writing = self.redb.begin_write().map_err(|error| self.explain(error))?;

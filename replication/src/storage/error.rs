@@ -6,7 +6,7 @@ use crate::checkpoint::NodeId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Another process, or another store of this process, has the file open.
-    #[error("{file} is in use by another process: end it, or give this node a file of its own")]
+    #[error("{file} is in use by another process: stop that process, or give this node a separate file")]
     InUse { file: String },
     /// The file is truncated or corrupt, in a way that a power loss does not cause.
     #[error(
@@ -15,10 +15,11 @@ pub enum StorageError {
     Damaged { file: String, reason: String },
     #[error(
         "{file} has format {found}, this program reads and writes format {expected}: use the program that wrote it, or \
-         begin with an empty file"
+         start with an empty file"
     )]
     OtherFormat { file: String, found: String, expected: u32 },
-    /// The store is from before the chunk store. It was not changed, and can still be [inspected](super::Storage::inspect).
+    /// The store predates the chunk store. It was not changed, and can still be
+    /// [inspected](super::Storage::inspect).
     #[error(
         "{file} was written by an earlier version: save its checkpoints with `harness export {file} FILE --raw --job NAME`, then \
          move it away"
@@ -36,7 +37,7 @@ pub enum StorageError {
         cluster: String,
     },
     /// An I/O error. Unflushed writes may be lost, and nothing more is written.
-    #[error("{file}: {reason}; see that the disk is there, writable and not full")]
+    #[error("{file}: {reason}; check that the disk is mounted, writable and not full")]
     Io { file: String, reason: String },
     /// The disk is full. The writes stay queued, in order, and are retried with the next flush.
     #[error("the disk of {file} is full: free some space")]

@@ -1,7 +1,7 @@
-//! The medium of a database: a file that allocates disk space when it grows, or a backend of a test.
+//! The medium of a database: a file that preallocates disk space when it grows, or a test backend.
 //!
-//! A sparse file would hit a full disk in the middle of a write. With allocation, a full disk shows when the
-//! file grows, before anything is written, and free pages inside the file can always be written.
+//! A sparse file would hit a full disk in the middle of a write. With preallocation, a full disk is detected
+//! when the file grows, before anything is written, and free pages inside the file can always be written.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -13,15 +13,16 @@ use redb::{BackendError, DatabaseError, StorageBackend};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
-/// Clones share the medium. It outlives the database, which may have to be reopened.
+/// The file or simulated disk under a database. Clones share it, so that the database can be closed and
+/// reopened after the disk was full.
 #[derive(Debug, Clone)]
-pub(super) struct Medium {
+pub(super) struct SharedBackend {
     backend: Arc<dyn StorageBackend>,
-    /// The same file, to allocate space.
+    /// A second handle to the backend's file, used to preallocate disk space. `None` for other backends.
     file: Option<Arc<File>>,
 }
 
-impl Medium {
+impl SharedBackend {
     pub(super) fn of_file(file: File) -> Result<Self, DatabaseError> {
         let space = Arc::new(file.try_clone().map_err(redb::StorageError::from)?);
         Ok(Self { backend: Arc::new(FileBackend::new(file)?), file: Some(space) })
@@ -32,7 +33,7 @@ impl Medium {
     }
 }
 
-impl StorageBackend for Medium {
+impl StorageBackend for SharedBackend {
     fn len(&self) -> io::Result<u64> {
         self.backend.len()
     }

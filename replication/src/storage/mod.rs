@@ -40,7 +40,7 @@ pub use self::chunks::RESERVED_BYTES;
 pub(crate) use self::database::Tables;
 use self::database::{Database, META};
 pub use self::error::StorageError;
-use self::medium::Medium;
+use self::medium::SharedBackend;
 pub use self::simulated::SimulatedDisk;
 use self::writer::{Lane, Mode, WhenFull, Writer};
 use crate::checkpoint::NodeId;
@@ -50,11 +50,12 @@ const OWNER_KEY: &[u8] = b"owner";
 const CLUSTER_KEY: &[u8] = b"cluster";
 const INCARNATION_KEY: &[u8] = b"incarnation";
 
-/// Changes of rows that are written together.
+/// Row changes that are committed atomically.
 #[derive(Debug, Clone, Default)]
 pub struct Batch(Vec<(&'static str, Bytes, Option<Bytes>)>);
 
 impl Batch {
+    /// Inserts or replaces a row.
     pub fn put(&mut self, table: &'static str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.0.push((table, key.into(), Some(value.into())));
     }
@@ -104,12 +105,12 @@ pub struct Storage(Arc<Handle>);
 #[derive(Debug)]
 struct Handle(Arc<Writer>);
 
-/// The writes that wait for a disk.
+/// The writes that are waiting for a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
     /// Whether the disk is full.
     pub(crate) full: bool,
-    /// Since when the oldest flush waits.
+    /// Start time of the oldest pending flush.
     pub(crate) since: Option<Instant>,
     pub(crate) bytes: u64,
 }
@@ -119,7 +120,7 @@ pub(crate) struct Backlog {
 pub(crate) struct Disk(Arc<Writer>);
 
 impl Disk {
-    /// The current backlog; none once the file is released.
+    /// Returns the current backlog, or `None` once the file is released.
     pub(crate) fn backlog(&self) -> Option<Backlog> {
         self.0.backlog()
     }
@@ -144,7 +145,7 @@ impl Storage {
         Database::make(path.as_ref())
     }
 
-    /// The chunk file that belongs to the database at `path`.
+    /// Returns the path of the chunk file for the database at `path`.
     #[must_use]
     pub fn chunk_file(path: impl AsRef<Path>) -> PathBuf {
         path.as_ref().with_extension("chunks")
@@ -157,7 +158,7 @@ impl Storage {
     /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left untouched.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
         let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
-        // Every store of this format has a chunk file from its first start on.
+        // The current format always has a chunk file. Without one, check the format before changing anything.
         if path.exists() && !chunks.exists() {
             Database::inspect(path)?.0.require_current_format()?;
         }
@@ -188,7 +189,8 @@ impl Storage {
         ))
     }
 
-    /// Checks that this program can continue the store, which matters for one that is [inspected](Self::inspect).
+    /// Checks that this program can write to the store. An [inspected](Self::inspect) store may have an older
+    /// format.
     ///
     /// # Errors
     /// [`StorageError::OldFormat`].
@@ -196,7 +198,7 @@ impl Storage {
         self.writer().database()?.require_current_format()
     }
 
-    /// Like [`open`](Self::open), on another medium.
+    /// Like [`open`](Self::open), but stores the data on `device` instead of in the file system.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -204,8 +206,8 @@ impl Storage {
         Self::on_device(device, Mode::Thread)
     }
 
-    /// Like [`on`](Self::on), without a thread: the caller of a flush commits. For simulations in virtual
-    /// time.
+    /// Like [`on`](Self::on), but starts no writer thread: each flush commits the queued writes on the
+    /// caller's thread. Meant for simulations in virtual time.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -213,8 +215,8 @@ impl Storage {
         Self::on_device(device, Mode::Inline)
     }
 
-    /// Like [`inline_on`](Self::inline_on), with a commit for every write. For tests of power loss, which may
-    /// leave any prefix of the writes.
+    /// Like [`inline_on`](Self::inline_on), but commits every write separately. A power loss may preserve any
+    /// prefix of the writes, and this mode lets tests examine each prefix.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -224,7 +226,7 @@ impl Storage {
 
     fn on_device(device: impl Device, mode: Mode) -> Result<Self, StorageError> {
         let (file, [database, chunks]) = (String::from("storage"), device.files());
-        let medium = Medium::of(database);
+        let medium = SharedBackend::of(database);
         let database = Database::on(medium.clone(), file.clone())?;
         database.require_current_format()?;
         Self::start(Writer::new(database, medium, ChunkFile::on(chunks)?, file, mode))
@@ -251,19 +253,21 @@ impl Storage {
         &self.0.0
     }
 
-    /// Claims the file for `node` of `cluster`. The first claim is stored in the file.
+    /// Checks that the file belongs to `node` of `cluster`. If the file has no owner yet, records this owner
+    /// in the file.
     ///
     /// # Errors
-    /// [`StorageError::OtherOwner`] if another owner has claimed it.
+    /// [`StorageError::OtherOwner`] if the file has another owner.
     pub async fn claim(&self, node: NodeId, cluster: &str) -> Result<(), StorageError> {
         self.claim_as(OWNER_KEY, node, cluster).await
     }
 
-    /// Binds the file to one cluster, by a unique name. Complements [`claim`](Self::claim), whose description
-    /// clusters of the same kind share. The first name is stored in the file.
+    /// Checks that the file belongs to `node` of the cluster with the unique name `cluster`. If the file has
+    /// no cluster name yet, records this one. [`claim`](Self::claim) alone cannot tell two clusters of the
+    /// same kind apart, because they pass it the same description.
     ///
     /// # Errors
-    /// [`StorageError::OtherOwner`] if it was bound to another node or name.
+    /// [`StorageError::OtherOwner`] if the file was bound to another node or name.
     pub async fn identify(&self, node: NodeId, cluster: &str) -> Result<(), StorageError> {
         self.claim_as(CLUSTER_KEY, node, cluster).await
     }
@@ -308,7 +312,7 @@ impl Storage {
         owner.map_or(Ok(false), |owner| Ok(!self.decode::<(NodeId, String)>(&owner)?.1.is_empty()))
     }
 
-    /// How often this node's store was refilled from its peers, in this file or an earlier one.
+    /// Returns how many times this node's store was refilled from its peers, in this file or an earlier one.
     pub(crate) fn incarnation(&self) -> Result<u32, StorageError> {
         self.writer().database()?.get(META, INCARNATION_KEY)?.map_or(Ok(0), |stored| self.decode(&stored))
     }
@@ -332,6 +336,7 @@ impl Storage {
         wire::encode(value)
     }
 
+    /// Builds a [`StorageError::Damaged`] for this file.
     #[must_use]
     pub fn damaged(&self, reason: String) -> StorageError {
         StorageError::Damaged { file: self.writer().file().into(), reason }
@@ -343,13 +348,14 @@ impl Storage {
         self.writer().write(Lane::Ordered, batch.0);
     }
 
-    /// Queues small rows that rely on no other row. On a full disk they are written before the others. A row
-    /// must always be written with the same method.
+    /// Queues small rows that rely on no other row, such as votes. On a full disk they are written before the
+    /// other queued rows. A given row must always be written with this method or always with `write`, never
+    /// with both.
     pub fn write_priority(&self, batch: Batch) {
         self.writer().write(Lane::Priority, batch.0);
     }
 
-    /// Waits until everything written before this call is on disk. The flush begins with the call, not with
+    /// Waits until everything written before this call is on disk. The flush starts with the call, not with
     /// the first poll.
     ///
     /// # Errors
@@ -404,7 +410,7 @@ impl Storage {
         self.writer().flush(Lane::Ordered, WhenFull::Retry, Box::new(done));
     }
 
-    /// Whether writes wait for space on a full disk.
+    /// Returns whether writes are waiting for space on a full disk.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.writer().is_full()
@@ -423,7 +429,7 @@ impl Storage {
         self.writer().close(Box::new(move || {
             let _ = closed.send(());
         }));
-        // The writers have received the error.
+        // Ignore a flush error: the callers whose writes failed have already received it.
         let _ = flushed.await;
         let _ = released.await;
     }

@@ -18,9 +18,9 @@ pub(super) struct Overlay {
 #[derive(Debug)]
 struct Changes {
     length: u64,
-    /// How much of the file is still visible, in bytes.
+    /// Number of bytes at the start of the underlying file that reads can still see. Truncation lowers it.
     visible: u64,
-    /// Offsets and bytes, oldest first.
+    /// The writes that are kept in memory, as offset and data, oldest first.
     writes: Vec<(u64, Vec<u8>)>,
 }
 

@@ -19,18 +19,18 @@ use super::Backlog;
 use super::chunks::ChunkFile;
 use super::database::{Changes, Database, META};
 use super::error::StorageError;
-use super::medium::Medium;
+use super::medium::SharedBackend;
 
 /// Queued bytes above which [`Writer::room`] waits.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Queued bytes above which they are committed without a flush.
+/// If more than this many bytes are queued, they are committed even though no flush was requested.
 const UNASKED_BYTES: usize = 4 * 1024 * 1024;
 
-/// About the most that one sync of the chunk file writes, in bytes.
+/// Approximate upper bound on the bytes that one sync of the chunk file writes.
 const SYNCED_CHUNK_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Overhead of a queued row.
+/// Bytes that each queued row counts for in addition to its key and value.
 const ROW_BYTES: usize = 64;
 
 /// How often writes to a full disk are retried without a new flush.
@@ -52,7 +52,8 @@ pub(super) enum Mode {
     Thread,
     /// In the caller of a flush, so that simulations stay deterministic.
     Inline,
-    /// In the caller of every write, so that the file goes through every prefix that a power loss may leave.
+    /// Each write is committed separately by its caller, so that tests see every state that a power loss
+    /// could leave.
     Eager,
 }
 
@@ -69,7 +70,7 @@ pub(super) enum Lane {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhenFull {
     Fail,
-    /// It waits for space.
+    /// The flush waits until the disk has space again.
     Retry,
 }
 
@@ -87,7 +88,7 @@ struct Queue {
     ordered: Changes,
     bytes: usize,
     waiters: Vec<Waiter>,
-    /// The running commit: since when its oldest flush waits, and its bytes.
+    /// The commit in progress: the start time of its oldest flush, and its size in bytes.
     committing: (Option<Instant>, usize),
     /// Whether a flush was requested since the last commit began.
     flush_requested: bool,
@@ -100,7 +101,7 @@ struct Queue {
     closers: Vec<Released>,
 }
 
-/// Bytes that a row counts for in the queue.
+/// Returns the size that a row contributes to the queue, in bytes.
 fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
     key.len() + value.map_or(0, Bytes::len) + ROW_BYTES
 }
@@ -130,7 +131,8 @@ impl Queue {
         self.lane(lane).entry(table).or_default().insert(key, value);
     }
 
-    /// Returns rows that did not fit to the queue, unless a newer change of the same row was queued since.
+    /// Puts rows back into the queue after they did not fit on the disk. Skips a row if a newer change of
+    /// that row was queued in the meantime.
     fn put_back(&mut self, lane: Lane, changes: Changes) {
         for (table, rows) in changes {
             for (key, value) in rows {
@@ -144,14 +146,15 @@ impl Queue {
 }
 
 pub(super) struct Writer {
-    /// None after a full disk until it is reopened, and after the file is released.
+    /// The open database. `None` from a commit that hit a full disk until the database is reopened, and after
+    /// the file is released.
     database: Mutex<Option<Arc<Database>>>,
     /// None after the file is released.
-    medium: Mutex<Option<Medium>>,
+    medium: Mutex<Option<SharedBackend>>,
     pub(super) chunks: ChunkFile,
     file: String,
     mode: Mode,
-    /// Transactions that are durable, since the file was created.
+    /// Number of durable transactions since the file was created.
     commits: AtomicU64,
     queue: Mutex<Queue>,
     wake: Condvar,
@@ -167,7 +170,7 @@ impl fmt::Debug for Writer {
 impl Writer {
     pub(super) fn new(
         database: Database,
-        medium: Medium,
+        medium: SharedBackend,
         chunks: ChunkFile,
         file: String,
         mode: Mode,
@@ -229,7 +232,7 @@ impl Writer {
         self.commits.load(Ordering::Acquire)
     }
 
-    /// Stops all writes for good.
+    /// Stops all writes permanently.
     pub(super) fn fail(&self, error: StorageError) {
         self.queue().failed.get_or_insert(error);
     }
@@ -238,7 +241,8 @@ impl Writer {
         self.queue().full || self.chunks.is_full()
     }
 
-    /// The writes that wait for the disk; none after a permanent error or the release of the file.
+    /// Returns the writes that are waiting for the disk. `None` after a permanent error or once the file is
+    /// released.
     pub(super) fn backlog(&self) -> Option<Backlog> {
         let queue = self.queue();
         let (since, committing) = queue.committing;

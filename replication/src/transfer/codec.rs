@@ -1,9 +1,10 @@
-//! Encodes chunks for the wire, without loss. Pure.
+//! Lossless encoding of chunks for the wire. Pure.
 //!
-//! Training changes most weights by little. Subtracting the previous version turns their high bits into zeros, and
-//! grouping the bytes by their position in a 4-byte word puts these zeros next to each other, where zstd finds them (as
-//! in ZipNN, Hershcovitch et al. 2024). ZipNN uses XOR, which loses 2 to 4 % of the size whenever a small change carries
-//! into higher bits. Differences of 16-bit integers and four planes suit both 2-byte and 4-byte types.
+//! Training changes most weights only slightly. Subtracting the previous version turns their high bits into
+//! zeros, and grouping the bytes by their position in a 4-byte word puts these zeros next to each other,
+//! where zstd finds them (as in ZipNN, Hershcovitch et al. 2024). ZipNN uses XOR, which loses 2 to 4 % of the
+//! size whenever a small change carries into higher bits. Differences of 16-bit integers and four planes suit
+//! both 2-byte and 4-byte types.
 
 use std::io;
 
@@ -19,13 +20,15 @@ pub(crate) enum Encoding {
     Raw,
     /// One zstd frame.
     Zstd,
-    /// One zstd frame for each byte plane.
+    /// The bytes are grouped by their position in a 4-byte word, and each of the four groups (planes) is one
+    /// zstd frame.
     Planes,
-    /// The planes of the difference from this chunk of the base blob.
+    /// Like `Planes`, but encodes the difference between the chunk and an earlier version: the chunk with
+    /// this index in the base blob.
     Delta(u32),
 }
 
-/// The bytes at positions `plane`, `plane + 4`, and so on.
+/// Returns the bytes at positions `plane`, `plane + 4`, and so on.
 fn plane(bytes: &[u8], plane: usize) -> Vec<u8> {
     let (words, rest) = bytes.as_chunks::<PLANES>();
     let mut gathered: Vec<u8> = words.iter().map(|word| word[plane]).collect();
@@ -46,7 +49,8 @@ fn interleave(mut planes: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Replaces each little-endian 16-bit word of `bytes`, given that of `base`. An odd last byte stays.
+/// Combines each little-endian 16-bit word of `bytes` with the corresponding word of `base`. An odd last byte
+/// is unchanged.
 fn combine(mut bytes: Vec<u8>, base: &[u8], with: impl Fn(u16, u16) -> u16) -> Vec<u8> {
     for (word, base) in bytes.as_chunks_mut::<2>().0.iter_mut().zip(base.as_chunks::<2>().0) {
         *word = with(u16::from_le_bytes(*word), u16::from_le_bytes(*base)).to_le_bytes();
@@ -54,7 +58,7 @@ fn combine(mut bytes: Vec<u8>, base: &[u8], with: impl Fn(u16, u16) -> u16) -> V
     bytes
 }
 
-/// The difference in zigzag encoding, which keeps small negative numbers small.
+/// Returns the difference in zigzag encoding, which keeps small negative numbers small.
 fn subtract(word: u16, base: u16) -> u16 {
     let difference = word.wrapping_sub(base);
     (difference << 1) ^ (difference >> 15).wrapping_neg()
@@ -87,8 +91,9 @@ pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Byt
     }
 }
 
-/// Decodes a chunk that has `bytes` bytes according to its manifest, and never allocates more. `None` if `encoded` is
-/// malformed or has another size. A [delta](Encoding::Delta) needs its `base`. The caller verifies the result.
+/// Decodes a chunk whose size according to the manifest is `bytes`, and never allocates a larger buffer.
+/// Returns `None` if `encoded` is malformed or decodes to another size. A [delta](Encoding::Delta) needs the
+/// earlier version of the chunk in `base`. The caller must verify the digest of the result.
 pub(super) fn decode(encoding: Encoding, encoded: Bytes, bytes: usize, base: Option<&[u8]>) -> Option<Bytes> {
     let decompress = || {
         let mut buffer = Vec::with_capacity(bytes);
@@ -136,7 +141,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_length_comes_back_unchanged(
+        fn chunks_of_any_length_round_trip(
             pairs in prop::collection::vec((prop::sample::select(&[0, 1, 128, 255_u8]), prop::sample::select(&[0, 255_u8])), 1..3000), has_base: bool,
         ) {
             let (chunk, base): (Vec<u8>, Vec<u8>) = pairs.into_iter().unzip();

@@ -1,7 +1,8 @@
 //! Moves an application's own blobs between chunk stores, on the learning plane.
 //!
-//! A courier shares its node's chunk store with the backend. A blob that has chunks in common with a checkpoint, such
-//! as a message with the model that was just stored, therefore costs a replica only its manifest.
+//! A courier shares its node's chunk store with the backend. If a blob consists of chunks of a stored
+//! checkpoint, such as a message with the model that was just stored, a replica therefore only needs to fetch
+//! the manifest.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -25,15 +26,16 @@ use crate::wire;
 
 const CLASSES: Classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
 
-/// A checkpoint of which no chunk has arrived for this long is not waited for, whatever else the store receives.
+/// While a checkpoint is still arriving, the courier waits for it in order to reuse its chunks. The courier
+/// stops waiting if no chunk of that checkpoint arrives for this long, even if the store receives other data.
 const CHECKPOINT_SILENCE: Duration = Duration::from_secs(30);
 
-/// Names a blob to a peer, which can then [fetch](Courier::fetch) it.
+/// Identifies a blob, so that a peer can [fetch](Courier::fetch) it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRef {
     /// The digest of the blob.
     pub digest: Digest,
-    /// Its size. A larger blob is refused before its chunks are requested.
+    /// Its size in bytes. A larger blob is rejected before its chunks are requested.
     pub bytes: u64,
 }
 
@@ -43,8 +45,9 @@ impl From<&PinnedBlob> for BlobRef {
     }
 }
 
-/// One node's end of the transfers of an application. Pass it the requests that it [takes](Self::takes), and run
-/// [`maintain`](Self::maintain). [`Node::courier`](crate::Node::courier) creates one beside a store.
+/// Transfers an application's own blobs to and from this node. The application must pass every request for
+/// which [`takes`](Self::takes) returns true to `handle`, and must run [`maintain`](Self::maintain).
+/// [`Node::courier`](crate::Node::courier) creates a courier that shares its chunks with the node's store.
 pub struct Courier {
     transfers: Arc<Transfers>,
     /// The transfers of the node's store, and the slot whose checkpoints share chunks with the application's blobs.
@@ -73,7 +76,8 @@ impl Courier {
         Self { transfers: Arc::new(transfers), store: Some((store, slot)) }
     }
 
-    /// A courier for a host that is no replica, with a chunk store of its own in `file`; see [`Storage::open`].
+    /// Creates a courier for a host that is not a replica, with its own chunk store in `file`; see
+    /// [`Storage::open`].
     ///
     /// # Errors
     /// The file is in use, damaged or inaccessible.
@@ -86,23 +90,24 @@ impl Courier {
         Ok(Self { transfers: Arc::new(transfers), store: None })
     }
 
-    /// The chunk store from which peers fetch, and into which this node does.
+    /// Returns the chunk store that serves peers and receives fetched blobs.
     #[must_use]
     pub fn blobs(&self) -> &Blobs {
         &self.transfers.blobs
     }
 
-    /// Whether `request` is for [`handle`](Self::handle).
+    /// Returns whether `request` should be passed to [`handle`](Self::handle).
     #[must_use]
     pub fn takes(request: &Frame) -> bool {
         Transfers::takes(request.tag)
     }
 
-    /// What a peer that is not trusted may ask instead of `request`: to read a blob that is `allowed`, and nothing else.
+    /// Restricts the request of an untrusted peer to reading `allowed` blobs. Returns the request to handle
+    /// instead, or `None` if it must be refused.
     #[must_use]
     pub fn restrict(request: &Frame, allowed: impl Fn(Digest) -> bool) -> Option<Frame> {
         let pull: Pull = wire::decode(&request.head).ok().filter(|_| request.tag == wire::BLOB_PULL)?;
-        // A difference would reveal its base.
+        // Drop a base that the peer may not read, because a delta against it would reveal its content.
         let pull = Pull { base: pull.base.filter(|base| allowed(*base)), ..pull };
         allowed(pull.digest).then(|| Frame::new(wire::BLOB_PULL, wire::encode(&pull)))
     }
@@ -118,8 +123,9 @@ impl Courier {
         self.transfers.handle(from, request).await
     }
 
-    /// Starts a swarm of `blob` among `receivers`, if that is configured and faster than their fetching it one by one.
-    /// Each receiver still calls [`fetch`](Self::fetch), once the swarm has [reached](Transfer::reached) it.
+    /// Starts a swarm transfer, in which `receivers` relay the pieces of `blob` to each other. Returns `None`
+    /// if swarms are disabled or would not be faster than separate fetches. Each receiver must still call
+    /// [`fetch`](Self::fetch) once the swarm has [reached](Transfer::reached) it.
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
         let transfers = &self.transfers;
@@ -148,7 +154,7 @@ impl Courier {
             if incoming.manifest().is_some_and(|manifest| manifest.size() > bytes) {
                 return Err(PullError::Corrupt);
             }
-            // What has arrived stays for the next attempt.
+            // Keep the received chunks for the next attempt.
             incoming.stage(None);
             self.transfers.pull_chunks(peer, &incoming, pull).await
         };
@@ -159,7 +165,9 @@ impl Courier {
         })
     }
 
-    /// A write is acknowledged while a minority still receives it. Those chunks must not be requested a second time.
+    /// If this node is still receiving the newest checkpoint, waits for it, so that the courier does not
+    /// request the same chunks a second time. A checkpoint can still be in transit because a write is
+    /// acknowledged before the slowest replicas have received it.
     async fn await_checkpoint(&self) {
         let Some((store, slot)) = &self.store else { return };
         let Some(incoming) = self.blobs().arriving(*slot) else { return };
@@ -175,7 +183,8 @@ impl Courier {
         }
     }
 
-    /// Frees what is no longer needed, until it is dropped.
+    /// Deletes unused blobs, including those that were kept for peers that have stopped fetching them. Runs
+    /// until the future is dropped.
     pub async fn maintain(&self) -> std::convert::Infallible {
         match self.store {
             // The backend maintains the chunk store.

@@ -1,7 +1,8 @@
-//! Sends the bytes of a write to the nodes that store it, until enough of them have verified them.
+//! Sends the bytes of a write to its replicas, until enough of them have verified and stored the bytes.
 //!
-//! Pushes are remembered by digest, so that the same bytes are not sent twice to a node: a write whose outcome is
-//! unknown is repeated, and two slots may have the same bytes. This module knows neither a protocol nor its quorums.
+//! Pushes are remembered by digest, so that the same bytes are not sent to a node twice when a write with an
+//! unknown outcome is retried, or when two slots have the same content. This module is independent of any
+//! replication protocol; the caller defines the quorum.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -20,14 +21,15 @@ use crate::checkpoint::{Checkpoint, Digest, NodeId, Record};
 use crate::error::StoreError;
 use crate::store::Carrier;
 
-/// Number of digests whose pushes are remembered: more than the tensors and metadata of a round.
+/// Number of blobs for which this node remembers to which peers it has sent them. The number exceeds the
+/// tensors and metadata values that one round writes.
 const PUSHES_REMEMBERED: usize = 64;
 
-/// Limit on the bytes of acknowledged writes that are still being sent to one node. Further writes skip that
-/// node, which pulls what is still retained once it has caught up.
+/// Limit on the bytes of acknowledged writes that are still being sent to one slow node. Above the limit,
+/// further writes skip that node. The node fetches the retained checkpoints itself once it has caught up.
 const MAX_BACKLOG_BYTES: u64 = 16 * 1024 * 1024;
 
-/// The pushes of this node, by digest.
+/// Records, for each recent blob, the peers to which this node has sent it or is sending it.
 #[derive(Clone, Default)]
 struct Pushes(Arc<Mutex<VecDeque<(Digest, PushStates)>>>);
 
@@ -89,12 +91,13 @@ impl Drop for Push {
     }
 }
 
-/// Who may have the bytes of a write already, because an acknowledged checkpoint has the same ones.
+/// Whether an acknowledged checkpoint has the same bytes as a write, so that peers may have them already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Known {
-    /// The newest checkpoint of the slot has them, so the receivers of earlier pushes still hold them.
+    /// The newest checkpoint of the slot has the same bytes, so peers that received these bytes earlier still
+    /// hold them.
     newest: bool,
-    /// Any checkpoint has them.
+    /// Some retained checkpoint, in any slot, has the same bytes.
     any: bool,
 }
 
@@ -112,7 +115,8 @@ pub(crate) struct Distribution {
     pause: Duration,
     pushes: Pushes,
     background: Mutex<JoinSet<()>>,
-    /// Deliveries that outlive their write, with their sizes in bytes.
+    /// For each peer, the transfers that are still running after their write has reached its quorum, with
+    /// their sizes in bytes.
     backlogs: Mutex<BTreeMap<NodeId, Vec<(AbortHandle, u64)>>>,
 }
 
@@ -127,12 +131,12 @@ impl Distribution {
         }
     }
 
-    /// Distributes the bytes to all `receivers`; returns the holders once they are `enough`, this node among them.
-    /// The remaining transfers continue in the background. The caller sets the timeout.
+    /// Sends the bytes to all `receivers`. Returns the replicas, including this node, as soon as `enough`
+    /// accepts them. The remaining transfers continue in the background. The caller sets the timeout.
     ///
     /// # Errors
-    /// If all transfers have ended and too few have succeeded: [`StoreError::DiskFull`] if a receiver has said so, or else
-    /// [`StoreError::Unavailable`].
+    /// If all transfers have finished and too few have succeeded: [`StoreError::DiskFull`] if a receiver
+    /// reported a full disk, otherwise [`StoreError::Unavailable`].
     pub(crate) async fn distribute(
         &self,
         checkpoint: &Checkpoint<PinnedBlob>,
@@ -148,9 +152,9 @@ impl Distribution {
         let outgoing = self.transfers.outgoing(checkpoint.blob().clone(), Some(record.id));
         let mut pushed = if known.newest { self.pushes.of(digest) } else { PushStates::new() };
         pushed.retain(|peer, _| receivers.contains(peer));
-        let mut holders: BTreeSet<NodeId> =
+        let mut replicas: BTreeSet<NodeId> =
             pushed.iter().filter(|(_, state)| **state == PushState::Done).map(|(peer, _)| *peer).collect();
-        holders.insert(transport.local());
+        replicas.insert(transport.local());
         let wait = match carrier {
             Carrier::Caller => {
                 Some(provision_timeout(record.bytes, transport.connected().borrow().len() + 1))
@@ -160,36 +164,39 @@ impl Distribution {
         };
         let (mut deliveries, mut handles) = (JoinSet::new(), Vec::new());
         let has_quorum = Arc::new(AtomicBool::new(false));
-        for peer in receivers.difference(&holders).copied() {
+        for peer in receivers.difference(&replicas).copied() {
             let in_progress =
                 pushed.contains_key(&peer).then(|| provision_timeout(record.bytes, receivers.len()));
             let delivery = self.deliver(peer, outgoing.clone(), in_progress.or(wait), has_quorum.clone());
             handles.push((peer, deliveries.spawn(delivery)));
         }
         let mut refresh_at = Instant::now() + GRACE / 3;
-        while !enough(&holders) {
+        while !enough(&replicas) {
             match timeout_at(refresh_at, deliveries.join_next()).await {
-                Ok(Some(delivered)) => holders.extend(delivered.ok().flatten()),
+                Ok(Some(delivered)) => replicas.extend(delivered.ok().flatten()),
                 Ok(None) => {
                     if let Some(full) =
-                        receivers.difference(&holders).find(|peer| self.transfers.is_full(**peer))
+                        receivers.difference(&replicas).find(|peer| self.transfers.is_full(**peer))
                     {
                         let reason =
-                            format!("node {full} has no room, and too few other nodes took the bytes");
+                            format!("node {full} has no room, and too few other nodes stored the bytes");
                         return Err(StoreError::DiskFull { reason });
                     }
-                    // The write's own timeout knows more about the cause, but other traffic can keep it from ever expiring.
+                    // Wait before failing, so that the write's own timeout can expire first: its error
+                    // message is more specific. Do not wait indefinitely, because unrelated traffic can keep
+                    // that timeout from expiring.
                     tokio::time::sleep(2 * stall_timeout(0)).await;
                     let reason = format!(
-                        "only {} of {} nodes took the bytes",
-                        holders.len(),
-                        receivers.union(&holders).count()
+                        "only {} of {} nodes stored the bytes",
+                        replicas.len(),
+                        receivers.union(&replicas).count()
                     );
                     return Err(StoreError::Unavailable { reason });
                 }
-                // Fast nodes would drop the bytes while a slow one is still receiving them.
+                // Remind the nodes that already have the bytes to keep them. Otherwise they would drop the
+                // bytes after `GRACE`, while the write is still waiting for a slow node.
                 Err(_) => {
-                    for peer in holders.iter().copied().filter(|peer| *peer != transport.local()) {
+                    for peer in replicas.iter().copied().filter(|peer| *peer != transport.local()) {
                         let (transfers, outgoing) = (self.transfers.clone(), outgoing.clone());
                         self.background().spawn(async move {
                             transfers.wait_for_delivery(peer, &outgoing, Duration::ZERO).await;
@@ -202,10 +209,10 @@ impl Distribution {
         has_quorum.store(true, Ordering::Relaxed);
         self.limit_backlogs(handles, record.bytes);
         self.background().spawn(async move { while deliveries.join_next().await.is_some() {} });
-        Ok(holders.into_iter().collect())
+        Ok(replicas.into_iter().collect())
     }
 
-    /// Cancels those `deliveries` of `bytes` each whose receiver is too far behind.
+    /// Cancels the `deliveries`, of `bytes` each, to receivers that are too far behind.
     fn limit_backlogs(&self, deliveries: Vec<(NodeId, AbortHandle)>, bytes: u64) {
         let mut backlogs = self.backlogs.lock().unwrap_or_else(PoisonError::into_inner);
         for (peer, delivery) in deliveries {
@@ -219,8 +226,9 @@ impl Distribution {
         }
     }
 
-    /// Makes sure that `peer` has the bytes. With `wait` they are on their way already, and are sent only after that
-    /// long without progress. Returns the peer on success.
+    /// Ensures that `peer` has the bytes of `outgoing`, and returns `peer` on success. If `wait` is set, the
+    /// bytes are already in transit by another route, and this node sends them only after that long without
+    /// progress.
     fn deliver(
         &self,
         peer: NodeId,
@@ -244,11 +252,12 @@ impl Distribution {
                     if received || !waited || transfers.timers().progress(None) == before {
                         break;
                     }
-                    // From now on the progress may be that of later writes. The peer pulls what does not arrive.
+                    // Stop waiting once the write has its quorum, because any further progress may belong to
+                    // later writes. The peer fetches any missing bytes itself.
                     if has_quorum.load(Ordering::Relaxed) {
                         return None;
                     }
-                    // The link has proved slow, so its pauses are longer too.
+                    // The link has proved slow, so allow longer pauses.
                     timeout = transfers.timers().reply_timeout(timeout.max(stall_timeout(0)));
                 }
             }

@@ -1,18 +1,23 @@
-//! The one protocol that moves blobs between nodes, and its schedulers.
+//! The protocol that moves blobs between nodes, and its schedulers.
 //!
 //! ```text
-//!   protocol   the messages, and their handlers          codec   chunks on the wire: raw, or a compressed delta (pure)
-//!   push       from one node to another                  rate    how fast the link to each peer is (pure)
-//!   swarm      from one node to many, which relay        turns   which chunks go to whom next (pure)
-//!   pull       from whichever node has the blob          distribution   until a quorum has it
-//!   courier    an application's own blobs, on the learning plane
+//!   protocol      the messages and their handlers
+//!   push          sends a blob to one peer
+//!   swarm         sends a blob to many peers, which relay it to each other
+//!   pull          fetches a blob from any node that has it
+//!   distribution  sends a write until a quorum has it
+//!   courier       transfers an application's own blobs, on the learning plane
+//!   codec         encodes chunks for the wire: raw, or as a compressed delta (pure)
+//!   rate          estimates the speed of the link to each peer (pure)
+//!   turns         assigns the chunks of a swarm to receivers (pure)
 //! ```
 //!
-//! Every transfer begins with the blob's root. A small blob is its own root, so it takes one round trip. Otherwise
-//! the root is the manifest, and only the chunks that the receiver lacks follow, in pieces of up to 1 MiB. What
-//! has arrived stays, so an interrupted transfer resumes, with any scheduler and from any source.
+//! Every transfer starts with the blob's root. A small blob is its own root, so it takes one round trip.
+//! Otherwise the root is the manifest, and only the chunks that the receiver lacks follow, in pieces of up to
+//! 1 MiB. Received chunks are kept, so an interrupted transfer can resume with any scheduler and from any
+//! source.
 //!
-//! This module knows no backend, and not which checkpoints are acknowledged.
+//! This module is independent of the backends and does not track which checkpoints are acknowledged.
 
 mod codec;
 mod courier;
@@ -35,7 +40,7 @@ pub use self::courier::{BlobRef, Courier};
 pub(crate) use self::distribution::{Distribution, Known};
 pub(crate) use self::pull::PullError;
 use self::rate::Rates;
-use self::swarm::{Classes, Keeper, Relay, Transfer};
+use self::swarm::{BlobSink, Classes, Relay, Transfer};
 use crate::blobs::{Blobs, PinnedBlob, Root};
 use crate::changes::Changes;
 use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, NodeId, Record, Slot};
@@ -46,25 +51,28 @@ use crate::storage::StorageError;
 use crate::timers::Timers;
 use crate::transport::{Class, Frame, Transport, TransportError};
 
-/// How long a transfer of a few bytes may make no progress.
+/// Base timeout for a transfer without progress. Larger transfers get more time.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);
 
-/// After this long without progress, a few bytes are requested from another source too.
+/// If a fetch makes no progress for this long, the node also asks another replica. Large blobs get more time.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
 
-/// Rate at which a slow node hashes and copies bytes, per millisecond. Meanwhile its network is idle.
+/// Rate at which a slow node hashes and copies data, in bytes per millisecond. Its network is idle during
+/// that time.
 const PROCESSED_BYTES_PER_MS: u64 = 2000;
 
-/// Rate at which a slow disk stores bytes, per millisecond.
+/// Write rate of a slow disk, in bytes per millisecond.
 const STORED_BYTES_PER_MS: u64 = 500;
 
-/// The most bytes of a transfer that a receiver has to process or sync without network traffic.
+/// Upper bound on the bytes that a receiver hashes or syncs in one go, while its network is idle. Timeouts
+/// grow with the size of a blob only up to this size.
 const MAX_PAUSE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// How often a node that waits for bytes checks that it still needs them.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time to wait for a third party to deliver bytes to a peer.
+/// Longest time that the store waits for the application or a swarm to deliver bytes to a peer, before it
+/// sends them itself.
 const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Size of the pieces of a push or pull, and how many are in flight. Together they fill QUIC's send window.
@@ -74,24 +82,25 @@ const PIECES_IN_FLIGHT: usize = 8;
 /// Pause between attempts to repair a damaged blob.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a third party that delivers `bytes` to `nodes` nodes may make no progress before the store transfers
-/// them itself.
+/// Returns how long the store waits without progress for the application or a swarm to deliver a blob of size
+/// `bytes` to `nodes` nodes. After that time the store transfers the blob itself.
 pub(crate) fn provision_timeout(bytes: u64, nodes: usize) -> Duration {
     let copies = processing_time(bytes).saturating_mul(nodes as u32);
     (HEDGE_AFTER + copies).min(MAX_PROVISION_TIMEOUT)
 }
 
-/// The longest time for which a slow node hashes and copies chunks of a blob of `bytes` without network traffic.
+/// Returns how long a slow node may be busy hashing and copying the chunks of a blob of size `bytes`. No
+/// network traffic is expected during that time.
 pub(crate) fn processing_time(bytes: u64) -> Duration {
     Duration::from_millis(bytes.min(MAX_PAUSE_BYTES) / PROCESSED_BYTES_PER_MS)
 }
 
-/// How long the transfer of a blob of `bytes` may make no progress.
+/// Returns how long the transfer of a blob of size `bytes` may make no progress before it fails.
 pub(crate) fn stall_timeout(bytes: u64) -> Duration {
     frame_timeout(bytes.min(MAX_PAUSE_BYTES))
 }
 
-/// How long a frame of `bytes` may make no progress. The receiver stores them all before it replies.
+/// Returns how long a frame of `bytes` may stall. The receiver stores the whole frame before it replies.
 pub(crate) fn frame_timeout(bytes: u64) -> Duration {
     TRANSFER_GRACE + Duration::from_millis(bytes / STORED_BYTES_PER_MS)
 }
@@ -100,7 +109,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One node's part in all transfers of a plane.
+/// One node's state for all transfers on one plane.
 pub(crate) struct Transfers {
     transport: Arc<dyn Transport>,
     timers: Timers,
@@ -109,10 +118,10 @@ pub(crate) struct Transfers {
     observer: Arc<dyn Observer>,
     exchange: Exchange,
     compression: Compression,
-    /// Takes the blobs that arrive, on a plane without a store.
-    keeper: OnceLock<Box<dyn Keeper>>,
+    /// Receives completed blobs on a plane without a store.
+    keeper: OnceLock<Box<dyn BlobSink>>,
     rates: Mutex<Rates>,
-    /// The peers whose last answer was that their disk is full.
+    /// The peers whose last response reported a full disk.
     full: Mutex<BTreeSet<NodeId>>,
     /// The blobs that are being pushed or fetched, by receiver.
     running: Mutex<BTreeSet<(NodeId, Digest)>>,
@@ -128,8 +137,9 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// The transfers of the store at `site`, over its chunk store. The backend has to run
-    /// [`maintain`](Self::maintain), and to pass the messages that this [takes](Self::takes) to [`handle`](Self::handle).
+    /// Sets up the transfers for the chunk store at `site`. The backend must run
+    /// [`maintain`](Self::maintain), and pass the messages that this [takes](Self::takes) to
+    /// [`handle`](Self::handle).
     pub(crate) fn open(site: &Site) -> Result<Arc<Self>, StorageError> {
         let classes = Classes { control: Class::Digest, bulk: Class::Blob };
         Ok(Arc::new(Self {
@@ -191,7 +201,7 @@ impl Transfers {
         }
     }
 
-    /// Ends all transfers that run in the background.
+    /// Stops all background transfers.
     pub(crate) fn close(&self) {
         self.relay.close();
         locked(&self.spreading).clear();
@@ -203,8 +213,9 @@ impl Transfers {
         if blob.manifest().is_none() { frame.with_segment(blob.root()) } else { frame }
     }
 
-    /// The bytes of `record`, which `from` has named in `message`: attached ones, local ones, or pulled from `from`.
-    /// Only the result keeps them.
+    /// Returns the blob of `record`, which `from` referred to in `message`. Uses the attached bytes or a
+    /// local copy, or else pulls the blob from `from`. The blob is not staged: only the returned handle keeps
+    /// it.
     ///
     /// # Errors
     /// [`StoreError::Corrupt`], or as [`fetch`](Self::fetch).
@@ -253,7 +264,8 @@ impl Transfers {
         }
     }
 
-    /// Sends a request that carries or asks for about `bytes` and takes `hops` round trips, and measures the link with it.
+    /// Sends a request that carries or asks for about `bytes` and takes `hops` round trips. Also samples the
+    /// speed of the link.
     async fn request(
         &self,
         peer: NodeId,
@@ -267,7 +279,8 @@ impl Transfers {
         });
         let sent = request.body_len();
         let response = self.transport.request(peer, self.classes.bulk, request);
-        // The last piece is answered after a sync, which may cover earlier ones.
+        // Allow for a slow disk: the receiver answers the last piece only after a sync, which may also have
+        // to write earlier pieces.
         let response = self.timers.transfer(Some(peer), stall_timeout(bytes) * hops, response).await;
         let response =
             response.map_err(|_| TransportError::Refused { peer, reason: "the transfer stalled".into() })?;
@@ -284,8 +297,9 @@ impl Transfers {
         Ok(response)
     }
 
-    /// Waits for bytes that may be on their way to this node, until no data has arrived for `idle`.
-    /// Returns whether they are still `needed` and missing, so that they have to be pulled.
+    /// Waits for the blob `digest`, which another node may already be sending to this node. Returns true if
+    /// no data has arrived for `idle` and the blob is still missing; the caller then has to fetch it. Returns
+    /// false if the blob arrives, or if `needed` returns false.
     pub(crate) async fn is_overdue(
         &self,
         digest: Digest,
@@ -298,7 +312,8 @@ impl Transfers {
             }
         };
         let stalled = async {
-            // The longer a transfer has lasted, the slower the link, and the longer its retransmissions pause.
+            // Double the allowed pause as the transfer goes on. A long transfer indicates a slow link, on
+            // which retransmissions cause longer pauses.
             while idle < TRANSFER_GRACE {
                 if tokio::time::timeout(idle * 2, self.timers.stalled(None, idle)).await.is_ok() {
                     return;
@@ -321,7 +336,8 @@ impl Transfers {
         Exclusive(self, (receiver, digest))
     }
 
-    /// Announces the transfer of checkpoint `id` of `bytes` to `receiver`, which may be this node.
+    /// Adds the transfer of checkpoint `id` to the queue of `receiver`, which may be this node. A checkpoint
+    /// whose size `bytes` fits into one chunk bypasses the queue.
     pub(crate) fn enqueue(self: &Arc<Self>, receiver: NodeId, id: CheckpointId, bytes: u64) -> Queued {
         let key = (bytes > MAX_CHUNK_BYTES as u64).then_some((receiver, id));
         locked(&self.queued).extend(key);
@@ -339,15 +355,15 @@ impl Drop for Exclusive<'_> {
     }
 }
 
-/// A transfer's place among those to the same receiver, until it is dropped.
+/// A transfer's place in the queue of its receiver. Dropping it leaves the queue.
 pub(crate) struct Queued {
     transfers: Arc<Transfers>,
     key: Option<(NodeId, CheckpointId)>,
 }
 
 impl Queued {
-    /// Waits until no newer checkpoint of the same slot is queued, so that a replica gets the newest one first.
-    /// Transfers that have begun are not preempted: on a slow link none would ever end.
+    /// Waits until no newer checkpoint of the same slot is queued, so that a replica gets the newest one
+    /// first. Running transfers are not preempted, because on a slow link none would ever finish.
     pub(crate) async fn turn(&self) {
         let Some((receiver, id)) = self.key else { return };
         let is_newer =

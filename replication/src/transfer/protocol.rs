@@ -27,10 +27,11 @@ use crate::storage::StorageError;
 use crate::transport::{Frame, Refusal};
 use crate::wire;
 
-/// Limit on the chunks of one piece, before encoding.
+/// Limit on the size of one piece before encoding, in bytes.
 pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
 
-/// Most ranges in a [`Holding`]. The sender asks again for the rest.
+/// Maximum number of ranges of missing chunks in one [`Holding`] response. If more are missing, the sender
+/// learns of them with its next query.
 const MAX_RANGES: usize = 8192;
 
 /// How long a blob is kept for a peer that has stopped pulling it.
@@ -40,13 +41,15 @@ const LEASE: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Subject {
     pub(super) digest: Digest,
-    /// The write that needs it. The receiver keeps the blob until that is decided.
+    /// The write that the blob belongs to. The receiver keeps the blob until this write is acknowledged or
+    /// superseded.
     pub(super) write: Option<CheckpointId>,
-    /// The blob against which the sender could encode chunks.
+    /// An earlier blob against which the sender can encode chunks as deltas, if the receiver has that blob
+    /// too.
     pub(super) base: Option<Digest>,
 }
 
-/// What a receiver has of a blob.
+/// How much of a blob a receiver has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Holding {
     Stored,
@@ -55,11 +58,12 @@ pub(crate) enum Holding {
         chunks: Vec<Range<u32>>,
         has_base: bool,
     },
-    /// Not even its root. After an offer: it has no use for the blob.
+    /// The receiver does not know the blob. As a response to an offer, this means that the receiver does not
+    /// need the blob.
     Nothing,
 }
 
-/// Some chunks of a blob, which follow each other in the body.
+/// Describes some chunks of a blob. Their bytes are concatenated in the body of the frame.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Piece {
     pub(super) digest: Digest,
@@ -67,11 +71,12 @@ pub(crate) struct Piece {
     base: Option<Digest>,
     /// Index, encoding and encoded size of each chunk.
     parts: Vec<(u32, Encoding, u32)>,
-    /// The nodes to which the receiver passes the piece on.
+    /// The nodes to which the receiver relays the piece.
     pub(super) relay_to: Vec<NodeId>,
 }
 
-/// Asks for a response once a blob is stored, whoever sends it.
+/// A request that the receiver answers once it has stored the blob `digest`, no matter which node sent the
+/// blob.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Await {
     pub(super) digest: Digest,
@@ -82,16 +87,16 @@ pub(crate) struct Await {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) digest: Digest,
-    /// Indices of chunks; none asks for the root.
+    /// Indices of the requested chunks. If empty, the root is requested.
     pub(super) chunks: Vec<u32>,
-    /// Whether to compress, and against which blob if the source has it.
+    /// Whether to compress. The source encodes deltas against `base` if it has that blob.
     pub(super) compress: bool,
     pub(super) base: Option<Digest>,
-    /// Bytes that the sender will ask for, these included.
+    /// Bytes that the requester still needs, including this request.
     pub(crate) left_bytes: u64,
     /// Whether no further request follows.
     pub(crate) is_last: bool,
-    /// No other source serves it, so the receiver should exceed its share.
+    /// No other source is available, so the source should serve the request even if it is busy.
     pub(crate) insist: bool,
 }
 
@@ -99,9 +104,9 @@ pub(crate) struct Pull {
 pub(crate) enum Pulled {
     Root,
     Piece(Piece),
-    /// The source serves enough others: ask again later, or ask one of these nodes.
+    /// The source is busy with other peers: retry later, or ask one of these replicas.
     Busy {
-        holders: Vec<NodeId>,
+        replicas: Vec<NodeId>,
     },
     NotHere,
 }
@@ -116,7 +121,7 @@ pub(super) enum BadPiece {
 }
 
 impl Pull {
-    /// The first request for the blob `digest` of `bytes`.
+    /// Builds the first request for the blob `digest` of `bytes`.
     pub(super) fn root(digest: Digest, bytes: u64, insist: bool) -> Self {
         let is_last = bytes <= MAX_CHUNK_BYTES as u64;
         Self { digest, chunks: Vec::new(), compress: false, base: None, left_bytes: bytes, is_last, insist }
@@ -138,14 +143,14 @@ impl Holding {
             if chunks.is_empty()
                 || chunks.iter().try_fold(0, ascending).is_none_or(|end| end as usize > count)
             {
-                return Err(Refusal("it misses chunks that the blob does not have".into()));
+                return Err(Refusal("its list of missing chunks is invalid".into()));
             }
         }
         Ok(holding)
     }
 }
 
-/// Groups the chunks `indices` into pieces of at most `bytes`, or of one chunk.
+/// Groups the chunks `indices` into pieces of at most `bytes`. A larger chunk forms a piece by itself.
 pub(super) fn pieces(
     manifest: &Manifest,
     indices: impl IntoIterator<Item = u32>,
@@ -167,7 +172,9 @@ pub(super) fn pieces(
 }
 
 impl Piece {
-    /// Encodes the `chunks` of `blob`, each with its index. `compress` names the base, if there is one. Blocks.
+    /// Encodes `chunks` of `blob`, each given with its index, as one piece. With `compress` set to `None` the
+    /// chunks are sent raw, with `Some(None)` they are compressed, and with `Some(Some(base))` they may also
+    /// be encoded as deltas against `base`. Blocks.
     pub(super) fn pack(
         blob: &PinnedBlob,
         chunks: impl IntoIterator<Item = (u32, Bytes)>,
@@ -223,7 +230,8 @@ fn refusal(error: impl ToString) -> Refusal {
     Refusal(error.to_string())
 }
 
-/// The reason with which a node refuses bytes that do not fit on its disk.
+/// The reason with which a receiver refuses bytes that do not fit on its disk. Senders compare a refusal with
+/// this exact text.
 pub(super) const DISK_FULL: &str = "its disk is full";
 
 fn not_stored(error: StorageError) -> Refusal {
@@ -300,7 +308,7 @@ impl Transfers {
                 return Ok(response(&Holding::Stored));
             }
             let missing = incoming.missing();
-            // Otherwise the last chunk has just arrived.
+            // If no chunk is missing, the last one has arrived since the check above, so check again.
             if !missing.is_empty() {
                 let has_base = subject.base.is_some_and(|base| self.blobs.holds(base));
                 return Ok(response(&Holding::missing(&missing, has_base)));
@@ -308,7 +316,8 @@ impl Transfers {
         }
     }
 
-    /// Makes `incoming` durable, or hands it to the keeper. Returns false if chunks are missing.
+    /// Completes the received blob and makes it durable. On a plane without a store, passes the blob to the
+    /// `BlobSink` instead. Returns false if chunks are still missing.
     async fn finish(&self, incoming: &Incoming) -> Result<bool, Refusal> {
         let Some(blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
         if let Some((keeper, bytes)) = self.keeper.get().zip(blob.in_memory()) {
@@ -332,13 +341,14 @@ impl Transfers {
                 .ok_or_else(|| refusal("the blob was not offered"));
         };
         let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
-        // The sender gives up after twice this time.
+        // Cap the wait for the relay, because the sender times out after twice the stall timeout.
         let patience = patience.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
         let relayed = self.relay.pass_on(self, piece, body);
         self.relay.arrived(digest);
         incoming.store(chunks).await.map_err(not_stored)?;
         let is_stored = self.finish(&incoming).await?;
-        // The response paces the sender by this node's uplink, unless all others are far slower.
+        // Respond only after the piece has been relayed, so that the sender does not send faster than this
+        // node can relay. The timeout limits the wait if all other receivers are far slower.
         let _ = tokio::time::timeout(patience, relayed).await;
         Ok(response(&is_stored))
     }
@@ -386,10 +396,11 @@ impl Transfers {
             .and_then(|manifest| manifest.size_of(&pull.chunks))
             .is_none_or(|bytes| bytes > MAX_PIECE_BYTES)
         {
-            return Err(Refusal(format!("these chunks are no piece of {}", pull.digest)));
+            return Err(Refusal(format!("invalid or oversized chunk list for {}", pull.digest)));
         }
         let base = pull.base.and_then(|base| self.blobs.get(base));
-        // Damaged chunks are left out. Waiting for their repair could deadlock with a peer that repairs its own.
+        // Leave out damaged chunks instead of waiting for their repair. Waiting could deadlock if the
+        // requesting peer is itself repairing the same blob.
         let pack = move || {
             let intact = pull.chunks.into_iter().filter_map(|index| Some((index, blob.chunk(index)?)));
             Piece::pack(&blob, intact, pull.compress.then_some(base.as_ref()))
@@ -398,12 +409,13 @@ impl Transfers {
         Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
     }
 
-    /// Keeps a large blob while `peer` pulls it. Otherwise a job that writes faster than the peer reads would release
-    /// every checkpoint before the peer has it.
+    /// Keeps a large blob while `peer` pulls it. Otherwise a job that writes faster than the peer reads would
+    /// release every checkpoint before the peer has it.
     fn lease(&self, peer: NodeId, blob: &PinnedBlob, pull: &Pull) {
         let mut leases = locked(&self.leases);
         let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
-        // Requests in flight may overtake each other, so a lease does not begin within the last two windows.
+        // Do not start to keep the blob for this peer during its last two batches of requests. Requests may
+        // be reordered, so the final request, which ends the lease, might already have been served.
         let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT as u64 * PIECE_BYTES;
         if pull.is_last && is_leased {
             leases.remove(&peer);

@@ -17,14 +17,14 @@ use crate::storage::StorageError;
 use crate::transport::Frame;
 use crate::wire;
 
-/// Why a pull from one peer did not complete the blob. The chunks that have arrived stay.
+/// Why a pull from one peer did not complete the blob. Received chunks are kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PullError {
     /// The peer does not have the blob, or not all of it.
     NotHere,
-    /// The peer serves enough others, and names these holders.
+    /// The peer is busy with other nodes and suggests these replicas.
     Busy(Vec<NodeId>),
-    /// The peer sent wrong bytes, which was reported.
+    /// The peer sent corrupt bytes.
     Corrupt,
     /// The peer did not answer.
     Unanswered,
@@ -39,14 +39,15 @@ impl From<StorageError> for PullError {
 }
 
 impl Transfers {
-    /// The bytes of an acknowledged checkpoint: local ones, or pulled from its writer or another one of `holders`.
+    /// Returns the blob of an acknowledged checkpoint. If it is not local, pulls it from its writer or
+    /// another one of `replicas`.
     ///
     /// # Errors
     /// As [`fetch`](Self::fetch).
     pub(crate) async fn bytes_of(
         &self,
         record: &Record,
-        holders: BTreeSet<NodeId>,
+        replicas: BTreeSet<NodeId>,
         aggregator: Option<Epoch>,
         seed: u64,
     ) -> Result<PinnedBlob, StoreError> {
@@ -55,37 +56,37 @@ impl Transfers {
         }
         let local = self.transport.local();
         let connected = self.transport.connected().borrow().clone();
-        let reachable = |holder: &NodeId| *holder != local && connected.contains(holder);
-        let mut holders: Vec<NodeId> = holders.into_iter().filter(reachable).collect();
-        // Distributes the load: not all nodes ask the same holder first.
-        holders.shuffle(&mut ChaCha8Rng::seed_from_u64(seed ^ local.0 ^ record.id.round));
-        // The writer certainly has them, so it is asked first, but only while it leads: otherwise it may have
-        // crashed.
+        let reachable = |replica: &NodeId| *replica != local && connected.contains(replica);
+        let mut replicas: Vec<NodeId> = replicas.into_iter().filter(reachable).collect();
+        // Spread the load, so that not all nodes ask the same replica first.
+        replicas.shuffle(&mut ChaCha8Rng::seed_from_u64(seed ^ local.0 ^ record.id.round));
+        // The writer certainly has the bytes, so ask it first while it is the aggregator. Otherwise it may
+        // have crashed, so ask it last.
         let writer = record.id.epoch;
         let leads = aggregator == Some(writer);
-        holders.sort_by_key(|holder| if *holder == writer.node { if leads { 0 } else { 2 } } else { 1 });
-        self.fetch(record, &holders).await
+        replicas.sort_by_key(|replica| if *replica == writer.node { if leads { 0 } else { 2 } } else { 1 });
+        self.fetch(record, &replicas).await
     }
 
-    /// Returns the bytes of `record`, pulled from `holders` and staged if they are not local. The next holder is asked
-    /// when one fails or makes no progress.
+    /// Returns the blob of `record`. If it is not local, pulls it from `replicas` and stages it. Asks the
+    /// next replica when one fails or stalls.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if no holder serves them; the error of this node's disk.
-    pub(crate) async fn fetch(&self, record: &Record, holders: &[NodeId]) -> Result<PinnedBlob, StoreError> {
+    /// [`StoreError::Missing`] if no replica serves it, or an error of this node's disk.
+    pub(crate) async fn fetch(&self, record: &Record, replicas: &[NodeId]) -> Result<PinnedBlob, StoreError> {
         let Record { id, digest, bytes, .. } = *record;
         let pulling = async {
             let _one_at_a_time = self.exclusive(self.transport.local(), digest).await;
-            let (mut next, mut asked) = (holders.iter().copied(), FuturesUnordered::new());
+            let (mut next, mut asked) = (replicas.iter().copied(), FuturesUnordered::new());
             loop {
                 let more =
-                    next.next().inspect(|holder| asked.push(self.pull(*holder, (id, digest, bytes), true)));
+                    next.next().inspect(|replica| asked.push(self.pull(*replica, (id, digest, bytes), true)));
                 let answer = match more {
                     Some(_) => {
                         let hedge_after = HEDGE_AFTER + processing_time(bytes);
                         self.timers.transfer(more, hedge_after, asked.next()).await.ok().flatten()
                     }
-                    // No holder is left to ask: wait for the pending requests.
+                    // No replica is left to ask: wait for the pending requests.
                     None => Some(asked.next().await.ok_or(StoreError::Missing { digest })?),
                 };
                 match answer {
@@ -102,7 +103,8 @@ impl Transfers {
         }
     }
 
-    /// Pulls what this node lacks of checkpoint `id` from `peer`, and stages it.
+    /// Fetches the missing chunks of checkpoint `id` from `peer`, and keeps the blob for that write. With
+    /// `insist`, asks the peer to serve the request even if it is busy.
     pub(crate) async fn pull(
         &self,
         peer: NodeId,
@@ -116,7 +118,7 @@ impl Transfers {
         self.pull_chunks(peer, &incoming, Pull { base: base.as_ref().map(PinnedBlob::digest), ..pull }).await
     }
 
-    /// Begins or resumes to receive the blob that `pull` names.
+    /// Starts or resumes receiving the blob that `pull` refers to.
     pub(super) async fn pull_root(&self, peer: NodeId, pull: &Pull) -> Result<Incoming, PullError> {
         if let Some(incoming) = self.blobs.incoming(pull.digest) {
             return Ok(incoming);
@@ -136,12 +138,12 @@ impl Transfers {
             if self.pull_chunks(peer, &damaged, pull.clone()).await.is_ok()
                 && self.blobs.flush().await.is_ok()
             {
-                return tracing::warn!(%digest, %peer, "a damaged checkpoint is repaired");
+                return tracing::warn!(%digest, %peer, "repaired a damaged checkpoint");
             }
         }
     }
 
-    /// Requests the missing chunks of `incoming`, in requests like `pull`.
+    /// Requests the missing chunks of `incoming`, using `pull` as the template.
     pub(super) async fn pull_chunks(
         &self,
         peer: NodeId,
@@ -151,7 +153,8 @@ impl Transfers {
         if let Some(manifest) = incoming.manifest() {
             let missing = incoming.missing();
             let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
-            // From the end, so that a push of the same blob is met halfway and not repeated.
+            // Request the last chunks first. A peer that is sending the same blob at the same time starts
+            // with the first chunks, so the two transfers meet halfway instead of sending the same chunks.
             let mut requests = pieces(manifest, missing, PIECE_BYTES).into_iter().rev().map(|chunks| {
                 let before = left_bytes;
                 left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
@@ -180,7 +183,8 @@ impl Transfers {
             };
             match self.unpack(peer, incoming, piece, response.into_body()).await {
                 Ok(chunks) => return Ok(incoming.store(chunks).await?),
-                // This node's copy of the base is damaged.
+                // This node cannot decode the delta, because its copy of the base blob is damaged. Request
+                // the piece again without a base.
                 Err(BadPiece::NoBase) if pull.base.take().is_some() => {}
                 Err(_) => return Err(PullError::Corrupt),
             }
@@ -193,7 +197,7 @@ impl Transfers {
         let response = response.map_err(|_| PullError::Unanswered)?;
         match wire::decode(&response.head).map_err(|_| PullError::Unanswered)? {
             Pulled::NotHere => Err(PullError::NotHere),
-            Pulled::Busy { holders } => Err(PullError::Busy(holders)),
+            Pulled::Busy { replicas } => Err(PullError::Busy(replicas)),
             pulled => Ok((pulled, response)),
         }
     }

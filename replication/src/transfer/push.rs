@@ -1,4 +1,4 @@
-//! Sends a blob to one peer, which says what it lacks.
+//! Sends a blob to one peer, which reports the chunks that it lacks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::checkpoint::{CheckpointId, NodeId};
 use crate::transport::{Frame, TransportError};
 use crate::wire;
 
-/// A peer is given up after this many passes over its missing chunks that changed nothing.
+/// A push fails after this many passes over the peer's missing chunks without progress.
 const MAX_FUTILE_PASSES: u32 = 8;
 
 /// A blob to send.
@@ -38,7 +38,8 @@ impl Transfers {
         Outgoing { blob, subject: Subject { digest, write, base } }
     }
 
-    /// Returns once later checkpoints have replaced that of `outgoing`, so that no peer would keep it.
+    /// Waits until later checkpoints have replaced the checkpoint that `outgoing` belongs to. From then on,
+    /// no peer would keep the blob.
     pub(super) async fn obsolete(&self, outgoing: &Outgoing) {
         let Subject { digest, write, .. } = outgoing.subject;
         self.blobs.until(|| write.filter(|write| self.blobs.is_obsolete(*write, digest))).await;
@@ -50,7 +51,8 @@ impl Transfers {
         outgoing.holding(peer, &self.request(peer, offer, outgoing.blob.size(), 1).await?)
     }
 
-    /// Asks what `peer` lacks once no more chunks arrive there, and offers the blob if it knows nothing of it.
+    /// Asks which chunks `peer` still lacks after its incoming pieces have stopped. Offers the blob if the
+    /// peer does not know it.
     async fn missing(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
         let question = Frame::new(wire::BLOB_MISSING, wire::encode(&outgoing.subject));
         match outgoing.holding(peer, &self.transport.request(peer, self.classes.control, question).await?)? {
@@ -59,8 +61,8 @@ impl Transfers {
         }
     }
 
-    /// Sends the chunks `indices` to `peer`, which relays them. `has_base` says whether all these nodes can decode a
-    /// delta. Returns whether `peer` has stored the whole blob.
+    /// Sends the chunks `indices` to `peer`, which relays them to `relay_to`. `has_base` is true if all these
+    /// nodes can decode a delta. Returns whether `peer` has stored the whole blob.
     pub(super) async fn send_piece(
         &self,
         (peer, relay_to): (NodeId, Vec<NodeId>),
@@ -85,8 +87,9 @@ impl Transfers {
         wire::decode(&response.head).map_err(|refusal| refused(refusal.0))
     }
 
-    /// Sends `outgoing` until `peer` has stored it, and retries after `pause` while it is unreachable. `is_offered`
-    /// says that chunks may be on their way there already. Returns false if the transfer stalls or is of no use.
+    /// Sends the blob `outgoing` to `peer` until the peer has stored it. While the peer is unreachable,
+    /// retries at intervals of `pause`. `is_offered` means that the blob was offered before, so chunks may
+    /// already be in transit to the peer. Returns false if the transfer stalls or is no longer needed.
     pub(super) async fn push(
         self: &Arc<Self>,
         peer: NodeId,
@@ -97,7 +100,9 @@ impl Transfers {
         let size = outgoing.blob.size();
         let queued = outgoing.subject.write.map(|write| self.enqueue(peer, write, size));
         let pushing = async {
-            // A swarm and a write may both want to reach a peer that returns. Small blobs are not worth the wait.
+            // Allow only one push of a large blob per peer: when a peer reconnects, both a swarm and a write
+            // may start to send it the same blob. For small blobs, sending a duplicate is cheaper than
+            // waiting.
             let _one_at_a_time = match outgoing.blob.manifest() {
                 Some(manifest) => Some(self.exclusive(peer, manifest.digest()).await),
                 None => None,
@@ -133,7 +138,8 @@ impl Transfers {
             }
             false
         };
-        // In a swarm the chunks may reach the peer through others.
+        // In a swarm, other nodes may relay the chunks to the peer, so traffic with any node counts as
+        // progress.
         let watched = Some(peer).filter(|_| !is_offered);
         tokio::select! {
             biased;
@@ -156,7 +162,7 @@ impl Transfers {
         false
     }
 
-    /// Waits until `peer` has stored the blob of a write, whoever sends it; false after `timeout`.
+    /// Waits until `peer` has stored the blob of a write, from any source. Returns false after `timeout`.
     pub(super) async fn wait_for_delivery(
         &self,
         peer: NodeId,

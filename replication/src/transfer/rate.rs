@@ -1,10 +1,12 @@
 //! Estimates whether the link to a peer is slow enough to gain from compression. Pure.
 //!
-//! A sample is the delivery rate of BBR (Cardwell et al. 2016): all bytes that were exchanged with the peer while one
-//! request was in flight, divided by that time. Pauses and a busy peer only lower samples, so the fast ones count.
+//! A sample is the delivery rate of BBR (Cardwell et al. 2016): all bytes that were exchanged with the peer
+//! while one request was in flight, divided by that time. Pauses and a busy peer can only lower a sample, so
+//! the estimate relies on the fast samples.
 //!
-//! A swarm has one small piece in flight per peer, so its samples would measure the round trip. Therefore a request is
-//! fast too if its own bytes were, after the time of its round trips is taken off.
+//! A swarm has one small piece in flight per peer, so its samples would measure the round trip. A sample
+//! therefore also counts as fast if the request's own bytes reach the threshold after subtracting its
+//! round-trip times.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,21 +16,23 @@ use tokio::time::Instant;
 
 use crate::checkpoint::NodeId;
 
-/// 200 Mbit/s. One core of a small board compresses about twice as fast.
+/// Threshold for a slow link: 200 Mbit/s. One core of a single-board computer compresses about twice as fast.
 const SLOW_BYTES_PER_S: f64 = 25e6;
 
-/// Smaller requests measure the round trip, not the bandwidth.
+/// Minimum size of a request that is used to estimate bandwidth. The duration of a smaller request mostly
+/// reflects the round-trip time.
 const MIN_SAMPLE_BYTES: u64 = 32 * 1024;
 
 const SAMPLES: usize = 32;
 
-/// Slow samples in a row that take this long together outweigh all earlier samples: replacing them one by one would take minutes.
+/// If all samples over this period are slow, the earlier samples are discarded, so that the link counts as
+/// slow at once. Replacing the earlier samples one by one would take minutes.
 const DECISIVE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Link {
     delivered_bytes: u64,
-    /// The shortest one seen. Longer ones include the queue of a slow link.
+    /// The shortest round trip seen. Longer ones include the queueing delay of a slow link.
     round_trip: Option<Duration>,
     /// Whether each of the last samples was fast.
     samples: VecDeque<bool>,
@@ -42,7 +46,7 @@ struct Link {
 pub(super) struct Flight {
     peer: NodeId,
     begun: Instant,
-    /// How long it would take without any bytes.
+    /// Expected duration without any payload.
     latency: Duration,
     delivered_bytes: u64,
 }
@@ -86,8 +90,9 @@ impl Rates {
         }
     }
 
-    /// A link is fast if a quarter of its samples are: a token bucket lets single bursts through at any rate. One
-    /// that was never measured counts as slow, which costs little if it is wrong.
+    /// Returns whether the link to `peer` is slow enough for compression. A link counts as fast only if at
+    /// least a quarter of its samples are fast, because even a rate-limited link lets single bursts through
+    /// at full speed. A link without samples counts as slow, because needless compression costs little.
     pub(super) fn is_slow(&self, peer: NodeId) -> bool {
         self.0.get(&peer).is_none_or(|link| 4 * link.samples.iter().filter(|fast| **fast).count() < SAMPLES)
     }

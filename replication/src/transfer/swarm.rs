@@ -5,12 +5,13 @@
 //!          --piece 2--> node 3 --piece 2--> nodes 2, 4, 5      and so on: a node that is done gets the next piece
 //! ```
 //!
-//! The sender sends each chunk once, and its receiver relays it to the others that lack it. So every node sends about
-//! as many bytes as it receives, where otherwise one node sends all copies. A node gets its next piece when the last
-//! one has reached another node, which paces it by its own link. What a node misses in the end, because another one
-//! failed or its own link is slow, the sender pushes to it.
+//! The sender sends each chunk once, and its receiver relays it to the other nodes that lack it. Every node
+//! therefore sends about as many bytes as it receives, instead of one node sending all copies. A node gets
+//! its next piece when its previous one has reached another node, so its own link paces it. At the end, the
+//! sender pushes any chunks that a node still lacks because a relay failed or its link is slow.
 //!
-//! Stores use this for checkpoints. [`Swarm`] offers it on a plane without a store, for the global parameters.
+//! Stores use this for checkpoints. [`Swarm`] offers it on a plane without a store, for the global
+//! parameters.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -35,47 +36,52 @@ use crate::store::Carrier;
 use crate::transport::{Class, Frame, Refusal, Transport};
 use crate::wire;
 
-/// Smaller blobs are sent to each node directly: they arrive sooner than a second message.
+/// Minimum blob size for a swarm. Smaller blobs are sent to each node directly, which is faster than an extra
+/// hop.
 pub const LEAST_BYTES: usize = 512 * 1024;
 
-/// From this size on, each receiver has two pieces in flight, so that its link is not idle while it stores and relays one.
-/// A smaller blob would lose more by a longer tail.
+/// From this size on, each receiver has two pieces in flight, so that its link is not idle while it stores
+/// and relays one. For smaller blobs, the longer tail of the transfer outweighs the gain.
 const PIPELINED_BYTES: u64 = 64 * 1024 * 1024;
 
-/// With fewer receivers there is nothing to relay.
+/// Minimum number of receivers for a swarm. A single receiver has no other node to relay pieces to.
 const LEAST_RECEIVERS: usize = 2;
 
-/// Most unfinished transfers of one slot; a newer one replaces the oldest.
+/// Maximum number of unfinished transfers per slot; a newer one replaces the oldest.
 const MAX_TRANSFERS: usize = 4;
 
-/// Pieces that one node has queued for another. A node that is further behind is skipped.
+/// Maximum number of pieces that a relay queues for one peer. A peer that is further behind is skipped.
 const MAX_WAITING: usize = 4;
 
-/// Pieces that a node relays at once, each to another node. More would share its link, and lose packets where it is narrow.
+/// Maximum number of pieces that a node relays concurrently, each to a different peer. More would compete for
+/// its link and lose packets at the bottleneck.
 const MAX_AT_ONCE: usize = 4;
 
-/// After this long the next piece is relayed even if the last one has not arrived.
+/// After this long a node starts to relay the next piece, even if the previous piece has not arrived yet.
 const MAX_TURN: Duration = Duration::from_millis(250);
 
-/// The first piece waits for the answers to all offers, but at most this long, or twice as long as the first one took.
+/// After a receiver has answered the offer of a blob, the sender waits up to this long for the answers of the
+/// other receivers before it sends the first piece. If the receiver took longer than this to answer, the
+/// sender waits as long as the receiver took.
 const OFFER_GRACE: Duration = Duration::from_millis(100);
 
-/// A transfer is at rest if no piece arrived within this, and within twice the longest gap between two pieces before: on a
-/// slow or shared link, pieces are far apart.
+/// A transfer counts as idle if no piece has arrived for this long, and for twice the longest earlier gap
+/// between pieces. On a slow or shared link, pieces are far apart.
 const AT_REST_AFTER: Duration = Duration::from_millis(100);
 
-/// Relaying a piece may take this many times as long as receiving it before the next one is accepted anyway.
+/// A receiver delays its response to a piece until it has relayed the piece, but at most by this multiple of
+/// the time that the piece took to arrive.
 const MAX_RELAY_SLOWDOWN: u32 = 4;
 
-/// Number of incoming blobs whose pace is remembered.
+/// Number of incoming blobs for which arrival statistics are kept.
 const PACES_REMEMBERED: usize = 16;
 
 /// Pause before an unreachable node is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Takes the blobs that a [`Swarm`] receives.
-pub trait Keeper: Send + Sync {
-    /// Whether the blob is here already, so that it need not be sent.
+/// Consumes the blobs that a [`Swarm`] receives.
+pub trait BlobSink: Send + Sync {
+    /// Returns whether this node already has the blob, so that it need not be sent.
     fn holds(&self, digest: Digest) -> bool;
 
     /// Takes a complete, verified blob. It may be called more than once for the same one.
@@ -85,13 +91,13 @@ pub trait Keeper: Send + Sync {
 /// The traffic classes of transfers on one plane.
 #[derive(Debug, Clone, Copy)]
 pub struct Classes {
-    /// Questions and answers.
+    /// Queries about the state of a transfer.
     pub control: Class,
     /// Manifests and chunks.
     pub bulk: Class,
 }
 
-/// One node's part in the swarms of a plane without a store.
+/// One node's endpoint for swarm transfers on a plane without a store.
 pub struct Swarm(Arc<Transfers>);
 
 impl fmt::Debug for Swarm {
@@ -101,26 +107,27 @@ impl fmt::Debug for Swarm {
 }
 
 impl Swarm {
-    /// A swarm among the peers of `transport`. Pass the messages that it [takes](Self::takes) to [`handle`](Self::handle).
+    /// Creates a swarm among the peers of `transport`. Pass the messages that it [takes](Self::takes) to
+    /// [`handle`](Self::handle).
     #[must_use]
     pub fn new(
         transport: Arc<dyn Transport>,
         classes: Classes,
         exchange: Exchange,
-        keeper: impl Keeper + 'static,
+        keeper: impl BlobSink + 'static,
     ) -> Self {
         let transfers = Transfers::new(transport, classes, Arc::new(Silent), exchange);
         transfers.keeper.get_or_init(|| Box::new(keeper));
         Self(Arc::new(transfers))
     }
 
-    /// Whether `bytes` reach this many `receivers` sooner through a swarm.
+    /// Returns whether a swarm delivers `bytes` to this many `receivers` faster than direct transfers.
     #[must_use]
     pub fn pays_for(bytes: u64, receivers: usize) -> bool {
         bytes >= LEAST_BYTES as u64 && receivers >= LEAST_RECEIVERS
     }
 
-    /// Whether a request belongs to a swarm.
+    /// Returns whether a request belongs to a swarm.
     #[must_use]
     pub fn takes(request: &Frame) -> bool {
         matches!(request.tag, wire::BLOB_OFFER | wire::BLOB_PIECE | wire::BLOB_MISSING)
@@ -142,11 +149,11 @@ impl Swarm {
     }
 }
 
-/// A blob on its way to several nodes. Dropping it ends that; what has arrived stays and need not be sent again.
+/// A running swarm transfer. Dropping it cancels the transfer; receivers keep the chunks that have arrived.
 #[derive(Debug)]
 pub struct Transfer {
     digest: Digest,
-    /// The receivers that have the blob or were given up.
+    /// The receivers that have the blob, or for which the transfer has failed.
     reached: watch::Receiver<BTreeSet<NodeId>>,
     /// `None` if the store was closed.
     task: Option<AbortHandle>,
@@ -171,8 +178,9 @@ impl Drop for Transfer {
 }
 
 impl Transfers {
-    /// Starts a swarm for a write of this node, if that is configured and pays. Returns who carries the bytes now: to
-    /// the backend, a swarm is like a caller that does.
+    /// Starts a swarm transfer for a checkpoint that this node writes, if swarms are enabled and faster than
+    /// direct transfers. If it does, returns `Carrier::Caller`, so that the backend waits for the bytes to
+    /// arrive instead of sending them. Otherwise returns `carrier` unchanged.
     pub(crate) fn spread(
         self: &Arc<Self>,
         checkpoint: &Checkpoint<PinnedBlob>,
@@ -192,7 +200,7 @@ impl Transfers {
             !transfers.is_empty()
         });
         let transfers = spreading.entry(id.slot).or_default();
-        // A write that took too long is repeated.
+        // A write that timed out is retried, so its swarm may be running already.
         if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {
             transfers.push_back(self.start_swarm(self.outgoing(blob.clone(), Some(id)), receivers));
             transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS));
@@ -226,7 +234,7 @@ impl Transfers {
             Semaphore::new(self.exchange.given_at_once().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS));
         let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
         let serve = async |receiver: NodeId| {
-            // Keeps older checkpoints from going first to a receiver that returns.
+            // Ensures that a reconnecting receiver gets this checkpoint before older ones.
             let _queued =
                 outgoing.subject.write.map(|write| self.enqueue(receiver, write, outgoing.blob.size()));
             let holding = self.offer(receiver, outgoing).await;
@@ -235,7 +243,8 @@ impl Transfers {
                 (Ok(Holding::Stored | Holding::Nothing), _) => return,
                 (Ok(Holding::Missing { chunks, has_base }), Some(turns)) => {
                     locked(turns).misses(receiver, chunks.into_iter().flatten().collect(), has_base);
-                    // A node that has not answered cannot be relayed to.
+                    // Wait briefly for the other receivers to answer, because pieces are relayed only to
+                    // nodes that have reported which chunks they lack.
                     let mut unanswered = unanswered.subscribe();
                     let _ =
                         timeout(OFFER_GRACE.max(begun.elapsed()), unanswered.wait_for(|count| *count == 0))
@@ -281,7 +290,7 @@ impl Default for Lane {
     }
 }
 
-/// How the pieces of one blob have arrived.
+/// Arrival statistics of the pieces of one blob.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
     digest: Digest,
@@ -290,14 +299,15 @@ struct Pace {
     pieces: u64,
 }
 
-/// A receiver's part in swarms.
+/// The receiver-side state of swarm transfers.
 pub(super) struct Relay {
     lanes: Mutex<BTreeMap<NodeId, Lane>>,
     sending: Arc<Semaphore>,
-    /// When this node last answered each sender. The next piece shows how fast the link from there is.
+    /// When this node last responded to a piece from each sender. The time from that response to the sender's
+    /// next piece indicates the speed of the link.
     answered: Mutex<BTreeMap<NodeId, Instant>>,
     paces: Mutex<VecDeque<Pace>>,
-    /// `None` once it is closed.
+    /// The background tasks of swarm transfers, or `None` once the relay is closed.
     background: Mutex<Option<JoinSet<()>>>,
 }
 
@@ -318,7 +328,7 @@ impl Relay {
         drop(locked(&self.background).take());
     }
 
-    /// Runs `task`, unless this is closed.
+    /// Runs `task` in the background. Returns `None` and drops the task if the relay is closed.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Option<AbortHandle> {
         let mut background = locked(&self.background);
         let running = background.as_mut()?;
@@ -330,7 +340,8 @@ impl Relay {
         locked(&self.answered).insert(sender, Instant::now());
     }
 
-    /// How long the response to the piece that has just arrived from `sender` waits for its relay.
+    /// Returns how long the response to the piece just received from `sender` may wait for the piece to be
+    /// relayed.
     pub(super) fn patience(&self, sender: NodeId) -> Duration {
         let took = locked(&self.answered).get(&sender).map(Instant::elapsed).unwrap_or_default();
         MAX_TURN.max(took * MAX_RELAY_SLOWDOWN)
@@ -359,7 +370,8 @@ impl Relay {
             let (pieces, longest_gap): (u64, Duration) = pace();
             let next_piece = blobs.until(|| (pace().0 != pieces || blobs.holds(digest)).then_some(()));
             let rest = AT_REST_AFTER.max(2 * longest_gap);
-            // The progress may be that of a slow third node, so it counts only within the pace seen so far.
+            // Limit the wait according to the gaps between earlier pieces. Otherwise unrelated traffic with a
+            // slow node would count as progress and prolong the wait.
             let limit = if longest_gap.is_zero() { stall_timeout(0) } else { rest * 2 };
             if !matches!(timeout(limit, transfers.timers.transfer(None, rest, next_piece)).await, Ok(Ok(())))
             {
@@ -368,7 +380,8 @@ impl Relay {
         }
     }
 
-    /// Sends a piece to the nodes that it names. The future ends when the first of them has it, or none will.
+    /// Relays a piece to the nodes in its `relay_to`. The future completes when the first of them has it, or
+    /// when all attempts have failed.
     pub(super) fn pass_on(
         &self,
         transfers: &Transfers,
@@ -405,7 +418,7 @@ impl Relay {
                 Ok(sent) => sent,
                 Err(_) => sent.await,
             };
-            // The sender pushes what does not arrive.
+            // On failure, the original sender pushes the missing chunks later.
             if sent.is_ok() {
                 let _ = passed.try_send(());
             }

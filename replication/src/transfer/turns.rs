@@ -1,37 +1,38 @@
-//! Which chunks of a swarm go to whom next. Pure.
+//! Assigns the chunks of a swarm to its receivers. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::protocol::MAX_PIECE_BYTES;
 use crate::checkpoint::{Manifest, NodeId};
 
-/// A node is given no more pieces after this many did not arrive.
+/// The sender stops assigning pieces to a node after this many pieces have failed to reach that node.
 const MAX_FAILURES: u32 = 3;
 
-/// Each node is given about this many pieces. Larger ones would take longer to fill the pipeline of relays, and smaller
-/// ones more round trips.
+/// The sender aims to send about this many pieces to each receiver. With larger pieces, it would take longer
+/// until all receivers are relaying. Smaller pieces would need more round trips.
 const PIECES_PER_RECEIVER: u64 = 16;
 
 #[derive(Debug, Default)]
 struct Receiver {
-    /// The chunks that it lacks, and that are not on their way to it.
+    /// The chunks that this receiver lacks and that no node is sending to it yet.
     missing: BTreeSet<u32>,
     piece_bytes: u64,
     has_base: bool,
     failures: u32,
 }
 
-/// Chunks for one node, which passes them on.
+/// Chunks for one node to store and relay.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Turn {
     pub(super) chunks: Vec<u32>,
     /// The other nodes that lack all of these chunks.
     pub(super) relay_to: Vec<NodeId>,
-    /// Whether all these nodes can decode a delta.
+    /// Whether the receiver and all nodes in `relay_to` have the base blob, so that the chunks can be sent as
+    /// deltas.
     pub(super) has_base: bool,
 }
 
-/// What each receiver of one blob still needs.
+/// The chunks that each receiver of one blob still needs.
 #[derive(Debug)]
 pub(super) struct Turns<'a> {
     manifest: &'a Manifest,
@@ -40,7 +41,7 @@ pub(super) struct Turns<'a> {
 }
 
 impl<'a> Turns<'a> {
-    /// The turns of `expected` receivers, none of which has said yet what it misses.
+    /// Creates the schedule for `expected` receivers, none of which has reported its missing chunks yet.
     pub(super) fn new(manifest: &'a Manifest, expected: usize) -> Self {
         Self { manifest, expected: expected as u64, receivers: BTreeMap::new() }
     }
@@ -54,7 +55,7 @@ impl<'a> Turns<'a> {
         );
     }
 
-    /// The next piece for `node`; `None` if it gets no more.
+    /// Returns the next piece for `node`, or `None` if it gets no more.
     pub(super) fn next(&mut self, node: NodeId) -> Option<Turn> {
         let receiver = self.receivers.get(&node).filter(|receiver| receiver.failures < MAX_FAILURES)?;
         let lacking = |index: &u32| -> Vec<NodeId> {
@@ -85,7 +86,7 @@ impl<'a> Turns<'a> {
         Some(Turn { chunks, relay_to: nodes, has_base })
     }
 
-    /// `turn` did not arrive at `node`. The next node that lacks its chunks gets them.
+    /// Records that `turn` did not arrive at `node`. Its chunks go to the next node that lacks them.
     pub(super) fn failed(&mut self, node: NodeId, turn: &Turn) {
         for (other, receiver) in &mut self.receivers {
             if *other == node || turn.relay_to.contains(other) {
@@ -125,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_that_fails_goes_to_the_next_node_and_a_failing_node_is_given_up() {
+    fn a_failed_piece_goes_to_the_next_node_and_a_failing_node_gets_no_more() {
         let manifest = manifest(1);
         let mut turns = Turns::new(&manifest, 2);
         [A, B].into_iter().for_each(|node| turns.misses(node, vec![0], true));

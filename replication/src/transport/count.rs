@@ -31,7 +31,7 @@ impl FrameCounters {
         counter.received_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// All classes, in the order of [`Class::ALL`].
+    /// Returns the counts of all classes, in the order of [`Class::ALL`].
     pub(crate) fn snapshot(&self) -> Vec<(Class, FrameCount)> {
         let count = |counter: &Counter| FrameCount {
             sent_frames: counter.sent_frames.load(Ordering::Relaxed),

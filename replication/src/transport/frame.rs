@@ -12,7 +12,7 @@
 //! checksum.
 //!
 //! Encoding joins header and head into one buffer and does not copy the segments of the body. Decoding is a
-//! push parser ([`Decoder`]). It is total: any bytes give a frame or a [`FrameError`]. It checks each length
+//! push parser ([`Decoder`]). It never panics: invalid input yields a [`FrameError`]. It checks each length
 //! against its limit before it reserves memory.
 //!
 //! This module does no IO. It knows neither the meaning of tags and heads nor the sender of a frame.
@@ -40,9 +40,9 @@ pub const MAX_HEAD_BYTES: u64 = 1024 * 1024;
 /// Limit on the text of a refusal, in bytes; longer texts are cut.
 pub const MAX_REFUSAL_BYTES: usize = 1024;
 
-/// Most memory that is reserved because of a header alone, in bytes. Beyond that the decoder reserves at most
-/// twice the bytes that have arrived, so a false length costs its sender as much as this node. A body up to
-/// this size is copied exactly once.
+/// Maximum memory that is reserved on the basis of a header alone, in bytes. Beyond that the decoder reserves
+/// at most twice the bytes that have arrived, so a peer cannot exhaust memory cheaply by announcing a false
+/// length. A body up to this size is copied exactly once.
 pub const MAX_UNPROVEN_BYTES: usize = 1024 * 1024;
 
 /// The role of a frame in an exchange.
@@ -90,7 +90,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Converts the error of a frame that cannot be sent.
+    /// Converts an encoding error into the `TransportError` that the sender of the frame receives.
     pub(crate) fn into_transport(self) -> TransportError {
         match self {
             Self::TooLarge { bytes, limit, .. } => TransportError::TooLarge { bytes, limit },
@@ -167,7 +167,7 @@ fn within(sizes: [(&'static str, u64, u64); 2]) -> Result<(), FrameError> {
     Ok(())
 }
 
-/// Bytes of `frame` on the wire.
+/// Returns the size of `frame` on the wire, in bytes.
 #[must_use]
 pub fn encoded_len(frame: &Frame) -> u64 {
     HEADER_BYTES as u64 + frame.head.len() as u64 + frame.body_len() as u64
@@ -185,7 +185,8 @@ pub fn check(frame: &Frame, max_body_bytes: u64) -> Result<(), FrameError> {
     within(sizes)
 }
 
-/// The frame's buffers in the order they are sent: header with head, then the body's segments, uncopied.
+/// Encodes a frame into buffers, in sending order: header and head, then the body's segments, which are not
+/// copied.
 ///
 /// # Errors
 /// [`FrameError::TooLarge`].
@@ -200,7 +201,7 @@ pub fn encode(
         status,
         class,
         tag: frame.tag,
-        // Fits, because the limit does.
+        // The cast is safe: `check` has limited the length.
         head_bytes: frame.head.len() as u32,
         body_bytes: frame.body_len() as u64,
     };
@@ -217,14 +218,14 @@ pub fn encode(
     Ok(std::iter::once(first.freeze()).chain(segments).collect())
 }
 
-/// A refusal as a frame; the text is cut to [`MAX_REFUSAL_BYTES`].
+/// Builds a refusal frame. The text is truncated to [`MAX_REFUSAL_BYTES`].
 #[must_use]
 pub fn refusal(reason: &str) -> Frame {
     let end = (0..=reason.len().min(MAX_REFUSAL_BYTES)).rev().find(|end| reason.is_char_boundary(*end));
     Frame::new(0, Bytes::copy_from_slice(&reason.as_bytes()[..end.unwrap_or(0)]))
 }
 
-/// The text of a refusal; any bytes give some text.
+/// Returns the text of a refusal. Invalid UTF-8 is replaced.
 #[must_use]
 pub fn refusal_text(frame: &Frame) -> String {
     String::from_utf8_lossy(&frame.head[..frame.head.len().min(MAX_REFUSAL_BYTES)]).into_owned()
@@ -244,7 +245,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// A decoder of one frame whose body may have `max_body_bytes`.
+    /// Creates a decoder for one frame with a body of at most `max_body_bytes`.
     #[must_use]
     pub fn new(max_body_bytes: u64) -> Self {
         Self {
@@ -258,22 +259,23 @@ impl Decoder {
         }
     }
 
-    /// The header, once it has arrived.
+    /// Returns the header, once it has arrived.
     #[must_use]
     pub fn header(&self) -> Option<&Header> {
         self.header.as_ref()
     }
 
-    /// Bytes of memory this decoder holds for head and body.
+    /// Returns the memory reserved for head and body, in bytes.
     #[must_use]
     pub fn reserved(&self) -> usize {
         self.head.capacity() + self.body.capacity()
     }
 
-    /// Takes the next bytes of the stream.
+    /// Consumes the next bytes of the stream.
     ///
     /// # Errors
-    /// Any [`FrameError`] but [`FrameError::Truncated`] and [`FrameError::Corrupt`]. The decoder is of no use afterwards.
+    /// Any [`FrameError`] except [`FrameError::Truncated`] and [`FrameError::Corrupt`]. The decoder must not
+    /// be used after an error.
     pub fn push(&mut self, mut bytes: &[u8]) -> Result<(), FrameError> {
         if self.header.is_none() {
             let (now, rest) = bytes.split_at(bytes.len().min(HEADER_BYTES - self.raw_len));
@@ -315,7 +317,7 @@ impl Decoder {
     }
 }
 
-/// Moves bytes into `part` until it has `len`; returns the rest.
+/// Appends bytes from `bytes` to `part` until `part` is `len` bytes long. Returns the unused rest of `bytes`.
 fn fill<'a>(part: &mut BytesMut, len: u64, bytes: &'a [u8]) -> &'a [u8] {
     let missing = usize::try_from(len).unwrap_or(usize::MAX) - part.len();
     let (now, rest) = bytes.split_at(bytes.len().min(missing));
@@ -356,7 +358,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_frame_survives_the_wire((status, class, frame) in frames(), piece in 1..400_usize) {
+        fn a_frame_round_trips((status, class, frame) in frames(), piece in 1..400_usize) {
             let bytes = wire(status, class, &frame);
             prop_assert_eq!(bytes.len() as u64, encoded_len(&frame));
             let (header, decoded) = decode(&bytes, piece).unwrap();
@@ -396,7 +398,7 @@ mod tests {
         }
     }
 
-    /// A header of these lengths, with some checksum.
+    /// Builds a header with these lengths and an arbitrary checksum.
     fn header(head_bytes: u32, body_bytes: u64) -> [u8; HEADER_BYTES] {
         let header = Header { status: Status::Request, class: Class::Blob, tag: 0, head_bytes, body_bytes };
         let mut bytes = [0; HEADER_BYTES];
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_named() {
+    fn a_version_mismatch_reports_both_versions() {
         let mut bytes = wire(Status::Request, Class::Election, &Frame::new(1, "vote"));
         bytes[2] = 9;
         assert_eq!(decode(&bytes, 64), Err(FrameError::Version { ours: VERSION, theirs: 9 }));
@@ -463,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_cut_at_a_character() {
+    fn a_refusal_is_truncated_at_a_character_boundary() {
         let text = "é".repeat(MAX_REFUSAL_BYTES);
         let frame = refusal(&text[..]);
         assert!(frame.head.len() <= MAX_REFUSAL_BYTES);

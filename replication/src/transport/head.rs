@@ -19,10 +19,10 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
     }
 }
 
-/// Decodes the output of [`encode`]. Total: any bytes give a value or an error.
+/// Decodes the output of [`encode`]. Never panics, whatever the input.
 ///
 /// # Errors
-/// The head is malformed, or bytes follow it.
+/// The head is malformed or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(head: &[u8]) -> Result<T, Refusal> {
     match work::timed(work::Kind::Decode, || postcard::take_from_bytes(head)) {
         Ok((value, [])) => Ok(value),
@@ -44,7 +44,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_head_is_read_back_and_one_that_is_cut_or_longer_is_refused(
+        fn a_head_round_trips_and_truncated_or_extended_input_is_rejected(
             counter: u64, node: u64, map in prop::collection::btree_map(".{0,8}", any::<u64>(), 0..4),
             bytes in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..3),
         ) {
@@ -59,7 +59,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_a_head_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_decode_to_a_head_or_an_error(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(head) = decode::<Head>(&bytes) {
                 prop_assert!(encode(&head).len() <= bytes.len());
             }

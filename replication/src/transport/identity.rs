@@ -1,16 +1,17 @@
-//! Identities of nodes: certificates issued for one run, and the TLS configurations that check them.
+//! Node identities: certificates issued for one run, and the TLS configurations that verify them.
 //!
 //! The process that starts a run creates one [`Authority`], issues one [`Identity`] per node, and passes it
-//! to the node over standard input. The key of the authority never leaves that process. Where nobody starts the
-//! nodes, they share a secret instead ([`Authority::shared`]). Both ends of a
-//! connection authenticate (TLS 1.3, ring). A dialling node expects the name of one specific node; an
-//! accepting node looks up the node that the certificate names.
+//! to the node over standard input. The key of the authority never leaves that process. Nodes that are
+//! started independently share a secret instead ([`Authority::shared`]). Both ends of a connection
+//! authenticate (TLS 1.3, ring). A dialling node expects the name of one specific node; an accepting node
+//! looks up the node that the certificate names.
 //!
 //! The private key of a node also derives secrets that must survive a restart without being stored, such as
 //! the key of its stateless resets ([`Identity::derive_key`]).
 //!
-//! This module knows neither sockets nor addresses. Certificates do not expire, because boards start with the
-//! clock at 1970. They are useless after the run, because the key of its authority is gone.
+//! This module is independent of sockets and addresses. Certificates do not expire, because single-board
+//! computers boot with the clock at 1970. They are useless after the run, because the key of its authority is
+//! gone.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,8 +30,9 @@ use super::signer::{self, Keyring, PublicKeys};
 use super::{Lane, frame};
 use crate::checkpoint::NodeId;
 
-/// The id in the certificate of all clients, which use a cluster without being nodes. They share it, because
-/// the protocol above tells them apart. No node has this id.
+/// The node id in the certificate of every client. A client is a process that uses a cluster without being
+/// one of its nodes. All clients can share this id, because the application protocol tells them apart. No
+/// node has this id.
 pub const CLIENT: NodeId = NodeId(u64::MAX);
 
 /// The kind of traffic of an endpoint. Endpoints of different planes refuse each other.
@@ -59,13 +61,14 @@ impl Plane {
     }
 }
 
+/// An error while creating or loading certificates and keys.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
-    #[error("the operating system gives no random bytes")]
+    #[error("cannot get random bytes from the operating system")]
     NoRandomness,
-    #[error("cannot make a key for signatures: {0}")]
+    #[error("cannot create a signing key: {0}")]
     SigningKey(String),
     #[error("the {part} of node {node}'s identity is not valid PEM: {reason}")]
     Pem { node: NodeId, part: &'static str, reason: String },
@@ -73,10 +76,11 @@ pub enum IdentityError {
     Unusable { node: NodeId, reason: String },
 }
 
-/// Longest run name in certificates. Names are for people; runs are told apart by the key of their authority.
+/// Maximum length of the run name in certificates. The name is only informative: the key of the authority
+/// distinguishes runs.
 const MAX_RUN_LABEL_BYTES: usize = 40;
 
-/// What stands before the 32 bytes of an Ed25519 key in PKCS #8 version 1 (RFC 8410, section 7).
+/// The prefix of a 32-byte Ed25519 key in PKCS #8 version 1 (RFC 8410, section 7).
 const PKCS8_ED25519: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
@@ -84,7 +88,7 @@ const PKCS8_ED25519: [u8; 16] =
 pub struct Authority {
     domain: String,
     issuer: CertifiedIssuer<'static, KeyPair>,
-    /// Derives the keys with which nodes sign.
+    /// Seed from which the nodes' signing keys are derived.
     signing_root: [u8; 32],
 }
 
@@ -95,7 +99,8 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// A new authority with a fresh key. `run_name` becomes a DNS label: other characters turn into `-`.
+    /// Creates an authority with a fresh key. `run_name` becomes a DNS label: invalid characters are replaced
+    /// by `-`.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -103,9 +108,12 @@ impl Authority {
         Self::with_key(run_name, KeyPair::generate()?, secret()?)
     }
 
-    /// The authority of everybody who knows `secret`: each process of a cluster issues its own identity, and
-    /// accepts those of the others. Whoever has the secret can be any node, and sign for it. `name` has to be the same, too. A node that issues
-    /// itself a new identity when it starts again has other derived secrets: its peers notice by their idle timeout that it was gone.
+    /// Derives an authority from a shared `secret`. Each process of a cluster issues its own identity and
+    /// accepts those of all processes with the same `name` and `secret`.
+    ///
+    /// Anyone who has the secret can impersonate any node and sign for it. A node that issues itself a new
+    /// identity after a restart has different derived secrets, so its peers detect the restart only by their
+    /// idle timeout.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -126,7 +134,8 @@ impl Authority {
         Ok(Self { domain, issuer: CertifiedIssuer::self_signed(params, key)?, signing_root })
     }
 
-    /// The keys with which `nodes` check each other's signatures, for [`Identity::with_public_keys`].
+    /// Returns the keys with which `nodes` verify each other's signatures, for
+    /// [`Identity::with_public_keys`].
     ///
     /// # Errors
     /// [`IdentityError::SigningKey`].
@@ -134,7 +143,7 @@ impl Authority {
         PublicKeys::derive(&self.signing_root, nodes)
     }
 
-    /// A certificate and key for `node`.
+    /// Issues a certificate and key for `node`.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -192,7 +201,7 @@ pub struct Identity {
     certificate_pem: String,
     key_pem: String,
     signing_seed: [u8; 32],
-    /// Of all nodes, as far as it was told.
+    /// The public keys of all nodes; empty unless set with [`Identity::with_public_keys`].
     public_keys: PublicKeys,
 }
 
@@ -208,33 +217,34 @@ impl Identity {
         self.node
     }
 
-    /// The name in the certificate, for example `node-3.trial-7`.
+    /// Returns the name in the certificate, for example `node-3.trial-7`.
     #[must_use]
     pub fn name(&self) -> String {
         self.name_of(self.node)
     }
 
-    /// The name in `node`'s certificate.
+    /// Returns the name in `node`'s certificate.
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> String {
         dns_name(node, &self.domain)
     }
 
-    /// The same identity, which can check signatures of the nodes with these keys. Only stores whose members do not
-    /// trust each other need that.
+    /// Sets the public keys for verifying the signatures of other nodes. Only stores whose members do not
+    /// trust each other need them.
     #[must_use]
     pub fn with_public_keys(self, public_keys: PublicKeys) -> Self {
         Self { public_keys, ..self }
     }
 
-    /// The same identity, which also accepts the certificates of `other`. For changing the authority without downtime.
+    /// Additionally trusts certificates issued by `other`, so that the authority can be rotated without
+    /// downtime.
     #[must_use]
     pub fn also_trusting(mut self, other: &Authority) -> Self {
         self.authority_pem.push_str(&other.issuer.pem());
         self
     }
 
-    /// What signs for this node, and checks what others signed.
+    /// Returns the keyring that signs for this node and verifies the signatures of others.
     ///
     /// # Errors
     /// [`IdentityError::SigningKey`].
@@ -242,14 +252,14 @@ impl Identity {
         Keyring::new(&self.signing_seed, self.public_keys.clone())
     }
 
-    /// Derives a secret that only this identity can compute. It is the same after a restart. `purpose`
-    /// separates secrets.
+    /// Derives a secret that only this identity can compute. It is the same after a restart. Each `purpose`
+    /// yields a different secret.
     #[must_use]
     pub fn derive_key(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, self.key_pem.as_bytes())
     }
 
-    /// The node among `candidates` to which a **verified** peer certificate was issued.
+    /// Returns the node among `candidates` to which a **verified** peer certificate was issued.
     #[must_use]
     pub fn whose(&self, certificate: &CertificateDer<'_>, candidates: &[NodeId]) -> Option<NodeId> {
         let parsed = ParsedCertificate::try_from(certificate).ok()?;
@@ -259,7 +269,8 @@ impl Identity {
         })
     }
 
-    /// TLS for accepted connections, of both lanes of `plane`: the peer must have a certificate of the same run.
+    /// Returns the TLS configuration for accepted connections on both lanes of `plane`. The peer must have a
+    /// certificate of the same run.
     ///
     /// # Errors
     /// [`IdentityError::Pem`] or [`IdentityError::Unusable`].
@@ -267,12 +278,12 @@ impl Identity {
         self.server(vec![plane.protocol(Lane::Control), plane.protocol(Lane::Bulk)])
     }
 
-    pub(crate) fn lifeline_server(&self) -> Result<rustls::ServerConfig, IdentityError> {
-        self.server(vec![lifeline_protocol()])
+    pub(crate) fn liveness_server(&self) -> Result<rustls::ServerConfig, IdentityError> {
+        self.server(vec![liveness_protocol()])
     }
 
-    pub(crate) fn lifeline_client(&self) -> Result<rustls::ClientConfig, IdentityError> {
-        self.client(lifeline_protocol())
+    pub(crate) fn liveness_client(&self) -> Result<rustls::ClientConfig, IdentityError> {
+        self.client(liveness_protocol())
     }
 
     fn server(&self, protocols: Vec<Vec<u8>>) -> Result<rustls::ServerConfig, IdentityError> {
@@ -292,8 +303,8 @@ impl Identity {
         Ok(config)
     }
 
-    /// TLS for dialled connections of one lane: the peer must have a certificate of the same run, with the name that
-    /// was dialled.
+    /// Returns the TLS configuration for dialled connections on one lane. The peer must have a certificate of
+    /// the same run, with the name that was dialled.
     ///
     /// # Errors
     /// [`IdentityError::Pem`] or [`IdentityError::Unusable`].
@@ -344,8 +355,8 @@ impl Identity {
     }
 }
 
-/// The application protocol of a lifeline.
-fn lifeline_protocol() -> Vec<u8> {
+/// Returns the application protocol (ALPN) of a liveness connection.
+fn liveness_protocol() -> Vec<u8> {
     format!("checkpoint-replication/{}/lifeline", frame::VERSION).into_bytes()
 }
 
@@ -354,7 +365,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// A new secret for [`Authority::shared`].
+/// Generates a secret for [`Authority::shared`].
 ///
 /// # Errors
 /// [`IdentityError::NoRandomness`].
@@ -383,9 +394,9 @@ mod tests {
         assert_eq!(identity.whose(&certificate, &nodes(&[1, 2, 30, 33])), None);
     }
 
-    /// The certificate of a node is good for another one whose authority is of the same secret, and for no other.
+    /// A node accepts a certificate only if it was issued with the same secret.
     #[test]
-    fn whoever_shares_the_secret_shares_the_authority() {
+    fn nodes_with_the_same_secret_trust_each_other() {
         let issue =
             |secret, node| Authority::shared("cluster", &secret).unwrap().issue(NodeId(node)).unwrap();
         let (one, two, foreign) = (issue([1; 32], 1), issue([1; 32], 2), issue([2; 32], 2));
@@ -401,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_survives_its_way_to_the_node() {
+    fn an_identity_survives_serialization() {
         let identity = Authority::new("run").unwrap().issue(NodeId(1)).unwrap();
         let text = postcard::to_allocvec(&identity).unwrap();
         let copy: Identity = postcard::from_bytes(&text).unwrap();

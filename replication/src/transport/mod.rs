@@ -11,6 +11,7 @@ pub mod frame;
 pub mod head;
 pub mod identity;
 pub mod quic;
+pub mod route;
 pub mod signer;
 
 use std::fmt;
@@ -26,8 +27,8 @@ use tokio::sync::watch;
 use self::signer::Signer;
 use crate::checkpoint::NodeId;
 
-/// The purpose of a message. It decides its connection ([`Lane`]) and the column in which its bytes are
-/// counted.
+/// The purpose of a message. The class determines which connection carries the message ([`Lane`]), and under
+/// which column of the traffic statistics its bytes are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Class {
@@ -35,11 +36,11 @@ pub enum Class {
     Election,
     /// Heartbeats without payload.
     Heartbeat,
-    /// Log entries and snapshots, with what they carry inline.
+    /// Log entries and snapshots, including any checkpoint bytes that they contain.
     Log,
     /// Ids, digests and acknowledgements of checkpoints whose bytes are sent separately.
     Digest,
-    /// Checkpoint bytes by digest.
+    /// Checkpoint bytes that are sent separately from the log, identified by their digest.
     Blob,
     /// Small messages of the learning plane: instructions, outcomes.
     LearningControl,
@@ -82,7 +83,8 @@ impl Class {
     }
 }
 
-/// Each pair of nodes has at most one connection per lane, so that bulk data never delays a heartbeat.
+/// The kind of connection that carries a message. Each pair of nodes has at most one connection per lane, so
+/// that bulk data never delays a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Lane {
@@ -92,12 +94,33 @@ pub enum Lane {
     Bulk,
 }
 
-/// A connection for bulk data may be quiet for so many times as long as one for control. The death of its peer shows on that one, with which it
-/// ends.
+/// Factor by which the idle timeout and keep-alive interval of a bulk connection exceed those of a control
+/// connection. A dead peer is detected on the control connection, whose loss also closes the bulk connection.
 pub const BULK_IDLE_FACTOR: u32 = 8;
 
+/// When the control connections of a plane are pinged and closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct IdleTimeouts {
+    /// The interval between pings while a request is waiting for the peer's response.
+    pub keep_alive: Duration,
+    /// How long pings may go unanswered while a request is waiting, before the connection is closed.
+    pub idle_timeout: Duration,
+    /// The interval between pings while no request is waiting for a response. At least `keep_alive`.
+    pub quiet_keep_alive: Duration,
+}
+
+impl IdleTimeouts {
+    /// Returns how long a peer may be silent before its connection is closed, if no request is waiting for a
+    /// response.
+    #[must_use]
+    pub fn quiet_timeout(&self) -> Duration {
+        self.idle_timeout.max(self.quiet_keep_alive * 3)
+    }
+}
+
 impl Lane {
-    /// How long a connection of this lane may be quiet, if one for control may be quiet for `control`.
+    /// Converts `control`, a keep-alive interval or idle timeout of the control lane, into the corresponding
+    /// value for this lane.
     fn idle_time(self, control: Duration) -> Duration {
         match self {
             Self::Control => control,
@@ -114,14 +137,14 @@ impl Lane {
 pub struct Frame {
     /// Kind of the frame, defined by the protocol above.
     pub tag: u8,
-    /// Encoded structure, at most [`frame::MAX_HEAD_BYTES`].
+    /// The encoded message, at most [`frame::MAX_HEAD_BYTES`] long.
     pub head: Bytes,
     /// Raw bytes, at most the limit the transport was opened with.
     pub body: Vec<Bytes>,
 }
 
 impl Frame {
-    /// A frame without a body.
+    /// Creates a frame without a body.
     #[must_use]
     pub fn new(tag: u8, head: impl Into<Bytes>) -> Self {
         Self { tag, head: head.into(), body: Vec::new() }
@@ -134,13 +157,14 @@ impl Frame {
         self
     }
 
-    /// Bytes in the body.
+    /// Returns the size of the body in bytes.
     #[must_use]
     pub fn body_len(&self) -> usize {
         self.body.iter().map(Bytes::len).sum()
     }
 
-    /// The body as one piece: free for a received frame, a copy if there are several segments.
+    /// Returns the body as one buffer. Copies only if there are several segments, which a received frame
+    /// never has.
     #[must_use]
     pub fn into_body(mut self) -> Bytes {
         match self.body.len() {
@@ -151,7 +175,8 @@ impl Frame {
     }
 }
 
-/// Makes a lie of a frame, for fault injection: [`crate::lies::falsify`]. The transport does not know what frames mean.
+/// A function that falsifies a frame, for fault injection, such as [`crate::byzantine::falsify`]. It is
+/// passed in because the transport does not interpret frames.
 pub type Falsify = fn(&Frame, &dyn Signer, &mut ChaCha8Rng) -> Frame;
 
 /// Why a request failed. The variants tell whether the peer may have received it.
@@ -182,6 +207,7 @@ pub enum TransportError {
 #[error("{0}")]
 pub struct Refusal(pub String);
 
+/// Serves the requests that arrive at a [`Transport`].
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request. `from` is authenticated by the peer's certificate. The future is dropped if the
@@ -202,8 +228,8 @@ pub struct FrameCount {
     pub received_bytes: u64,
 }
 
-/// UDP datagrams of all connections of a lane, as the transport counts them (payload of UDP; add 28 bytes of IPv4 and
-/// UDP header for each to compare with a capture).
+/// Counts the UDP datagrams of all connections of one lane. Byte counts cover the UDP payload. To compare
+/// them with a packet capture, add 28 bytes per datagram for the IPv4 and UDP headers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatagramCount {
     pub sent_datagrams: u64,
@@ -223,8 +249,8 @@ pub struct Traffic {
     pub frames: Vec<(Class, FrameCount)>,
     pub control: DatagramCount,
     pub bulk: DatagramCount,
-    /// Sent by no established connection: attempts to connect, until they succeed, answers to strangers, and the last words of
-    /// closed connections. What is received of that kind is not counted.
+    /// Datagrams sent outside established connections: connection attempts, responses to unknown senders, and
+    /// the final packets of closed connections. Received datagrams of this kind are not counted.
     #[serde(default)]
     pub unconnected: DatagramCount,
 }
@@ -232,10 +258,10 @@ pub struct Traffic {
 /// One node's endpoint on one plane.
 #[async_trait]
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// This node.
+    /// Returns the id of this node.
     fn local(&self) -> NodeId;
 
-    /// The nodes whose address is known, without this one, in ascending order.
+    /// Returns the other nodes whose address is known, in ascending order.
     fn peers(&self) -> Vec<NodeId>;
 
     /// Sends a request and waits for its response. The only timeout is the idle timeout of the connection:
@@ -246,17 +272,19 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// See [`TransportError`].
     async fn request(&self, to: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError>;
 
-    /// Sets the handler of requests. Until then requests wait. Called once.
+    /// Sets the handler for incoming requests. Requests that arrive earlier wait until the handler is set.
+    /// Must be called only once.
     fn serve(&self, handler: Arc<dyn Handler>);
 
     /// Watches which peers are connected, in ascending order.
     fn connected(&self) -> watch::Receiver<Vec<NodeId>>;
 
-    /// Smoothed round-trip time to every peer with a live control connection, in ascending order of peers.
+    /// Returns the smoothed round-trip time to every peer with a live control connection, in ascending order
+    /// of peers.
     fn round_trips(&self) -> Vec<(NodeId, Duration)>;
 
-    /// A counter that changes while data moves on the bulk lane to or from `peer`, or any peer if that is `None`.
-    /// Only changes are meaningful, not the value.
+    /// Returns a counter that changes while data moves on the bulk lane to or from `peer`, or any peer if
+    /// that is `None`. Only changes are meaningful, not the value.
     fn progress(&self, peer: Option<NodeId>) -> u64;
 
     fn signer(&self) -> Arc<dyn Signer>;

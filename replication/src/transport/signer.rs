@@ -1,7 +1,7 @@
-//! Signatures of nodes, for messages that others pass on: a connection proves only who passed them on.
+//! Node signatures for forwarded messages. A connection authenticates only the forwarder, not the author.
 //!
-//! The public keys come from the authority of the identities, never from the nodes: a node that announced its own
-//! key could give each peer another one.
+//! The public keys come from the certificate authority, never from the nodes: a node that announced its own
+//! key could give each peer a different one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,11 +22,11 @@ impl fmt::Debug for Signature {
     }
 }
 
-/// Signs for this node, and checks what others have signed.
+/// Signs for this node and verifies the signatures of other nodes.
 pub trait Signer: fmt::Debug + Send + Sync + 'static {
     fn sign(&self, message: &[u8]) -> Signature;
 
-    /// Whether `node` has signed `message`. False if its key is not known.
+    /// Returns whether `node` has signed `message`. False if its key is unknown.
     fn verifies(&self, node: NodeId, message: &[u8], signature: &Signature) -> bool;
 }
 
@@ -35,7 +35,7 @@ pub trait Signer: fmt::Debug + Send + Sync + 'static {
 #[serde(transparent)]
 pub struct PublicKeys(BTreeMap<NodeId, [u8; 32]>);
 
-/// The seed of `node`'s key, from that of its authority.
+/// Derives the seed of `node`'s key from the seed of its authority.
 pub(super) fn key_seed(root: &[u8; 32], node: NodeId) -> [u8; 32] {
     *blake3::keyed_hash(root, &node.0.to_be_bytes()).as_bytes()
 }
@@ -45,7 +45,7 @@ fn pair(seed: &[u8; 32]) -> Result<Ed25519KeyPair, IdentityError> {
 }
 
 impl PublicKeys {
-    /// The keys that the authority with the seed `root` gives to `nodes`.
+    /// Derives the public keys of `nodes` from the authority's seed `root`.
     pub(super) fn derive(root: &[u8; 32], nodes: &[NodeId]) -> Result<Self, IdentityError> {
         let key = |node: &NodeId| {
             let mut key = [0; 32];
@@ -56,7 +56,7 @@ impl PublicKeys {
     }
 }
 
-/// A node's own key, and the public keys of all.
+/// A node's own key pair and the public keys of all nodes.
 #[derive(Debug)]
 pub struct Keyring {
     own: Ed25519KeyPair,
@@ -64,7 +64,7 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// The key pair with this seed, among the nodes with the keys `known`.
+    /// Creates a keyring from this node's `seed` and the `known` public keys.
     pub(super) fn new(seed: &[u8; 32], known: PublicKeys) -> Result<Self, IdentityError> {
         Ok(Self { own: pair(seed)?, known })
     }

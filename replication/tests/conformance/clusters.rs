@@ -17,8 +17,8 @@ use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::identity::{Authority, Plane};
 use replication::transport::quic::{QuicConfig, QuicTransport};
 use replication::{
-    AnyStore, NodeId, Observer, Payload, Scheme, Settings, Site, Storage, StoreConfig, StoreEvent, Window,
-    open,
+    AnyStore, ElectionTimeout, NodeId, Observer, Payload, Scheme, Settings, Site, Storage, StoreConfig,
+    StoreEvent, open,
 };
 use tokio::time::Instant;
 
@@ -38,19 +38,19 @@ pub(crate) fn raft_subset(payload: Payload) -> StoreConfig {
 fn raft_among(scheme: Scheme, payload: Payload) -> StoreConfig {
     let settings = Settings::new(scheme)
         .with_payload(payload)
-        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
-/// Gossip with `holders` holders of every write. Over QUIC the suite shares its cores with other tests, so
+/// Gossip with `replicas` copies of every write. Over QUIC the suite shares its cores with other tests, so
 /// the timeouts must tolerate a node that is starved for a second.
-pub(crate) fn gossip(holders: u32, interval_ms: u64) -> StoreConfig {
+pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders,
+        replicas,
         fan_out: 2,
-        phi_milli: 8000,
-        detector: Detector::Phi,
+        suspicion_milli: 8000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(interval_ms);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
@@ -79,15 +79,16 @@ fn site(transport: Arc<dyn Transport>, since: Instant) -> Site {
 
 pub(crate) fn backup(backups: u32) -> StoreConfig {
     let settings = Settings::new(Scheme::Backup(Backup { backups }))
-        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
-/// A ledger of five, of which one may fail or lie.
+/// A ledger of five nodes, which tolerates one crashed or Byzantine node.
 pub(crate) fn ledger() -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 300, to_ms: 600 }).with_heartbeat_ms(60);
+    let settings = Settings::new(Scheme::Ledger)
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, five()) }
 }
 

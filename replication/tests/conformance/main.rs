@@ -102,12 +102,12 @@ on_channel!(local_channel, ChannelCluster::start(local()));
 on_quic!(local_quic, QuicCluster::start(local()));
 on_channel!(local_disk_channel, ChannelCluster::start_on_disk(local()));
 
-// First with a majority of holders, then with a single one.
+// Gossip with a majority of replicas, then with a single one.
 on_channel!(gossip_channel, ChannelCluster::start(gossip(3, 200)));
 on_quic!(gossip_quic, QuicCluster::start(gossip(3, 400)));
 on_channel!(gossip_disk_channel, ChannelCluster::start_on_disk(gossip(3, 200)));
 on_quic!(gossip_disk_quic, QuicCluster::start_on_disk(gossip(3, 400)));
-on_channel!(gossip_one_holder_channel, ChannelCluster::start(gossip(1, 200)));
+on_channel!(gossip_one_replica_channel, ChannelCluster::start(gossip(1, 200)));
 
 on_channel!(ledger_channel, ChannelCluster::start(ledger()));
 on_quic!(ledger_quic, QuicCluster::start(ledger()));

@@ -99,7 +99,7 @@ pub(crate) fn no_round_is_repeated(history: &History) {
     assert!(repeated.is_empty(), "rounds acknowledged with different bytes: {repeated:?}");
 }
 
-/// (c) Monotonic reads: `latest` never returns an older checkpoint on one life of a node.
+/// (c) Monotonic reads: within one incarnation of a node, `latest` never returns an older checkpoint.
 pub(crate) fn reads_are_monotonic(history: &History) {
     // Overlapping reads have no order.
     let mut reads: BTreeMap<Life, Vec<(&Read, CheckpointId)>> = BTreeMap::new();
@@ -124,7 +124,7 @@ pub(crate) fn nothing_is_corrupt(history: &History) {
     for read in history.reads.iter().chain(&history.last) {
         let Ok(Some(found)) = &read.found else { continue };
         assert!(found.intact, "not the bytes of this round: {read:?}");
-        // The history lacks writes whose writer crashed before their end.
+        // The history omits writes whose writer crashed before they completed.
         assert!(written.get(&found.id).is_none_or(|digest| *digest == found.digest), "{read:?}");
         assert!(read.named.is_none_or(|named| named == found.id), "{read:?}");
     }
@@ -142,10 +142,10 @@ pub(crate) fn epochs_grow(history: &History) {
 
 /// (e) Each epoch counter has only one aggregator.
 pub(crate) fn one_aggregator_per_counter(history: &History) {
-    let mut holders: BTreeMap<u64, NodeId> = BTreeMap::new();
+    let mut aggregators: BTreeMap<u64, NodeId> = BTreeMap::new();
     for epoch in history.learned.iter().filter_map(|learned| learned.epoch) {
-        let holder = *holders.entry(epoch.counter).or_insert(epoch.node);
-        assert_eq!(holder, epoch.node, "two nodes aggregated in epoch {}", epoch.counter);
+        let aggregator = *aggregators.entry(epoch.counter).or_insert(epoch.node);
+        assert_eq!(aggregator, epoch.node, "two nodes aggregated in epoch {}", epoch.counter);
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use rand::seq::IteratorRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::lies::falsify;
-use replication::lifeline::SimulatedLifelines;
+use replication::byzantine::falsify;
+use replication::liveness::SimulatedLiveness;
 use replication::storage::Storage;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
@@ -35,12 +35,14 @@ const SETTLING: Duration = Duration::from_secs(20);
 
 /// Share of frames with a flipped bit, if corruption is injected.
 const CORRUPTION: f64 = 0.01;
-/// The Byzantine nodes, if there are any: as many of these as a ledger survives. And the share of their frames that they falsify.
+/// The Byzantine nodes; a run uses as many as a ledger tolerates. They falsify the share `FALSIFIED` of their
+/// frames.
 const BYZANTINE: [NodeId; 2] = [NodeId(2), NodeId(5)];
 const FALSIFIED: f64 = 0.2;
 
-/// A link without faults. Its bandwidth is unlimited, because chitchat orders its messages with an unseeded
-/// generator. How well they compress must not affect when they arrive.
+/// A link without faults. Its bandwidth is unlimited to keep runs reproducible: the gossip library, chitchat,
+/// orders message contents with an unseeded random generator, so compressed sizes vary between runs and must
+/// not affect arrival times.
 const HEALTHY: LinkSpec = LinkSpec {
     delay: Duration::from_millis(2),
     jitter: Duration::from_millis(1),
@@ -55,8 +57,8 @@ pub(crate) struct Subject {
     pub(crate) backend: StoreConfig,
     /// Whether nodes have a disk, so that they can restart.
     pub(crate) on_disk: bool,
-    /// Whether nodes have lifelines to the aggregator.
-    pub(crate) lifelines: bool,
+    /// Whether nodes have liveness connections to the aggregator.
+    pub(crate) liveness: bool,
 }
 
 impl Subject {
@@ -65,12 +67,12 @@ impl Subject {
         self.backend.retained as u64
     }
 
-    fn founders(&self) -> Vec<NodeId> {
+    fn initial_members(&self) -> Vec<NodeId> {
         self.backend.nodes.iter().copied().collect()
     }
 
-    fn liars(&self) -> &'static [NodeId] {
-        &BYZANTINE[..(self.founders().len() - 1) / 3]
+    fn byzantine_nodes(&self) -> &'static [NodeId] {
+        &BYZANTINE[..(self.initial_members().len() - 1) / 3]
     }
 }
 
@@ -79,13 +81,13 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
     let mut cluster = Cluster::start(seed, subject.clone()).await;
     let guarantees = cluster.members[&NodeId(1)].store.guarantees();
     let bounds = Bounds {
-        nodes: subject.founders(),
+        nodes: subject.initial_members(),
         // A node that leaves counts as a loss, too.
         losses: guarantees.tolerated_losses.min(if kinds == Kinds::Members { 1 } else { u32::MAX }),
         // A node that has lost its state must not restart with the same id.
         restarts: subject.on_disk,
         kinds,
-        lifelines: subject.lifelines,
+        liveness: subject.liveness,
         until: FAULTS_UNTIL,
     };
     cluster.tamper(kinds);
@@ -107,8 +109,8 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
     }
     cluster.network.set_corruption(0.0);
     if kinds == Kinds::Byzantine {
-        // A node that remains Byzantine would only prevent agreement.
-        cluster.lie(0.0);
+        // Make the Byzantine nodes honest again, so that all nodes can agree on the final state.
+        cluster.set_byzantine(0.0);
     }
     if kinds == Kinds::Corruption {
         let (refused, undetected) = cluster.network.corrupted();
@@ -146,7 +148,7 @@ struct Cluster {
     subject: Subject,
     disks: BTreeMap<NodeId, Disk>,
     network: ChannelNetwork,
-    lifelines: SimulatedLifelines,
+    liveness: SimulatedLiveness,
     begun: Instant,
     recorder: Recorder,
     running: Arc<AtomicBool>,
@@ -154,7 +156,7 @@ struct Cluster {
     leaving: JoinSet<Option<NodeId>>,
 }
 
-/// Records the changes of the aggregator that one life of a node observes.
+/// Records the aggregator changes that one incarnation of a node observes.
 struct AggregatorLog {
     life: Life,
     recorder: Recorder,
@@ -171,26 +173,26 @@ impl Observer for AggregatorLog {
 
 impl Cluster {
     async fn start(seed: u64, subject: Subject) -> Self {
-        let founders = subject.founders();
+        let initial_members = subject.initial_members();
         let mut cluster = Self {
             seed,
             subject,
-            disks: founders.iter().map(|node| (*node, Disk::default())).collect(),
-            network: ChannelNetwork::new(seed, HEALTHY, founders.clone()),
-            lifelines: SimulatedLifelines::default(),
+            disks: initial_members.iter().map(|node| (*node, Disk::default())).collect(),
+            network: ChannelNetwork::new(seed, HEALTHY, initial_members.clone()),
+            liveness: SimulatedLiveness::default(),
             begun: Instant::now(),
             recorder: Recorder::new(),
             running: Arc::new(AtomicBool::new(true)),
             members: BTreeMap::new(),
             leaving: JoinSet::new(),
         };
-        for node in founders {
+        for node in initial_members {
             cluster.open(Life { node, number: 0 }).await;
         }
         cluster
     }
 
-    /// Starts a life of a node.
+    /// Starts an incarnation of a node.
     async fn open(&mut self, life: Life) {
         let log = AggregatorLog { life, recorder: self.recorder.clone() };
         let mut site = Site::new(self.network.join(life.node), Arc::new(log));
@@ -199,11 +201,11 @@ impl Cluster {
             let disk = self.disks.entry(life.node).or_default().clone();
             site.storage = Some(Storage::inline_on(disk).unwrap());
         }
-        if self.subject.lifelines {
-            site.lifeline = Some(self.lifelines.of(life.node));
+        if self.subject.liveness {
+            site.liveness = Some(self.liveness.of(life.node));
         }
         let mut backend = self.subject.backend.clone();
-        if !self.subject.founders().contains(&life.node) {
+        if !self.subject.initial_members().contains(&life.node) {
             site.joins = true;
             backend.nodes.insert(life.node);
         }
@@ -225,13 +227,13 @@ impl Cluster {
     fn tamper(&self, kinds: Kinds) {
         match kinds {
             Kinds::Corruption => self.network.set_corruption(CORRUPTION),
-            Kinds::Byzantine => self.lie(FALSIFIED),
+            Kinds::Byzantine => self.set_byzantine(FALSIFIED),
             _ => {}
         }
     }
 
-    fn lie(&self, share: f64) {
-        for node in self.subject.liars() {
+    fn set_byzantine(&self, share: f64) {
+        for node in self.subject.byzantine_nodes() {
             self.network.set_byzantine(*node, share, falsify);
         }
     }
@@ -256,11 +258,11 @@ impl Cluster {
         }
     }
 
-    /// Waits until the aggregator could hand over to every node that has joined.
+    /// Waits until the aggregator could transfer leadership to every node that has joined.
     async fn await_new_members(&self) {
         let ends = Instant::now() + SETTLING;
-        let founders = self.subject.founders();
-        let joined = || self.members.keys().filter(|node| !founders.contains(node));
+        let initial_members = self.subject.initial_members();
+        let joined = || self.members.keys().filter(|node| !initial_members.contains(node));
         let inside = || {
             self.members.values().any(|member| {
                 let candidates = member.store.candidates();
@@ -279,7 +281,7 @@ impl Cluster {
         match fault {
             Fault::Crash(node) => {
                 self.network.crash(node);
-                self.lifelines.crash(node);
+                self.liveness.crash(node);
                 let Some(mut dead) = self.members.remove(&node) else { return };
                 dead.tasks.abort_all();
                 let death = (dead.life, self.recorder.now());
@@ -301,7 +303,7 @@ impl Cluster {
             Fault::Impair { loss, duplication, jitter } => {
                 self.network.set_link(LinkSpec { loss, duplication, jitter, ..HEALTHY });
             }
-            Fault::FalseAlarm(nodes) => nodes.into_iter().for_each(|node| self.lifelines.snap(node)),
+            Fault::FalseAlarm(nodes) => nodes.into_iter().for_each(|node| self.liveness.snap(node)),
             Fault::EndImpairment => self.network.set_link(HEALTHY),
         }
     }
@@ -339,7 +341,7 @@ impl Cluster {
         views
     }
 
-    /// Asks every node for its newest checkpoint and for all that was ever acknowledged.
+    /// Reads the newest checkpoint, and every checkpoint ever acknowledged, from every node.
     async fn read_final_state(&self) {
         let names = self.recorder.history().names();
         for member in self.members.values() {

@@ -17,11 +17,11 @@ pub(crate) fn content(epoch: Epoch, round: u64) -> Bytes {
     parameters((round << 32) | (epoch.counter << 8) | epoch.node.0, CHECKPOINT_BYTES)
 }
 
-/// One life of a node, from its start to its end.
+/// One incarnation of a node, from its start until it crashes or stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Life {
     pub(crate) node: NodeId,
-    /// Number of earlier lives.
+    /// Number of earlier incarnations.
     pub(crate) number: u32,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Life {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Ended {
     Acknowledged,
-    /// The error tells whether the write may have taken effect.
+    /// The write failed. The error indicates whether the write may still have taken effect.
     Failed(StoreError),
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Write {
 pub(crate) struct Sighting {
     pub(crate) id: CheckpointId,
     pub(crate) digest: Digest,
-    /// Whether its bytes are those that were written under its name.
+    /// Whether the checkpoint's bytes equal those that were written under its ID.
     pub(crate) intact: bool,
 }
 
@@ -61,7 +61,7 @@ impl From<&Checkpoint> for Sighting {
     }
 }
 
-/// One call of `latest`, or of `get` if a name is given.
+/// One read: a call of `get` if a checkpoint ID is given, otherwise a call of `latest`.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Read {
     pub(crate) by: Life,
@@ -79,13 +79,13 @@ pub(crate) struct Learned {
     pub(crate) epoch: Option<Epoch>,
 }
 
-/// Each list is in the order in which its operations ended.
+/// Everything recorded in one run. Each list is in order of completion.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct History {
     pub(crate) writes: Vec<Write>,
     pub(crate) reads: Vec<Read>,
     pub(crate) learned: Vec<Learned>,
-    /// The end of each life that ended.
+    /// The incarnations that crashed or left, and when.
     pub(crate) deaths: Vec<(Life, Duration)>,
     /// The reads on all remaining nodes after the end of all faults.
     pub(crate) last: Vec<Read>,
@@ -96,7 +96,7 @@ impl History {
         self.writes.iter().filter(|write| write.ended == Ended::Acknowledged)
     }
 
-    /// Names of the acknowledged checkpoints, without repetitions.
+    /// Returns the distinct IDs of the acknowledged checkpoints.
     pub(crate) fn names(&self) -> BTreeSet<CheckpointId> {
         self.acknowledged().map(|write| write.id).collect()
     }

@@ -18,7 +18,8 @@ use replication::backup::Backup;
 use replication::gossip::{Detector, Gossip};
 use replication::raft::Subset;
 use replication::{
-    DEFAULT_RETAINED, Guarantees, NodeId, Payload, Scheme, Settings, StoreConfig, Window, conformance,
+    DEFAULT_RETAINED, ElectionTimeout, Guarantees, NodeId, Payload, Scheme, Settings, StoreConfig,
+    conformance,
 };
 
 use self::check::Score;
@@ -26,11 +27,12 @@ use self::cluster::Subject;
 use self::history::History;
 use self::schedule::Kinds;
 
-const WINDOW: Window = Window { from_ms: 400, to_ms: 800 };
+const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 400, to_ms: 800 };
 const HEARTBEAT_MS: u64 = 100;
 const PUT_TIMEOUT_MS: u64 = 3000;
 
-/// A missing voter is replaced within the schedule.
+/// `raft-subset` with three voters. The grace period is short enough that a failed voter is replaced before a
+/// fault schedule ends.
 const THREE_VOTERS: Scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 3_000_000_000 });
 
 fn nodes() -> std::collections::BTreeSet<NodeId> {
@@ -38,43 +40,47 @@ fn nodes() -> std::collections::BTreeSet<NodeId> {
 }
 
 fn in_memory(backend: StoreConfig) -> Subject {
-    Subject { backend, on_disk: false, lifelines: false }
+    Subject { backend, on_disk: false, liveness: false }
 }
 
 fn on_disk(backend: StoreConfig) -> Subject {
-    Subject { backend, on_disk: true, lifelines: false }
+    Subject { backend, on_disk: true, liveness: false }
 }
 
-/// Adds lifelines, some of which report crashes that did not happen.
-fn with_lifelines(subject: Subject) -> Subject {
-    Subject { lifelines: true, ..subject }
+/// Adds liveness connections, some of which report crashes that did not happen.
+fn with_liveness(subject: Subject) -> Subject {
+    Subject { liveness: true, ..subject }
 }
 
-fn gossip(holders: u32, seed: u64) -> StoreConfig {
+fn gossip(replicas: u32, seed: u64) -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders,
+        replicas,
         fan_out: 2,
-        phi_milli: 6000,
-        detector: Detector::Phi,
+        suspicion_milli: 6000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn raft(scheme: Scheme, payload: Payload, seed: u64) -> StoreConfig {
-    let settings =
-        Settings::new(scheme).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(scheme)
+        .with_payload(payload)
+        .with_election_timeout(ELECTION_TIMEOUT)
+        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn backup(backups: u32, seed: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Backup(Backup { backups })).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings = Settings::new(Scheme::Backup(Backup { backups }))
+        .with_election_timeout(ELECTION_TIMEOUT)
+        .with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
 fn ledger(seed: u64) -> StoreConfig {
-    let settings = Settings::new(Scheme::Ledger).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings =
+        Settings::new(Scheme::Ledger).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, seed, ..StoreConfig::new(settings, nodes()) }
 }
 
@@ -100,7 +106,8 @@ fn simulate(seed: u64, subject: &Subject, kinds: Kinds) -> (History, Guarantees)
     conformance::simulate(seed, cluster::run(seed, subject, kinds))
 }
 
-/// The seeds of a backend's schedules. CI runs the first tenth of them, `scripts/verify soak` all.
+/// Returns the seeds of the fault schedules to run for a backend: the first tenth of `schedules` by default,
+/// as in CI, or all of them if `SIM_ALL` is set, as by `scripts/verify soak`.
 fn gated(schedules: u64) -> Range<u64> {
     if std::env::var_os("SIM_ALL").is_some() { 0..schedules } else { 0..schedules.div_ceil(10) }
 }
@@ -174,15 +181,16 @@ macro_rules! simulated_members {
     };
 }
 
-/// The tests of one backend, given as a function of the seed.
+/// Defines the simulation tests of one backend. `$backend` is a function from the seed to the backend under
+/// test.
 macro_rules! simulated {
     ($name:ident, $backend:expr) => {
         mod $name {
             use super::*;
 
             #[test]
-            fn keeps_its_promises_under_faults() {
-                let test = concat!(stringify!($name), "::keeps_its_promises_under_faults");
+            fn keeps_its_guarantees_under_faults() {
+                let test = concat!(stringify!($name), "::keeps_its_guarantees_under_faults");
                 schedules(test, Kinds::Any, gated(200), $backend);
             }
 
@@ -202,7 +210,7 @@ macro_rules! simulated {
 
 simulated!(raft_inline, |seed| in_memory(raft(Scheme::Raft, Payload::Inline, seed)));
 simulated!(raft_digest, |seed| in_memory(raft(Scheme::Raft, Payload::Digest, seed)));
-// Large ones: as many as memory should be spent on.
+// Retains a single checkpoint, as is done for large ones to save memory.
 simulated!(raft_digest_that_keeps_one, |seed| in_memory(
     raft(Scheme::Raft, Payload::Digest, seed).retaining(1)
 ));
@@ -212,7 +220,7 @@ simulated!(raft_subset, |seed| in_memory(raft(THREE_VOTERS, Payload::Inline, see
 simulated!(raft_subset_on_disk, |seed| on_disk(raft(THREE_VOTERS, Payload::Digest, seed)));
 simulated!(gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated!(gossip_1, |seed| in_memory(gossip(1, seed)));
-// Fewer than half of five nodes, and one crash is tolerated.
+// Two replicas are a minority of five nodes, but tolerate one crash.
 simulated!(gossip_2, |seed| in_memory(gossip(2, seed)));
 simulated!(gossip_2_on_disk, |seed| on_disk(gossip(2, seed)));
 simulated!(gossip_3_that_keeps_one, |seed| in_memory(gossip(3, seed).retaining(1)));
@@ -222,22 +230,18 @@ simulated!(gossip_2_that_keeps_one, |seed| in_memory(gossip(2, seed).retaining(1
 simulated!(backup_1, |seed| in_memory(backup(1, seed)));
 simulated!(backup_2, |seed| in_memory(backup(2, seed)));
 simulated!(backup_2_that_keeps_one, |seed| in_memory(backup(2, seed).retaining(1)));
-simulated!(raft_lifelines, |seed| with_lifelines(in_memory(raft(Scheme::Raft, Payload::Inline, seed))));
-simulated!(raft_lifelines_on_disk, |seed| with_lifelines(on_disk(raft(Scheme::Raft, Payload::Inline, seed))));
-simulated!(raft_subset_lifelines, |seed| with_lifelines(in_memory(raft(
-    THREE_VOTERS,
-    Payload::Inline,
-    seed
-))));
-simulated!(gossip_3_lifelines, |seed| with_lifelines(in_memory(gossip(3, seed))));
-simulated!(backup_2_lifelines, |seed| with_lifelines(in_memory(backup(2, seed))));
+simulated!(raft_liveness, |seed| with_liveness(in_memory(raft(Scheme::Raft, Payload::Inline, seed))));
+simulated!(raft_liveness_on_disk, |seed| with_liveness(on_disk(raft(Scheme::Raft, Payload::Inline, seed))));
+simulated!(raft_subset_liveness, |seed| with_liveness(in_memory(raft(THREE_VOTERS, Payload::Inline, seed))));
+simulated!(gossip_3_liveness, |seed| with_liveness(in_memory(gossip(3, seed))));
+simulated!(backup_2_liveness, |seed| with_liveness(in_memory(backup(2, seed))));
 simulated!(gossip_3_on_disk, |seed| on_disk(gossip(3, seed)));
 simulated!(backup_1_on_disk, |seed| on_disk(backup(1, seed)));
 simulated!(backup_2_on_disk, |seed| on_disk(backup(2, seed)));
 simulated!(ledger_in_memory, |seed| in_memory(ledger(seed)));
 simulated!(ledger_that_keeps_one, |seed| in_memory(ledger(seed).retaining(1)));
 simulated!(ledger_on_disk, |seed| on_disk(ledger(seed)));
-simulated!(ledger_lifelines, |seed| with_lifelines(in_memory(ledger(seed))));
+simulated!(ledger_liveness, |seed| with_liveness(in_memory(ledger(seed))));
 simulated_members!(members_of_ledger, |seed| in_memory(ledger(seed)));
 simulated_members!(members_of_ledger_on_disk, |seed| on_disk(ledger(seed)));
 simulated_members!(members_of_gossip_3, |seed| in_memory(gossip(3, seed)));
@@ -259,8 +263,8 @@ macro_rules! simulated_failures {
             }
 
             #[test]
-            fn keeps_its_promises_under_omissions() {
-                let test = concat!(stringify!($name), "::keeps_its_promises_under_omissions");
+            fn keeps_its_guarantees_under_omissions() {
+                let test = concat!(stringify!($name), "::keeps_its_guarantees_under_omissions");
                 schedules(test, Kinds::Omissions, 0..15, $backend);
             }
 
@@ -280,31 +284,33 @@ fn a_ledger_stores_and_serves_nothing_corrupt() {
 }
 
 #[test]
-fn a_ledger_keeps_its_promises_under_omissions() {
-    let test = "a_ledger_keeps_its_promises_under_omissions";
+fn a_ledger_keeps_its_guarantees_under_omissions() {
+    let test = "a_ledger_keeps_its_guarantees_under_omissions";
     schedules(test, Kinds::Omissions, 0..15, |seed| in_memory(ledger(seed)));
 }
 
-/// One member of five signs two votes, tells each node of another block and serves wrong bytes, while others fail.
+/// One member of five signs conflicting votes, proposes a different block to each node and serves wrong
+/// bytes, while other nodes fail.
 #[test]
-fn a_ledger_is_safe_from_a_node_that_lies() {
-    let test = "a_ledger_is_safe_from_a_node_that_lies";
+fn a_ledger_is_safe_from_a_byzantine_node() {
+    let test = "a_ledger_is_safe_from_a_byzantine_node";
     schedules(test, Kinds::Byzantine, gated(200), |seed| in_memory(ledger(seed)));
 }
 
-/// The same with two such members of seven.
+/// Two members of seven sign conflicting votes, propose a different block to each node and serve wrong bytes,
+/// while other nodes fail.
 #[test]
-fn a_ledger_is_safe_from_two_of_seven_nodes_that_lie() {
-    let test = "a_ledger_is_safe_from_two_of_seven_nodes_that_lie";
+fn a_ledger_is_safe_from_two_byzantine_nodes_of_seven() {
+    let test = "a_ledger_is_safe_from_two_byzantine_nodes_of_seven";
     let seven = |seed| StoreConfig { nodes: (1..=7).map(NodeId).collect(), ..ledger(seed) };
     schedules(test, Kinds::Byzantine, gated(200), |seed| in_memory(seven(seed)));
 }
 
-/// Environment variable that names the seed to a process that runs one schedule.
+/// Environment variable that passes the seed to a child process that runs one schedule.
 const SINGLE_SEED: &str = "SIM_ALONE";
 
-/// Shows that a property that is not guaranteed is violated in at least one schedule. Each schedule runs in
-/// its own process, because a falsified frame may abort the process.
+/// Asserts that at least one fault schedule violates a property that the backend does not guarantee. Each
+/// schedule runs in its own process, because a falsified frame may abort the process.
 fn shows_violation(test: &'static str, kinds: Kinds, range: Range<u64>, subject: impl Fn(u64) -> Subject) {
     if let Ok(seed) = std::env::var(SINGLE_SEED) {
         let seed = seed.parse().expect("a seed is a number");
@@ -315,13 +321,13 @@ fn shows_violation(test: &'static str, kinds: Kinds, range: Range<u64>, subject:
         let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
         let ended = alone.args(["--exact", test]).env(SINGLE_SEED, seed.to_string()).output().unwrap();
         if !ended.status.success() {
-            println!("{test}: seed {seed} shows it");
+            println!("{test}: seed {seed} shows a violation");
             return;
         }
         let said = String::from_utf8_lossy(&ended.stdout);
         assert!(said.contains("1 passed"), "{test} was not run: {said}");
     }
-    panic!("{test}: nothing went wrong in seeds {range:?}, so more could be promised");
+    panic!("{test}: no violation in seeds {range:?}; the guarantees may be too weak");
 }
 
 simulated_failures!(failures_of_raft_inline, |seed| in_memory(raft(Scheme::Raft, Payload::Inline, seed)));
@@ -330,16 +336,16 @@ simulated_failures!(failures_of_raft_subset, |seed| in_memory(raft(THREE_VOTERS,
 simulated_failures!(failures_of_gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated_failures!(failures_of_backup_2, |seed| in_memory(backup(2, seed)));
 
-/// With fewer holders than a majority, a partition loses acknowledged checkpoints.
+/// With fewer replicas than a majority, a partition loses acknowledged checkpoints.
 #[test]
-fn one_holder_is_too_few_for_a_partition() {
-    let test = "one_holder_is_too_few_for_a_partition";
+fn one_replica_is_too_few_for_a_partition() {
+    let test = "one_replica_is_too_few_for_a_partition";
     shows_loss(test, Kinds::Any, |seed| in_memory(gossip(1, seed)));
 }
 
 #[test]
-fn one_holder_is_too_few_for_omission_faults() {
-    let test = "one_holder_is_too_few_for_omission_faults";
+fn one_replica_is_too_few_for_omission_faults() {
+    let test = "one_replica_is_too_few_for_omission_faults";
     shows_loss(test, Kinds::Omissions, |seed| in_memory(gossip(1, seed)));
 }
 
@@ -356,5 +362,5 @@ fn shows_loss(test: &'static str, kinds: Kinds, subject: impl Fn(u64) -> Subject
         check::score(&history, DEFAULT_RETAINED as u64)
     });
     let found = worst.into_iter().find(|score| score.lost + score.repeated > 0);
-    println!("{test}: {}", found.expect("nothing was lost or repeated, so more could be promised"));
+    println!("{test}: {}", found.expect("no loss or repeated round; the guarantees may be too weak"));
 }

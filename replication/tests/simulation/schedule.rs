@@ -1,7 +1,7 @@
-//! Draws schedules of faults: a pure function of a seed.
+//! Generates random fault schedules as a pure function of a seed.
 //!
 //! Nodes and links have separate tracks, so that their faults overlap. On each track a fault ends before the
-//! next one starts. This module knows neither a backend nor a network.
+//! next one starts. This module is independent of the backend and the network.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,46 +39,48 @@ pub(crate) enum Fault {
     /// The node has omission faults, until [`Fault::Repair`].
     Omit {
         node: NodeId,
-        /// Its messages are lost.
+        /// Whether messages that the node sends are lost.
         to_send: bool,
-        /// Messages to it are lost.
+        /// Whether messages sent to the node are lost.
         to_receive: bool,
     },
-    /// The lifelines of these nodes to the aggregator end, although it is alive.
+    /// The liveness connections from these nodes to the aggregator close although the aggregator is alive, so
+    /// the nodes wrongly conclude that it crashed.
     FalseAlarm(Vec<NodeId>),
 }
 
 /// The kinds of faults of a schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kinds {
-    /// All but the following.
+    /// The standard mix: crashes, pauses, partitions, cuts and impaired links.
     Any,
     /// Only crashes of nodes.
     Crashes,
-    /// All, while two nodes join and one leaves.
+    /// The standard mix, while two nodes join and one leaves.
     Members,
-    /// All, while one in a hundred frames has a flipped bit.
+    /// The standard mix, while one in a hundred frames has a flipped bit.
     Corruption,
     /// Crashes, pauses and omission faults.
     Omissions,
-    /// All, while one node is Byzantine.
+    /// The standard mix, with Byzantine nodes.
     Byzantine,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Bounds {
     pub(crate) nodes: Vec<NodeId>,
-    /// Most nodes that are down at once or, without restarts, that crash in all.
+    /// Maximum number of nodes that are down at once. Without restarts, this limits the total number of
+    /// crashes.
     pub(crate) losses: u32,
     pub(crate) restarts: bool,
     pub(crate) kinds: Kinds,
-    /// Whether nodes have lifelines, so that there are false alarms.
-    pub(crate) lifelines: bool,
+    /// Whether nodes have liveness connections, which enables false alarms.
+    pub(crate) liveness: bool,
     /// The time by which all faults have ended.
     pub(crate) until: Duration,
 }
 
-/// The cluster has this long to start.
+/// No fault is injected before this time, so that the cluster can start.
 const FIRST_FAULT: Duration = Duration::from_secs(2);
 
 fn between(rng: &mut ChaCha8Rng, from_ms: u64, to_ms: u64) -> Duration {
@@ -92,14 +94,15 @@ pub(crate) fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     if bounds.kinds != Kinds::Crashes {
         schedule.extend(link_track(&mut rng, bounds));
     }
-    if bounds.lifelines && bounds.kinds == Kinds::Any {
+    if bounds.liveness && bounds.kinds == Kinds::Any {
         schedule.extend(alarm_track(seed, bounds));
     }
     schedule.sort_by_key(|(at, _)| *at);
     schedule
 }
 
-/// When nodes 6 and 7 join, and which of the founders leaves when, beside the faults of `seed`.
+/// Returns when nodes 6 and 7 join, and when which initial member leaves. Independent of the faults of
+/// `seed`.
 pub(crate) fn member_track(seed: u64) -> (Vec<(Duration, NodeId)>, (Duration, NodeId)) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x6d65_6d62_6572_7321);
     let joins = [6, 7].map(|node| (FIRST_FAULT + between(&mut rng, 0, 12_000), NodeId(node)));
@@ -171,7 +174,8 @@ fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     }
 }
 
-/// Uses a separate generator, so that lifelines do not change the other faults of a seed.
+/// Returns the false alarms of a schedule. They use a separate random generator, so that enabling liveness
+/// connections does not change the other faults of a seed.
 fn alarm_track(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut rng = ChaCha8Rng::seed_from_u64(!seed);
     let mut track = Vec::new();
@@ -193,7 +197,7 @@ fn faults_end_and_respect_their_bounds() {
         losses: 2,
         restarts,
         kinds: Kinds::Any,
-        lifelines: restarts,
+        liveness: restarts,
         until: Duration::from_secs(25),
     };
     let mut kinds = BTreeSet::new();

@@ -11,17 +11,17 @@ use replication::{
 };
 use tokio::time::sleep;
 
-use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local, raft};
+use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local, raft};
 use super::power::cut_everywhere_with;
 use super::restart::id;
 
-/// Bytes that all rounds have in common, and bytes that each has of its own.
+/// Each checkpoint has `FROZEN_BYTES` that all rounds share and `TRAINED_BYTES` that differ per round.
 const FROZEN_BYTES: usize = 192 * 1024;
 const TRAINED_BYTES: usize = 128 * 1024;
 
 const RETAINED: usize = 2;
 
-/// Longer than a replica keeps the chunks of a write that nobody has committed.
+/// Longer than a replica keeps the chunks of an uncommitted write.
 const GRACE: Duration = Duration::from_secs(11 * 60);
 
 fn value(round: u64) -> Bytes {
@@ -48,7 +48,8 @@ async fn read(blob: &PinnedBlob) -> Result<Vec<u8>, StoreError> {
     Ok(blob.read(0..blob.size()).try_collect::<Vec<_>>().await?.concat())
 }
 
-/// Four rounds, so that the last one reuses the space of the first.
+/// Cuts the power of each victim at every disk operation. Writes four rounds, so that the last one reuses the
+/// space of the first.
 async fn survives_power_loss(backend: StoreConfig, victims: &[u64]) {
     for victim in victims {
         let points =
@@ -138,7 +139,8 @@ async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
     }
 }
 
-/// The upload finds its chunks in the store and does not write them. Then their only checkpoint is dropped.
+/// An upload skips chunks that the store already has. The only checkpoint that uses those chunks is then
+/// garbage-collected, and the chunks must survive for the upload.
 #[tokio::test(start_paused = true)]
 async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint() {
     for backend in replicated() {
@@ -164,7 +166,7 @@ async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint()
         let value = group.value;
         let mut group = Group::start(&backend, 2, group.power_off(0).await).await;
         group.value = value;
-        goes_on(&group, 6, "after the collection").await;
+        assert_resumes(&group, 6, "after the collection").await;
     }
 }
 
@@ -188,7 +190,7 @@ async fn an_upload_that_is_aborted_or_cut_off_by_a_power_loss_leaves_nothing() {
     group.value = value;
     sleep(GRACE).await;
     assert_eq!(group.disks[&leader].chunks().len(), before);
-    goes_on(&group, 1, "after the power loss").await;
+    assert_resumes(&group, 1, "after the power loss").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -218,7 +220,7 @@ async fn a_full_disk_refuses_chunks_and_takes_them_once_there_is_room() {
         let acknowledged = group.write_next().await.unwrap().unwrap().id.round;
         let mut group = Group::start(&backend, 2, group.power_off(0).await).await;
         group.value = value;
-        goes_on(&group, acknowledged, "after the full disk").await;
+        assert_resumes(&group, acknowledged, "after the full disk").await;
     }
 }
 
@@ -233,7 +235,7 @@ async fn a_damaged_chunk_is_fetched_from_a_peer_when_it_is_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_scrub_repairs_a_chunk_that_nobody_reads() {
+async fn the_scrub_repairs_a_chunk_that_is_never_read() {
     for backend in replicated() {
         let (mut group, leader) = written(&backend, 1).await;
         let blob =

@@ -63,14 +63,15 @@ proptest! {
     #[test]
     fn files_cut_short_are_found(length in any::<prop::sample::Index>()) {
         let mut content = file();
-        // On a bare medium an empty file is a new one; only `Storage::open` can tell the difference.
+        // Keep at least one byte. Storage opened directly on a device treats an empty file as new; only
+        // `Storage::open` recognises an empty file as damaged.
         content.truncate(1 + length.index(content.len() - 1));
         opens_right_or_not_at_all(content)?;
     }
 }
 
 #[test]
-fn an_empty_file_is_not_a_new_one() {
+fn an_empty_file_is_reported_as_damaged() {
     let folder = tempfile::tempdir().unwrap();
     for content in [&b""[..], b"not a database", &[0; 5000]] {
         let path = folder.path().join("node.redb");
@@ -82,7 +83,7 @@ fn an_empty_file_is_not_a_new_one() {
 }
 
 #[test]
-fn another_format_is_named() {
+fn another_format_version_is_reported() {
     let disk = Disk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
     let mut batch = Batch::default();

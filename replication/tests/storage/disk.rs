@@ -41,7 +41,7 @@ struct File {
     flushed: Vec<u8>,
     /// Operations since the last flush.
     unflushed: Vec<Operation>,
-    /// Limit on its length.
+    /// Maximum length of the file, if limited.
     capacity: Option<usize>,
 }
 
@@ -80,9 +80,10 @@ struct State {
     files: [File; 2],
     operations: u64,
     flushes: u64,
-    /// The operation at which power fails.
+    /// The number of the disk operation at which the power fails.
     cut_at: Option<u64>,
-    /// The operation from which on the disk is full: nothing is written, and no file grows.
+    /// The number of the first disk operation that finds the disk full. From then on, nothing is written and
+    /// no file grows.
     full_from: Option<u64>,
 
     /// Flushes fail because the disk is full.
@@ -125,17 +126,17 @@ impl Disk {
         state.cut_at.is_some_and(|at| state.operations > at)
     }
 
-    /// From this operation on the disk is full.
+    /// Makes the disk full from this operation on.
     pub(crate) fn full_from(&self, operation: u64) {
         self.state().full_from = Some(operation);
     }
 
-    /// No file can grow any more.
+    /// Keeps the files from growing.
     pub(crate) fn fill(&self) {
         self.state().files.iter_mut().for_each(|file| file.capacity = Some(file.content.len()));
     }
 
-    /// Writes succeed, but their flush fails because the disk is full.
+    /// Lets writes succeed, but fails their flush with a disk-full error.
     pub(crate) fn fail_flushes(&self) {
         self.state().flushes_fail = true;
     }
@@ -177,13 +178,15 @@ impl Disk {
         file.flushed[offset] ^= 1;
     }
 
-    /// The content after a power loss: everything flushed and, depending on `seed`, none, all or some of the
-    /// later operations, each of them whole or by sector.
+    /// Returns the disk as it would be after a power loss. All flushed data survives. Depending on `seed`,
+    /// none, all or some of the unflushed operations survive too, and a write may survive in only some of its
+    /// sectors.
     pub(crate) fn after_power_loss(&self, seed: u64) -> Self {
         Self::of(self.state().files.each_ref().map(|file| file.after_power_loss(seed)))
     }
 
-    /// Counts an operation. One that fails because of a power loss may still have reached the medium.
+    /// Performs and counts one disk operation. An operation that fails because of a power loss may still have
+    /// reached the disk.
     fn operate(&self, file: usize, operation: Option<Operation>) -> io::Result<()> {
         drop(self.stall());
         let mut state = self.state();

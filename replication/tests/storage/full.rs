@@ -14,7 +14,7 @@ use replication::{
 };
 
 use super::disk::Disk;
-use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local, raft};
+use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local, raft};
 use super::restart::id;
 
 const ROWS: &str = "rows";
@@ -66,7 +66,7 @@ async fn writes_that_do_not_fit_stay_queued_in_order() {
         assert!(storage.is_full(), "{full_from}");
         for seed in 0..3 {
             let left = Storage::inline_on(disk.after_power_loss(seed)).unwrap();
-            // The current step may have been committed.
+            // The step that failed may still have been committed.
             let kept = found(&left);
             let some = (flushed..=STEPS).any(|steps| kept == rows(steps));
             assert!(some, "{full_from}, seed {seed}: {flushed} flushed");
@@ -131,7 +131,7 @@ async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
     for _ in 0..3 {
         match group.write_next().await {
             Some(Ok(receipt)) => {
-                assert!(!receipt.holders.contains(&full), "{receipt:?}");
+                assert!(!receipt.replicas.contains(&full), "{receipt:?}");
                 acknowledged = receipt.id.round;
             }
             Some(Err(error)) => assert!(matches!(error, StoreError::DiskFull { .. }), "{error}"),
@@ -147,7 +147,7 @@ async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
     assert!(matches!(written, Some(Ok(_))), "{written:?}");
     let acknowledged = written.unwrap().unwrap().id.round;
     let group = Group::start(&backend, 2, group.power_off(1).await).await;
-    goes_on(&group, acknowledged, "after a full disk").await;
+    assert_resumes(&group, acknowledged, "after a full disk").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,7 +182,7 @@ async fn raft_needs_only_a_majority_with_space() {
         let Some(Ok(receipt)) = written else { panic!("{payload}: {written:?}") };
         let acknowledged = receipt.id.round;
         let group = Group::start(&raft(payload), 2, group.power_off(1).await).await;
-        goes_on(&group, acknowledged, "after full disks").await;
+        assert_resumes(&group, acknowledged, "after full disks").await;
     }
 }
 
@@ -201,7 +201,7 @@ fn mount_tmpfs(folder: &std::path::Path, bytes: usize) -> std::io::Result<()> {
     }
 }
 
-/// A single aggregator on a file system that is full and is then freed.
+/// Runs a single aggregator on a file system that fills up and is then freed.
 async fn on_a_small_file_system(folder: &std::path::Path) {
     let path = folder.join("node-1.redb");
     let ballast = folder.join("ballast");
@@ -229,7 +229,8 @@ async fn on_a_small_file_system(folder: &std::path::Path) {
     assert!(matches!(&error, StoreError::DiskFull { reason } if reason.contains("node-1.redb")), "{error}");
     assert_eq!(store.latest().await.unwrap().unwrap().id().round, round - 1, "it is served");
     assert!(matches!(store.put(checkpoint(round)).await, Err(StoreError::DiskFull { .. })));
-    // The new epoch is a priority write, which still fits.
+    // Restart on the full disk. Recording the new epoch still succeeds: it is a small priority write, which
+    // does not wait behind the larger writes that failed to fit.
     store.close().await;
     let store = start().await;
     let later = store.await_aggregator().await.unwrap();
@@ -243,18 +244,14 @@ async fn on_a_small_file_system(folder: &std::path::Path) {
     store.close().await;
 }
 
-/// A mount needs root; the test is skipped without it.
 #[test]
+#[ignore = "needs root"]
 fn a_real_disk_that_is_full() {
     let folder = tempfile::tempdir().unwrap();
     let worker = std::thread::spawn({
         let folder = folder.path().to_owned();
         move || {
-            if let Err(error) = mount_tmpfs(&folder, 6 * 1024 * 1024) {
-                assert_eq!(error.kind(), std::io::ErrorKind::PermissionDenied, "{error}");
-                println!("not root: no file system to fill");
-                return;
-            }
+            mount_tmpfs(&folder, 6 * 1024 * 1024).expect("this test needs root to mount a file system");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(on_a_small_file_system(&folder));
         }

@@ -85,7 +85,7 @@ async fn a_long_queue_causes_backpressure() {
 async fn a_file_has_one_owner_at_a_time_and_keeps_its_rows() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node-1.redb");
-    // Left by an interrupted start.
+    // Simulate a partial file left by an interrupted first start.
     std::fs::write(folder.path().join("node-1.redb.new"), b"half a fi").unwrap();
     let storage = Storage::open(&path).unwrap();
     let second = Storage::open(&path).unwrap_err();

@@ -9,8 +9,8 @@ use replication::backup::Backup;
 use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, Epoch, Metadata, NodeId, Payload, Receipt, Scheme, Settings, Silent, Site, Storage,
-    StoreConfig, StoreError, Window, open,
+    AnyStore, Checkpoint, ElectionTimeout, Epoch, Metadata, NodeId, Payload, Receipt, Scheme, Settings,
+    Silent, Site, Storage, StoreConfig, StoreError, open,
 };
 
 use super::disk::Disk;
@@ -38,7 +38,7 @@ pub(crate) fn local() -> StoreConfig {
 pub(crate) fn raft(payload: Payload) -> StoreConfig {
     let settings = Settings::new(Scheme::Raft)
         .with_payload(payload)
-        .with_window(Window { from_ms: 200, to_ms: 400 })
+        .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
         .with_heartbeat_ms(50);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
@@ -48,13 +48,13 @@ pub(crate) fn raft(payload: Payload) -> StoreConfig {
     }
 }
 
-/// Two of three nodes hold every acknowledged checkpoint.
+/// Returns a gossip configuration in which two of three nodes hold every acknowledged checkpoint.
 pub(crate) fn gossip() -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders: 2,
+        replicas: 2,
         fan_out: 2,
-        phi_milli: 4000,
-        detector: Detector::Phi,
+        suspicion_milli: 4000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(100);
     StoreConfig {
@@ -65,10 +65,10 @@ pub(crate) fn gossip() -> StoreConfig {
     }
 }
 
-/// Two of three nodes hold every acknowledged checkpoint.
+/// Returns a primary-backup configuration in which two of three nodes hold every acknowledged checkpoint.
 pub(crate) fn backup() -> StoreConfig {
     let settings = Settings::new(Scheme::Backup(Backup { backups: 1 }))
-        .with_window(Window { from_ms: 200, to_ms: 400 })
+        .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
         .with_heartbeat_ms(50);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
@@ -78,10 +78,11 @@ pub(crate) fn backup() -> StoreConfig {
     }
 }
 
-/// Three of four nodes sign every acknowledged checkpoint.
+/// Returns a ledger configuration in which three of four nodes sign every acknowledged checkpoint.
 pub(crate) fn ledger() -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 200, to_ms: 400 }).with_heartbeat_ms(50);
+    let settings = Settings::new(Scheme::Ledger)
+        .with_election_timeout(ElectionTimeout { from_ms: 200, to_ms: 400 })
+        .with_heartbeat_ms(50);
     StoreConfig {
         min_put_timeout_ms: PUT_TIMEOUT_MS,
         retained: RETAINED,
@@ -98,7 +99,7 @@ pub(crate) struct Group {
     network: ChannelNetwork,
     pub(crate) members: BTreeMap<NodeId, AnyStore>,
     pub(crate) disks: BTreeMap<NodeId, Disk>,
-    /// The checkpoint of each round.
+    /// Returns the checkpoint bytes for a round.
     pub(crate) value: fn(u64) -> Bytes,
 }
 
@@ -117,7 +118,8 @@ impl Group {
         Self { network, members, disks, value: bytes }
     }
 
-    /// The newest epoch whose node is alive and knows that it leads; none after the timeout.
+    /// Waits for the newest epoch whose leader is alive and knows that it is the leader. Returns `None` on
+    /// timeout.
     pub(crate) async fn epoch(&self) -> Option<Epoch> {
         let looking = async {
             loop {
@@ -163,19 +165,15 @@ impl Group {
 }
 
 /// Checks that a restarted group has all checkpoints up to round `acknowledged`, and can continue.
-pub(crate) async fn goes_on(group: &Group, acknowledged: u64, case: &str) {
-    assert_eq!(
-        group.members.len(),
-        group.disks.len(),
-        "{case}: a power loss leaves no disk that cannot be used"
-    );
+pub(crate) async fn assert_resumes(group: &Group, acknowledged: u64, case: &str) {
+    assert_eq!(group.members.len(), group.disks.len(), "{case}: a disk is unusable after the power loss");
     let epoch = group.epoch().await.unwrap_or_else(|| panic!("{case}: no aggregator"));
     let latest = group.members[&epoch.node].latest().await.unwrap_or_else(|error| panic!("{case}: {error}"));
     let round = latest.as_ref().map_or(0, |latest| latest.id().round);
     assert!(round >= acknowledged, "{case}: {round} is the newest, {acknowledged} was acknowledged");
     if let Some(latest) = latest {
-        assert!(latest.id().epoch < epoch, "{case}: a new life begins a new epoch");
-        assert!(*latest.parameters() == (group.value)(round), "{case}: round {round} has other bytes");
+        assert!(latest.id().epoch < epoch, "{case}: a restart must start a new epoch");
+        assert!(*latest.parameters() == (group.value)(round), "{case}: round {round} has wrong bytes");
     }
     let written = group.write_next().await;
     assert!(matches!(written, Some(Ok(_))), "{case}: {written:?}");

@@ -1,4 +1,5 @@
-//! Power loss at every single write, change of length and flush.
+//! Tests recovery from a power loss at every disk operation in turn: each write, each change of file length
+//! and each flush.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +9,14 @@ use replication::storage::Batch;
 use replication::{CheckpointStore, CheckpointStoreExt, NodeId, Payload, Storage, StorageError, StoreConfig};
 
 use super::disk::Disk;
-use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local};
+use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local};
 use super::restart::{Member, put};
 
 const ROWS: &str = "rows";
 const STEPS: u64 = 12;
 
-/// Outcomes of unflushed writes: all lost, all written, and some mixtures.
+/// Number of outcomes tried for the unflushed writes at each power loss: all lost, all written, and some
+/// random mixtures.
 const SEEDS: u64 = 5;
 
 /// Overwrites, adds and removes rows.
@@ -62,7 +64,7 @@ async fn work(storage: &Storage, flushed: &mut u64) -> Result<(), StorageError> 
 }
 
 #[tokio::test]
-async fn what_was_flushed_is_there_wherever_power_fails() {
+async fn flushed_writes_survive_a_power_loss_at_any_point() {
     let states = states();
     let mut points = 0;
     for cut in 0.. {
@@ -72,7 +74,7 @@ async fn what_was_flushed_is_there_wherever_power_fails() {
         let storage = Storage::inline_on(disk.clone());
         let made = storage.is_ok();
         if let Ok(storage) = storage {
-            // The power loss decides whether and where it fails.
+            // Ignore the result: whether and where the work fails depends on when the power is cut.
             let _ = work(&storage, &mut flushed).await;
             storage.close().await;
         }
@@ -89,7 +91,7 @@ async fn what_was_flushed_is_there_wherever_power_fails() {
                     let expected = found == states[flushed as usize] || Some(&found) == under_way;
                     assert!(expected, "cut {cut}, seed {seed}: after {flushed} steps");
                 }
-                // A storage that was never opened guarantees nothing.
+                // Reopening may fail only if the power was cut before the storage was first created.
                 Err(error) => assert!(!made, "cut {cut}, seed {seed}: {error}"),
             }
         }
@@ -162,8 +164,9 @@ async fn a_node_keeps_what_it_acknowledged_wherever_power_fails() {
     }
 }
 
-/// Cuts the power of `victim` at every operation of its disk while rounds are written, lets the others
-/// continue, cuts the power of all nodes, and restarts them. Returns the number of operations.
+/// Repeats one scenario for every operation of `victim`'s disk: cuts the victim's power at that operation
+/// while rounds are written, lets the other nodes continue, then cuts the power of all nodes and restarts
+/// them. Returns the number of operations tested.
 pub(crate) async fn cut_everywhere_with(
     backend: StoreConfig,
     victim: NodeId,
@@ -196,17 +199,18 @@ pub(crate) async fn cut_everywhere_with(
         }
         let mut disks = group.power_off(seed).await;
         if !made {
-            // The node has no file yet: `Storage::open` renames it only when it is complete.
+            // Give the victim an empty disk. On a real disk it would have no store file yet, because
+            // `Storage::open` gives a new file its final name only when the file is complete.
             disks.insert(victim, Disk::default());
         }
         let nodes = disks.len();
         let mut group = Group::start(&backend, cut + 1, disks).await;
         group.value = value;
-        assert_eq!(group.members.len(), nodes, "{case}: not everybody starts again");
-        goes_on(&group, acknowledged, &case).await;
+        assert_eq!(group.members.len(), nodes, "{case}: some nodes did not restart");
+        assert_resumes(&group, acknowledged, &case).await;
         group.power_off(seed).await;
     }
-    unreachable!("the operations end")
+    unreachable!("the number of disk operations is finite")
 }
 
 async fn cut_everywhere(backend: StoreConfig, victim: NodeId) -> u64 {

@@ -1,11 +1,12 @@
-//! A new cluster from the storage of one survivor, under the backends other than Raft.
+//! Tests starting a new cluster from the storage of a single surviving node, for the backends other than
+//! Raft.
 
 use replication::{Storage, StoreConfig, Survivor};
 
-use super::nodes::{Group, backup, fresh_disks, goes_on, gossip, ledger, local};
+use super::nodes::{Group, assert_resumes, backup, fresh_disks, gossip, ledger, local};
 
 /// Writes rounds, loses all nodes but the aggregator, and starts a new cluster from its storage.
-async fn goes_on_from_one(backend: StoreConfig) {
+async fn resumes_from_one(backend: StoreConfig) {
     let group = Group::start(&backend, 1, fresh_disks(&backend)).await;
     let mut acknowledged = 0;
     for _ in 0..6 {
@@ -17,7 +18,7 @@ async fn goes_on_from_one(backend: StoreConfig) {
     let survivor = Survivor::read(&storage).await.unwrap().unwrap();
     assert_eq!(survivor.newest().unwrap().id.round, acknowledged);
     assert_eq!(survivor.position(), (epoch.counter, acknowledged));
-    assert!(survivor.lacking().is_empty() && matches!(survivor, Survivor::Holder(_)));
+    assert!(survivor.lacking().is_empty() && matches!(survivor, Survivor::Replica(_)));
     let mut fresh = fresh_disks(&backend);
     for (node, disk) in &fresh {
         let storage = Storage::inline_on(disk.clone()).unwrap();
@@ -30,21 +31,21 @@ async fn goes_on_from_one(backend: StoreConfig) {
         let group = Group::start(&backend, life, fresh).await;
         let later = group.epoch().await.unwrap();
         assert!(later.counter > epoch.counter, "{later} after {epoch}");
-        goes_on(&group, acknowledged, "from one survivor").await;
+        assert_resumes(&group, acknowledged, "from one survivor").await;
         acknowledged += 1;
         fresh = group.power_off(life).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_cluster_goes_on_from_one_holder() {
+async fn a_new_cluster_resumes_from_one_replica() {
     for backend in [local(), backup(), gossip(), ledger()] {
-        goes_on_from_one(backend).await;
+        resumes_from_one(backend).await;
     }
 }
 
 #[tokio::test]
-async fn an_empty_storage_is_no_survivor() {
+async fn an_empty_storage_has_nothing_to_recover() {
     let storage = Storage::inline_on(super::disk::Disk::default()).unwrap();
     assert!(Survivor::read(&storage).await.unwrap().is_none());
 }

@@ -11,9 +11,9 @@ use replication::recover::Survivor;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, Epoch, Metadata,
-    NodeId, Payload, Phase, Receipt, Scheme, Settings, Silent, Site, Slot, Storage, StorageError,
-    StoreConfig, StoreError, Window,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, ConfigError, Digest, ElectionTimeout,
+    Epoch, Metadata, NodeId, Payload, Phase, Receipt, Scheme, Settings, Silent, Site, Slot, Storage,
+    StorageError, StoreConfig, StoreError,
 };
 
 use super::disk::Disk;
@@ -38,7 +38,7 @@ pub(crate) struct Member {
 fn config(nodes: &BTreeSet<NodeId>, payload: Payload) -> StoreConfig {
     let settings = Settings::new(Scheme::Raft)
         .with_payload(payload)
-        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig {
         min_put_timeout_ms: 3000,
@@ -168,7 +168,7 @@ async fn everything_acknowledged_survives_a_power_loss_of_all_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_comes_back_under_its_id_votes_and_holds() {
+async fn a_restarted_node_votes_and_catches_up() {
     for payload in [Payload::Inline, Payload::Digest] {
         let mut cluster = Cluster::start(payload, 2, disks(3)).await;
         let mut epoch = cluster.epoch(None).await;
@@ -183,7 +183,7 @@ async fn a_node_that_comes_back_under_its_id_votes_and_holds() {
             round += 1;
             cluster.put(epoch, round).await;
             cluster.restart(old, disk).await;
-            assert_eq!(cluster.epoch(None).await, epoch, "a return disturbs nobody");
+            assert_eq!(cluster.epoch(None).await, epoch, "the restart causes no election");
             let back = &cluster.members[&old].store;
             let caught_up = async {
                 while back.held().map(|held| held.id.round) != Some(round) {
@@ -268,7 +268,7 @@ async fn asks_for_a_vote(from: &Arc<dyn Transport>, node: NodeId) -> bool {
     type Vote = (u64, Option<u64>, bool);
     let vote: Vote = (5, Some(from.local().0), false);
     let head = postcard::to_stdvec(&(vote, None::<u8>, false)).unwrap();
-    // The connection to the earlier process has to end first.
+    // Retry, because requests fail until the connection to the node's previous process has closed.
     let answer = loop {
         match from.request(node, Class::Election, Frame::new(VOTE, head.clone())).await {
             Ok(answer) => break answer,
@@ -309,11 +309,12 @@ async fn a_vote_and_pushed_bytes_are_on_disk_before_they_are_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_group_goes_on_from_one_survivor_when_the_majority_is_gone() {
+async fn a_new_group_resumes_from_one_survivor_when_the_majority_is_gone() {
     for payload in [Payload::Inline, Payload::Digest] {
         let mut cluster = Cluster::start(payload, 5, disks(3)).await;
         let epoch = cluster.epoch(None).await;
-        // More than is retained, and more than the log keeps.
+        // Write more rounds than the store retains as checkpoints, and more than the Raft log keeps as
+        // entries.
         for round in 1..=12 {
             cluster.put(epoch, round).await;
         }
@@ -346,7 +347,7 @@ async fn a_new_group_goes_on_from_one_survivor_when_the_majority_is_gone() {
 }
 
 #[tokio::test]
-async fn an_empty_storage_is_no_survivor() {
+async fn an_empty_storage_has_nothing_to_recover() {
     let storage = Storage::inline_on(Disk::default()).unwrap();
     assert!(Survivor::read(&storage).await.unwrap().is_none());
 }

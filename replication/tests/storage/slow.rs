@@ -18,8 +18,8 @@ use super::restart::{bytes, id};
 
 const PUT_TIMEOUT_MS: u64 = 60_000;
 
-/// Time in which the other holders acknowledge the write. If it is too short, the test checks less, but does
-/// not fail.
+/// How long the test waits for the replicas with working disks to acknowledge a write. If the wait is too
+/// short, the test checks less, but does not fail.
 const ACKNOWLEDGED_AFTER: Duration = Duration::from_millis(500);
 
 /// Several times the longest election timeout.
@@ -79,7 +79,7 @@ impl SlowCluster {
     /// Stalls the disk of `node` until the returned guard is dropped.
     fn stall(&self, node: NodeId) -> Stalled {
         let (stalls, stalled) = mpsc::channel();
-        let (go_on, wait) = mpsc::channel::<()>();
+        let (resume, wait) = mpsc::channel::<()>();
         let disk = self.disks[&node].clone();
         let staller = thread::spawn(move || {
             let _guard = disk.stall();
@@ -88,7 +88,7 @@ impl SlowCluster {
             let _ = wait.recv();
         });
         stalled.recv().unwrap();
-        Stalled(Some((go_on, staller)))
+        Stalled(Some((resume, staller)))
     }
 }
 
@@ -96,8 +96,8 @@ struct Stalled(Option<(mpsc::Sender<()>, thread::JoinHandle<()>)>);
 
 impl Drop for Stalled {
     fn drop(&mut self) {
-        let (go_on, staller) = self.0.take().unwrap();
-        drop(go_on);
+        let (resume, staller) = self.0.take().unwrap();
+        drop(resume);
         staller.join().unwrap();
     }
 }
@@ -107,7 +107,7 @@ fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
 }
 
 #[tokio::test]
-async fn the_writer_is_a_holder_even_if_all_others_are_faster() {
+async fn the_writer_is_a_replica_even_if_all_others_are_faster() {
     let slow = SlowCluster::start(&StoreConfig { min_put_timeout_ms: PUT_TIMEOUT_MS, ..gossip() }).await;
     let epoch = slow.epoch_after(None).await;
     let stalled = slow.stall(epoch.node);
@@ -122,7 +122,7 @@ async fn the_writer_is_a_holder_even_if_all_others_are_faster() {
     };
     let (receipt, ()) = tokio::join!(writing, others_are_done);
     let receipt = receipt.unwrap();
-    assert!(receipt.holders.contains(&epoch.node), "{receipt:?}");
+    assert!(receipt.replicas.contains(&epoch.node), "{receipt:?}");
 }
 
 #[tokio::test]
@@ -141,8 +141,8 @@ async fn a_follower_that_waits_for_its_disk_does_not_suspect_its_leader() {
     drop(stalled);
 }
 
-/// Another node takes over and writes when the disk of the aggregator stops responding. The failure and the
-/// recovery of the disk are reported.
+/// Checks that a failover follows when the aggregator's disk stalls, that the successor can write, and that
+/// the disk's failure and recovery are reported.
 async fn is_succeeded(backend: StoreConfig) {
     let slow = SlowCluster::start(&backend).await;
     let epoch = slow.epoch_after(None).await;
@@ -169,21 +169,21 @@ async fn is_succeeded(backend: StoreConfig) {
 }
 
 #[tokio::test]
-async fn an_aggregator_whose_disk_does_not_answer_is_succeeded_under_backup() {
+async fn a_stalled_aggregator_disk_causes_a_failover_under_backup() {
     is_succeeded(backup()).await;
 }
 
 #[tokio::test]
-async fn an_aggregator_whose_disk_does_not_answer_is_succeeded_under_gossip() {
+async fn a_stalled_aggregator_disk_causes_a_failover_under_gossip() {
     is_succeeded(gossip()).await;
 }
 
 #[tokio::test]
-async fn an_aggregator_whose_disk_does_not_answer_is_succeeded_under_raft() {
+async fn a_stalled_aggregator_disk_causes_a_failover_under_raft() {
     is_succeeded(raft(Payload::Digest)).await;
 }
 
 #[tokio::test]
-async fn an_aggregator_whose_disk_does_not_answer_is_succeeded_under_ledger() {
+async fn a_stalled_aggregator_disk_causes_a_failover_under_ledger() {
     is_succeeded(ledger()).await;
 }

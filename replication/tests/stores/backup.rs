@@ -1,5 +1,6 @@
-//! Tests of what is specific to the primary-backup backend: the cost of a partition without consensus, the
-//! order of successors, and bytes that the caller sends. On the simulated network, under virtual time.
+//! Tests specific to the primary-backup backend: what a partition can lose without consensus, the order in
+//! which nodes succeed the aggregator, and checkpoint bytes that the caller delivers instead of the store.
+//! They run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,12 +12,12 @@ use replication::conformance::parameters;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Transport};
 use replication::{
-    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, DEFAULT_RETAINED, Epoch, Guarantee, Metadata,
-    NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
+    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, DEFAULT_RETAINED, ElectionTimeout, Epoch,
+    Guarantee, Metadata, NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 
-/// Size of the paper's model.
+/// Size of the model in the reference paper.
 const CHECKPOINT_BYTES: usize = 248_024;
 
 #[derive(Clone)]
@@ -50,7 +51,7 @@ impl Cluster {
         let mut members = BTreeMap::new();
         for node in &ids {
             let settings = Settings::new(Scheme::Backup(Backup { backups }))
-                .with_window(Window { from_ms: 300, to_ms: 600 })
+                .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
                 .with_heartbeat_ms(60);
             let config = StoreConfig {
                 min_put_timeout_ms: 3000,
@@ -96,11 +97,12 @@ fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_has_two_aggregators_and_its_end_supersedes_what_one_acknowledged() {
+async fn a_partition_has_two_aggregators_and_the_lower_epoch_loses_its_writes() {
     let cluster = Cluster::start(6, 2).await;
     let (first, second) = (epoch(1, 1), epoch(2, 4));
     cluster.follows(1..=6, first).await;
-    // Node 4 learns of round 1 although it does not hold it: it has to fetch it to continue.
+    // Node 4 learns that round 1 exists but stores no replica of it, so node 4 must fetch round 1 before it
+    // can continue the job.
     cluster.store(1).put(checkpoint(first, 1)).await.unwrap();
     let sides = [[1, 2, 3].map(NodeId), [4, 5, 6].map(NodeId)];
     cluster.network.partition(&[&sides[0], &sides[1]]);
@@ -109,14 +111,14 @@ async fn a_partition_has_two_aggregators_and_its_end_supersedes_what_one_acknowl
     let loser = cluster.store(1).put(checkpoint(first, 2)).await.unwrap();
     let winner = cluster.store(4).put(checkpoint(second, 1)).await.unwrap();
     for receipt in [&loser, &winner] {
-        assert_eq!(receipt.guarantee, Guarantee::Holders { holders: 3 });
+        assert_eq!(receipt.guarantee, Guarantee::Replicas { replicas: 3 });
     }
     assert_eq!(cluster.store(3).latest().await.unwrap(), Some(checkpoint(first, 2)));
 
     cluster.network.repair();
     cluster.follows(1..=6, second).await;
     assert_eq!(cluster.observed_by(&StoreEvent::RivalAggregators { stays: second, yields: first }), [1]);
-    // This is not guaranteed: rounds 1 and 2 were acknowledged, and the job continues without them.
+    // Rounds 1 and 2 were acknowledged, but the job continues without them. This backend allows that.
     let refused = cluster.store(1).put(checkpoint(first, 3)).await.unwrap_err();
     assert_eq!(refused, replication::StoreError::Fenced { epoch: first, current: Some(second) });
     cluster.store(4).put(checkpoint(second, 2)).await.unwrap();
@@ -140,7 +142,7 @@ async fn one_large_checkpoint_is_in_memory_until_the_next_is_acknowledged() {
     let last = cluster.store(1).put(checkpoint(first, 4));
     let attempt = tokio::time::timeout(Duration::from_millis(200), last).await;
     assert!(attempt.is_err(), "{attempt:?}");
-    assert_eq!(cluster.store(1).held_bytes(), 2 * S, "nobody else has the last one");
+    assert_eq!(cluster.store(1).held_bytes(), 2 * S, "the last checkpoint is not replicated yet");
     assert_eq!(cluster.store(1).latest().await.unwrap(), Some(checkpoint(first, 3)));
 }
 
@@ -202,13 +204,13 @@ async fn bytes_from_the_caller_are_sent_again_only_to_nodes_that_lack_them() {
         give(3, &first);
     };
     let (receipt, ()) = tokio::join!(putting, giving);
-    assert_eq!(receipt.unwrap().holders, [1, 2, 3].map(NodeId));
+    assert_eq!(receipt.unwrap().replicas, [1, 2, 3].map(NodeId));
     assert_eq!(bytes_sent(), 0);
 
     let second = checkpoint(epoch(1, 1), 2);
     give(2, &second);
     let receipt = cluster.store(1).put_carried(second.clone(), Carrier::Caller).await.unwrap();
-    assert_eq!(receipt.holders, [1, 2, 3].map(NodeId));
+    assert_eq!(receipt.replicas, [1, 2, 3].map(NodeId));
     let sent = bytes_sent();
     assert!((CHECKPOINT_BYTES as u64..CHECKPOINT_BYTES as u64 * 11 / 10).contains(&sent), "{sent}");
     assert_eq!(cluster.store(3).latest().await.unwrap(), Some(second));
@@ -218,7 +220,7 @@ async fn bytes_from_the_caller_are_sent_again_only_to_nodes_that_lack_them() {
 async fn a_node_that_replaces_a_backup_has_the_bytes_from_the_caller() {
     let cluster = Cluster::start(5, 2).await;
     cluster.follows(1..=5, epoch(1, 1)).await;
-    // Only the aggregator loses node 3. Node 4 does not know that it comes next.
+    // Only the aggregator loses its link to node 3, so node 4 does not know that it is the next backup.
     cluster.network.cut(NodeId(1), NodeId(3));
     let mut connected = cluster.members[&NodeId(1)].transport.connected();
     connected.wait_for(|peers| !peers.contains(&NodeId(3))).await.unwrap();
@@ -228,6 +230,6 @@ async fn a_node_that_replaces_a_backup_has_the_bytes_from_the_caller() {
     }
     let begun = tokio::time::Instant::now();
     let receipt = cluster.store(1).put_carried(written, Carrier::Caller).await.unwrap();
-    assert_eq!(receipt.holders, [1, 2, 4].map(NodeId));
+    assert_eq!(receipt.replicas, [1, 2, 4].map(NodeId));
     assert!(begun.elapsed() < Duration::from_millis(100), "{:?}", begun.elapsed());
 }

@@ -12,9 +12,9 @@ use replication::{AnyStore, NodeId, Scheme, Settings, Silent, Site, StoreConfig,
 use tokio::time::{Instant, sleep, sleep_until};
 
 const NODES: u64 = 5;
-/// Suspected after about 600 ms at first.
+/// Gossip interval. A silent node is initially suspected after about 600 ms.
 const INTERVAL_MS: u64 = 100;
-const PHI_MILLI: u32 = 6000;
+const SUSPICION_MILLI: u32 = 6000;
 /// Interval at which the views of the nodes are compared.
 const POLL: Duration = Duration::from_millis(10);
 /// The node into which faults are injected, and which finally crashes.
@@ -32,14 +32,18 @@ enum Fault {
 struct Measured {
     /// False suspicions while faults are injected, in the first and in the second half.
     false_suspicions: (u32, u32),
-    /// From the crash until a node suspected it: the first and the last.
+    /// Time from the crash until the first and the last node suspected it.
     detected: (Duration, Duration),
 }
 
 fn config(detector: Detector, seed: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Gossip(Gossip { holders: 3, fan_out: 2, phi_milli: PHI_MILLI, detector }))
-            .with_heartbeat_ms(INTERVAL_MS);
+    let settings = Settings::new(Scheme::Gossip(Gossip {
+        replicas: 3,
+        fan_out: 2,
+        suspicion_milli: SUSPICION_MILLI,
+        detector,
+    }))
+    .with_heartbeat_ms(INTERVAL_MS);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=NODES).map(NodeId)) }
 }
 
@@ -50,7 +54,7 @@ fn views(stores: &BTreeMap<NodeId, AnyStore>) -> Views {
     stores.iter().map(|(node, store)| (*node, store.candidates().into_iter().collect())).collect()
 }
 
-/// Number of suspicions between two comparisons.
+/// Counts the new suspicions: peers that a node considered alive in `before` but no longer does in `now`.
 fn new_suspicions(before: &Views, now: &Views) -> u32 {
     before.iter().map(|(node, alive)| alive.difference(&now[node]).count() as u32).sum()
 }
@@ -113,9 +117,9 @@ async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
         }
     }
     measured.detected = (*when.values().min().unwrap(), *when.values().max().unwrap());
-    // It stays suspected.
+    // The crashed node must still be suspected 90 s later.
     sleep_until(crashed + Duration::from_secs(90)).await;
-    assert!(views(&stores).values().all(|alive| !alive.contains(&SUBJECT)), "suspected for good");
+    assert!(views(&stores).values().all(|alive| !alive.contains(&SUBJECT)), "it stays suspected");
     for store in stores.values() {
         store.close().await;
     }
@@ -127,25 +131,26 @@ async fn watch(detector: Detector, fault: Fault, seed: u64) -> Measured {
 fn growing_timeouts_stop_suspecting_a_node_that_pauses() {
     let pauses = Fault::Pauses(Duration::from_millis(1500));
     for seed in 1..=2 {
-        let phi = measure(Detector::Phi, pauses, seed);
+        let swim = measure(Detector::Swim, pauses, seed);
         let perfect = measure(Detector::EventuallyPerfect, pauses, seed);
-        // Its four peers suspect the paused node, and it suspects them, each time again.
-        assert!(phi.false_suspicions.0 >= 40 && phi.false_suspicions.1 >= 40, "{phi:?}");
+        // At every pause, the four peers suspect the paused node, and it suspects them.
+        assert!(swim.false_suspicions.0 >= 40 && swim.false_suspicions.1 >= 40, "{swim:?}");
         assert!(
             perfect.false_suspicions.0 > 0,
             "the first pauses are longer than the first timeout: {perfect:?}"
         );
         assert_eq!(perfect.false_suspicions.1, 0, "accurate in the end: {perfect:?}");
-        // Accuracy costs detection time.
-        assert!(phi.detected.1 < Duration::from_millis(1500), "{phi:?}");
-        assert!(perfect.detected.0 > phi.detected.1, "{perfect:?} {phi:?}");
+        // The eventually perfect detector has fewer false suspicions than SWIM, but takes longer to detect a
+        // real crash.
+        assert!(swim.detected.1 < Duration::from_millis(1500), "{swim:?}");
+        assert!(perfect.detected.0 > swim.detected.1, "{perfect:?} {swim:?}");
         assert!(perfect.detected.1 < Duration::from_secs(5), "{perfect:?}");
     }
 }
 
 #[test]
 fn neither_detector_suspects_anyone_on_a_quiet_network() {
-    for detector in [Detector::Phi, Detector::EventuallyPerfect] {
+    for detector in [Detector::Swim, Detector::EventuallyPerfect] {
         let quiet = measure(detector, Fault::Loss(0.0), 3);
         assert_eq!(quiet.false_suspicions, (0, 0), "{detector:?}");
         let (first, last) = quiet.detected;
@@ -159,8 +164,9 @@ fn neither_detector_suspects_anyone_on_a_quiet_network() {
 #[test]
 fn packet_loss_alone_causes_no_false_suspicion() {
     let loss = Fault::Loss(0.5);
-    for detector in [Detector::Phi, Detector::EventuallyPerfect] {
-        // Lost packets are sent again before a timeout expires.
+    for detector in [Detector::Swim, Detector::EventuallyPerfect] {
+        // Packet loss causes no false suspicion, because lost packets are retransmitted before the detector's
+        // timeout expires.
         let lossy = measure(detector, loss, 4);
         assert_eq!(lossy.false_suspicions, (0, 0), "{detector:?}");
         assert!(lossy.detected.1 < Duration::from_secs(2), "{detector:?} {lossy:?}");

@@ -1,5 +1,5 @@
-//! Tests of what is specific to gossip: its traffic, two aggregators in a partition, false claims of holders,
-//! and fetches that change their source. On the simulated network, under virtual time.
+//! Tests specific to gossip: traffic, two aggregators in a partition, nodes that falsely claim to be
+//! replicas, and fetches that switch sources. They run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -16,7 +16,7 @@ use replication::{
 };
 use tokio::sync::watch;
 
-/// Size of the paper's model.
+/// Size of the model in the reference paper.
 const CHECKPOINT_BYTES: usize = 248_024;
 const S: u64 = CHECKPOINT_BYTES as u64;
 
@@ -108,12 +108,12 @@ impl Cluster {
     }
 }
 
-fn config(nodes: u64, holders: u32, seed: u64) -> StoreConfig {
+fn config(nodes: u64, replicas: u32, seed: u64) -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders,
+        replicas,
         fan_out: 2,
-        phi_milli: 6000,
-        detector: Detector::Phi,
+        suspicion_milli: 6000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(500);
     StoreConfig { min_put_timeout_ms: 10_000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
@@ -171,7 +171,7 @@ async fn one_large_checkpoint_is_in_memory_until_the_next_is_acknowledged() {
     cluster.network.isolate(epoch.node);
     let attempt = tokio::time::timeout(Duration::from_millis(500), writer.put(checkpoint(epoch, 4))).await;
     assert!(attempt.is_err(), "{attempt:?}");
-    assert_eq!(writer.held_bytes(), 2 * S, "nobody else has the last one");
+    assert_eq!(writer.held_bytes(), 2 * S, "the last checkpoint is not replicated yet");
     let (_, other) = cluster.members.iter().find(|(node, _)| **node != epoch.node).unwrap();
     let mut aggregator = other.store.aggregator();
     let next = aggregator.wait_for(|now| *now > Some(epoch)).await.unwrap().unwrap();
@@ -179,7 +179,7 @@ async fn one_large_checkpoint_is_in_memory_until_the_next_is_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_node_sends_little_and_suspects_nobody() {
+async fn an_idle_node_sends_little_and_suspects_no_peer() {
     let cluster = Cluster::start(10, config(10, 6, 1), 12_500_000).await;
     let epoch = cluster.epoch().await;
     tokio::time::sleep(Duration::from_secs(10)).await;
@@ -200,7 +200,7 @@ async fn an_idle_node_sends_little_and_suspects_nobody() {
         .map(|(after, before)| (after - before) / 120)
         .collect();
     println!("idle, in bytes per second: {per_second:?}");
-    assert!(per_second.iter().all(|sent| *sent <= 8000), "{per_second:?}");
+    assert!(per_second.iter().all(|sent| *sent <= 1200), "{per_second:?}");
     for member in cluster.members.values() {
         assert_eq!(member.events.count(|event| matches!(event, StoreEvent::Suspected { .. })), 0);
         assert_eq!(*member.store.aggregator().borrow(), Some(epoch));
@@ -246,20 +246,20 @@ async fn two_aggregators_in_a_partition_are_reported_and_one_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn nodes_keep_their_aggregator_after_a_pause_of_all_of_them() {
-    for (holders, detector) in [(2, Detector::Phi), (3, Detector::Phi), (2, Detector::EventuallyPerfect)] {
+    for (replicas, detector) in [(2, Detector::Swim), (3, Detector::Swim), (2, Detector::EventuallyPerfect)] {
         for seed in 1..=10 {
-            let config = changed(config(5, holders, seed), |gossip| gossip.detector = detector);
+            let config = changed(config(5, replicas, seed), |gossip| gossip.detector = detector);
             let cluster = Cluster::start(5, config, 12_500_000).await;
             let epoch = cluster.epoch().await;
             tokio::time::sleep(Duration::from_secs(5)).await;
-            // Time passes while nothing runs.
+            // Jump the clock by 60 s without running any task, as if all nodes had been paused.
             tokio::time::advance(Duration::from_secs(60)).await;
             tokio::time::sleep(Duration::from_secs(20)).await;
             for member in cluster.members.values() {
                 assert_eq!(
                     *member.store.aggregator().borrow(),
                     Some(epoch),
-                    "seed {seed}, {holders} holders"
+                    "seed {seed}, {replicas} replicas"
                 );
             }
         }
@@ -293,16 +293,18 @@ async fn isolated_nodes_agree_again_without_deposing_each_other_in_turns() {
 const RUMOUR: u8 = 33;
 const HAVE: u8 = 34;
 const PULL: u8 = 17;
+const PING: u8 = 42;
 
 /// A peer that claims to hold every announced checkpoint.
-struct FalseHolder {
+struct FalseReplica {
     transport: OnceLock<Arc<dyn Transport>>,
-    /// Whether it serves wrong bytes, or none.
+    /// If true, the peer answers fetches with wrong bytes. If false, it answers that it does not have the
+    /// checkpoint.
     serves: bool,
 }
 
 #[async_trait]
-impl Handler for FalseHolder {
+impl Handler for FalseReplica {
     async fn handle(&self, _from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         match request.tag {
             RUMOUR => {
@@ -311,50 +313,60 @@ impl Handler for FalseHolder {
                     Option<Metadata>,
                     bool,
                 ) = postcard::from_bytes(&request.head).unwrap();
-                let founders = (Epoch::default(), 1_u64);
-                let have = Frame::new(HAVE, postcard::to_stdvec(&(id, digest, founders)).unwrap());
+                let membership = (Epoch::default(), 1_u64);
+                let have = Frame::new(HAVE, postcard::to_stdvec(&(id, digest, membership)).unwrap());
                 let transport = self.transport.get().unwrap();
                 transport.request(id.epoch.node, Class::Digest, have).await.unwrap();
                 Ok(Frame::new(0, postcard::to_stdvec(&None::<Epoch>).unwrap()))
             }
-            // The responses "root" and "not here".
+            // Answer pings. Otherwise the other nodes would suspect this peer and never fetch from it.
+            PING => Ok(Frame::new(0, vec![0, 0])),
+            // Hand-encoded responses to a fetch: first "root" with wrong bytes, then "not here".
             PULL if self.serves => Ok(Frame::new(0, vec![0]).with_segment(vec![7; CHECKPOINT_BYTES].into())),
             PULL => Ok(Frame::new(0, vec![3])),
-            _ => Err(Refusal("a false holder".into())),
+            _ => Err(Refusal("a false replica".into())),
         }
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_false_holder_is_reported_and_another_one_is_asked() {
+/// Writes a checkpoint, and returns how often each node reported the false replica.
+async fn reports_of_a_false_replica(serves: bool, seed: u64) -> Vec<usize> {
     let false_node = NodeId(6);
+    let config = changed(config(6, 4, seed), |gossip| gossip.fan_out = 5);
+    let cluster = Cluster::start(5, config, 1_000_000).await;
+    let false_replica = Arc::new(FalseReplica { transport: OnceLock::new(), serves });
+    let transport = cluster.network.join(false_node);
+    let _ = false_replica.transport.set(transport.clone());
+    transport.serve(false_replica);
+    let epoch = cluster.epoch().await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let written = checkpoint(epoch, 1);
+    let digest = written.digest();
+    cluster.members[&epoch.node].store.put(written).await.unwrap();
+    cluster.all_hold(digest).await;
+    let expected = if serves {
+        StoreEvent::CorruptBlob { from: false_node, digest }
+    } else {
+        StoreEvent::FalseClaim { from: false_node, digest }
+    };
+    cluster.members.values().map(|member| member.events.count(|event| *event == expected)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_false_replica_is_reported_and_another_one_is_asked() {
     for serves in [true, false] {
-        let config = changed(config(6, 4, 4), |gossip| gossip.fan_out = 5);
-        let cluster = Cluster::start(5, config, 1_000_000).await;
-        let false_holder = Arc::new(FalseHolder { transport: OnceLock::new(), serves });
-        let transport = cluster.network.join(false_node);
-        let _ = false_holder.transport.set(transport.clone());
-        transport.serve(false_holder);
-        let epoch = cluster.epoch().await;
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let written = checkpoint(epoch, 1);
-        let digest = written.digest();
-        cluster.members[&epoch.node].store.put(written).await.unwrap();
-        cluster.all_hold(digest).await;
-        let expected = if serves {
-            StoreEvent::CorruptBlob { from: false_node, digest }
-        } else {
-            StoreEvent::FalseClaim { from: false_node, digest }
-        };
-        let counts: Vec<usize> =
-            cluster.members.values().map(|member| member.events.count(|event| *event == expected)).collect();
+        // Sources are chosen at random, so not every run asks the false replica.
+        let mut counts = Vec::new();
+        for seed in 1..=10 {
+            counts.extend(reports_of_a_false_replica(serves, seed).await);
+        }
         assert!(counts.iter().any(|count| *count > 0), "{counts:?}");
-        assert!(counts.iter().all(|count| *count <= 1), "a false holder is not asked again: {counts:?}");
+        assert!(counts.iter().all(|count| *count <= 1), "a false replica is not asked again: {counts:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_a_newer_checkpoint_is_no_false_holder() {
+async fn a_replica_with_a_newer_checkpoint_is_not_reported_as_false() {
     let config = changed(config(5, 3, 8), |gossip| gossip.fan_out = 4).retaining(1);
     let cluster = Cluster::start(5, config, 12_500_000).await;
     let epoch = cluster.epoch().await;
@@ -362,7 +374,7 @@ async fn who_has_a_newer_checkpoint_is_no_false_holder() {
     cluster.network.set_bandwidth(slow, 200_000);
     let writer = &cluster.members[&epoch.node].store;
     writer.put(checkpoint(epoch, 1)).await.unwrap();
-    // The slow node has a part of it.
+    // By then the slow node has fetched part of the checkpoint.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let second = checkpoint(epoch, 2);
     writer.put(second.clone()).await.unwrap();
@@ -390,15 +402,15 @@ async fn a_fetch_ends_when_the_bytes_come_by_other_means() {
     slow.store.provide(first.blob().clone());
     tokio::time::sleep(Duration::from_secs(2)).await;
     let after = slow.received(Class::Blob) - before;
-    assert!(after < 100_000, "{after} bytes were fetched that were here: more than the chunk on its way");
+    assert!(after < 100_000, "{after} provided bytes were fetched again, more than one chunk");
     let second = checkpoint(epoch, 2);
     writer.put(second.clone()).await.unwrap();
     cluster.all_hold(second.digest()).await;
-    assert_eq!(slow.store.held_bytes(), S, "of the first one nothing is left");
+    assert_eq!(slow.store.held_bytes(), S, "the first checkpoint is fully released");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fetch_continues_with_another_holder() {
+async fn a_fetch_continues_with_another_replica() {
     let mut cluster = Cluster::start(5, config(5, 3, 5), 1_000_000).await;
     let epoch = cluster.epoch().await;
     let away = *cluster.members.keys().rev().find(|node| **node != epoch.node).unwrap();
@@ -410,7 +422,7 @@ async fn a_fetch_continues_with_another_holder() {
     let before: BTreeMap<NodeId, u64> =
         cluster.members.iter().map(|(node, member)| (*node, member.sent(Class::Blob))).collect();
     cluster.network.repair();
-    // Of what it has sent, at most 4 MiB are still in flight.
+    // Wait until a source has sent 6 MB. At most 4 MiB are in flight, so some bytes have arrived.
     let source = loop {
         let serving =
             cluster.members.iter().find(|(node, member)| member.sent(Class::Blob) > before[node] + 6_000_000);
@@ -437,7 +449,8 @@ async fn a_write_that_is_lost_with_its_writer_does_not_block_the_successor() {
     let first = Checkpoint::new(checkpoint(epoch, 1).id(), parameters(1, 1000), Metadata::new());
     cluster.members[&epoch.node].store.put(first.clone()).await.unwrap();
     let writer = cluster.members.remove(&epoch.node).unwrap();
-    // Long enough for gossip to announce that the writer holds it, too short for another node to fetch it.
+    // Two seconds is long enough for gossip to announce that the writer has the checkpoint, but too short for
+    // another node to fetch the checkpoint.
     let attempt =
         tokio::time::timeout(Duration::from_millis(2000), writer.store.put(checkpoint(epoch, 2))).await;
     assert!(attempt.is_err(), "{attempt:?}");
@@ -450,8 +463,7 @@ async fn a_write_that_is_lost_with_its_writer_does_not_block_the_successor() {
         }
         newest
     };
-    let next =
-        tokio::time::timeout(Duration::from_secs(60), successor).await.expect("another node takes over");
+    let next = tokio::time::timeout(Duration::from_secs(60), successor).await.expect("a failover completes");
     let store = &cluster.members[&next.node].store;
     assert_eq!(store.latest().await.unwrap(), Some(first));
     let second = checkpoint(next, 2);
@@ -469,21 +481,22 @@ async fn an_aggregator_that_crashes_early_is_replaced_in_time() {
         let epoch = cluster.epoch().await;
         let written = checkpoint(epoch, 1);
         cluster.members[&epoch.node].store.put(written.clone()).await.unwrap();
-        // One peer has the bytes. The third node may be about to ask the writer, whose connections remain.
+        // Pause the writer. One peer already has the checkpoint. The third node may still try to fetch it
+        // from the writer, because a pause leaves the writer's connections open.
         cluster.network.pause(epoch.node);
         let begun = tokio::time::Instant::now();
         let (_, survivor) = cluster.members.iter().find(|(node, _)| **node != epoch.node).unwrap();
         let mut aggregator = survivor.store.aggregator();
         let next = aggregator.wait_for(|now| *now > Some(epoch)).await.unwrap().unwrap();
         assert_eq!(cluster.members[&next.node].store.latest().await.unwrap(), Some(written));
-        // A node that has received hardly any heartbeats waits for two timeouts, and a failed election costs
-        // one more turn. The connections last longer.
+        // Allow three election timeouts: a node that has received few heartbeats waits for two, and a failed
+        // election adds one more. Waiting for the paused writer's connections to time out would take longer.
         assert!(begun.elapsed() < 3 * timeout, "seed {seed}: {:?}", begun.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_over_right_after_an_election_succeeds_at_once() {
+async fn a_leadership_transfer_right_after_an_election_succeeds_at_once() {
     for seed in 1..=20 {
         let cluster = Cluster::start(5, config(5, 3, seed), 12_500_000).await;
         let first = cluster.members.values().map(|member| {
@@ -492,7 +505,7 @@ async fn a_hand_over_right_after_an_election_succeeds_at_once() {
         });
         let (mut epoch, ..) = futures_util::future::select_all(first).await;
         for _ in 0..10 {
-            // The aggregator hands over before its peers know its epoch and its members.
+            // The aggregator transfers leadership before its peers know its epoch and its members.
             let store = &cluster.members[&epoch.node].store;
             let mut aggregator = store.aggregator();
             aggregator.wait_for(|now| *now == Some(epoch)).await.unwrap();
@@ -507,7 +520,7 @@ async fn a_hand_over_right_after_an_election_succeeds_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_over_to_a_node_that_no_other_can_reach_fails() {
+async fn a_leadership_transfer_to_a_node_that_no_other_can_reach_fails() {
     let cluster = Cluster::start(5, config(5, 3, 1), 12_500_000).await;
     let (epoch, to) = cluster.cut_off_a_candidate().await;
     let store = &cluster.members[&epoch.node].store;
@@ -519,13 +532,13 @@ async fn a_hand_over_to_a_node_that_no_other_can_reach_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_over_to_a_node_whose_connections_come_late_succeeds() {
+async fn a_leadership_transfer_to_a_node_that_connects_late_succeeds() {
     for seed in 1..=20 {
         let cluster = Cluster::start(5, config(5, 3, seed), 12_500_000).await;
         let (epoch, to) = cluster.cut_off_a_candidate().await;
         let store = &cluster.members[&epoch.node].store;
         let late = async {
-            // After its first election has failed.
+            // Repair the links after the node's first election has failed.
             tokio::time::sleep(Duration::from_millis(1800)).await;
             cluster.network.repair();
         };
@@ -542,14 +555,16 @@ async fn an_aggregator_without_a_connection_yet_is_not_suspected() {
     let (fittest, behind) = (NodeId(1), NodeId(2));
     for seed in 1..=20 {
         let cluster = Cluster::start(5, config(5, 3, seed), 12_500_000).await;
-        // Otherwise it may lead itself: it would be the fittest one that it knows.
+        // Isolate the lagging node. Otherwise it might elect itself, as the most suitable node that it knows
+        // of.
         cluster.network.isolate(behind);
         assert_eq!(cluster.members[&fittest].store.await_aggregator().await.unwrap().node, fittest);
         cluster.network.repair();
         cluster.network.cut(fittest, behind);
         let member = &cluster.members[&behind];
         let mut aggregator = member.store.aggregator();
-        // It learns of the aggregator from its peers. Before that it may have started an election itself.
+        // The lagging node learns of the aggregator from its peers. Until then it may have been running an
+        // election of its own.
         let epoch = aggregator.wait_for(Option::is_some).await.unwrap().unwrap();
         assert_eq!(epoch.node, fittest, "seed {seed}");
         let before = member.sent(Class::Election);

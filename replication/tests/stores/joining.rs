@@ -1,5 +1,5 @@
-//! Nodes that join and leave clusters without Raft's log: gossip, primary-backup and the ledger. On the seeded network in
-//! virtual time. `tests/simulation` adds faults.
+//! Membership changes under gossip, primary-backup and the ledger, on the seeded network in virtual time.
+//! `tests/simulation` adds faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,20 +10,20 @@ use replication::conformance::{parameters, until};
 use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, ConfigError, DEFAULT_RETAINED, Epoch, Guarantee, Metadata, NodeId,
-    Outcome, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, StoreError, Window, open,
+    AnyStore, Checkpoint, CheckpointId, ConfigError, DEFAULT_RETAINED, ElectionTimeout, Epoch, Guarantee,
+    Metadata, NodeId, Outcome, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, StoreError, open,
 };
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 const CHECKPOINT_BYTES: usize = 248_024;
 
-fn gossip(nodes: u64, holders: u32) -> StoreConfig {
+fn gossip(nodes: u64, replicas: u32) -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders,
+        replicas,
         fan_out: 2,
-        phi_milli: 6000,
-        detector: Detector::Phi,
+        suspicion_milli: 6000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(100);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
@@ -31,14 +31,15 @@ fn gossip(nodes: u64, holders: u32) -> StoreConfig {
 
 fn backup(nodes: u64, backups: u32) -> StoreConfig {
     let settings = Settings::new(Scheme::Backup(Backup { backups }))
-        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
 fn ledger(nodes: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 300, to_ms: 600 }).with_heartbeat_ms(60);
+    let settings = Settings::new(Scheme::Ledger)
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
@@ -77,8 +78,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until the cluster has exactly these members, as seen by the aggregator, and no node monitors any
-    /// other.
+    /// Waits until the aggregator sees exactly these members, and no node monitors a non-member.
     async fn members(&self, members: impl IntoIterator<Item = u64>) {
         let members: Vec<u64> = members.into_iter().collect();
         let among = || {
@@ -111,12 +111,12 @@ impl Cluster {
             let checkpoint = Checkpoint::new(id, parameters(round, CHECKPOINT_BYTES), Metadata::new());
             match store.put(checkpoint).await {
                 Ok(receipt) => {
-                    let holders = match receipt.guarantee {
-                        Guarantee::Holders { holders } => holders,
+                    let replicas = match receipt.guarantee {
+                        Guarantee::Replicas { replicas } => replicas,
                         Guarantee::Majority { of } => of / 2 + 1,
                         other => panic!("{other:?}"),
                     };
-                    assert!(receipt.holders.len() >= holders as usize);
+                    assert!(receipt.replicas.len() >= replicas as usize);
                     self.acknowledged.push(id);
                     return id;
                 }
@@ -135,7 +135,7 @@ impl Cluster {
         self.crash(node).await;
     }
 
-    fn holders(&self) -> Guarantee {
+    fn replicas(&self) -> Guarantee {
         self.stores[&self.epoch().unwrap().node].guarantees().acknowledged
     }
 
@@ -145,7 +145,8 @@ impl Cluster {
         for id in retained {
             for (node, store) in &self.stores {
                 let known = async {
-                    // A node may learn of it a moment after it was acknowledged.
+                    // Poll, because a node may learn of a checkpoint shortly after the checkpoint was
+                    // acknowledged.
                     while store.get(*id).await == Ok(None) {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
@@ -161,18 +162,18 @@ impl Cluster {
     }
 }
 
-async fn five_become_seven_and_then_four(backend: StoreConfig, holders: [Guarantee; 3]) {
+async fn five_become_seven_and_then_four(backend: StoreConfig, replicas: [Guarantee; 3]) {
     let mut cluster = Cluster::start(5, backend).await;
     for _ in 0..4 {
         cluster.put().await;
     }
-    assert_eq!(cluster.holders(), holders[0]);
+    assert_eq!(cluster.replicas(), replicas[0]);
     cluster.join(6, None).await;
     cluster.put().await;
     cluster.join(7, None).await;
     cluster.members([1, 2, 3, 4, 5, 6, 7]).await;
     cluster.put().await;
-    assert_eq!(cluster.holders(), holders[1]);
+    assert_eq!(cluster.replicas(), replicas[1]);
     // The aggregator leaves first and transfers leadership, and then two other nodes.
     let first = cluster.epoch().unwrap().node.0;
     cluster.leave(first).await;
@@ -185,7 +186,7 @@ async fn five_become_seven_and_then_four(backend: StoreConfig, holders: [Guarant
     let mut left = [second, others[2], others[3], others[4]];
     left.sort_unstable();
     cluster.members(left).await;
-    assert_eq!(cluster.holders(), holders[2]);
+    assert_eq!(cluster.replicas(), replicas[2]);
     cluster.assert_retained_are_readable().await;
     cluster.put().await;
     // A cluster of four tolerates one loss, whatever its size was before.
@@ -196,8 +197,8 @@ async fn five_become_seven_and_then_four(backend: StoreConfig, holders: [Guarant
     cluster.assert_retained_are_readable().await;
 }
 
-fn holding(holders: u32) -> Guarantee {
-    Guarantee::Holders { holders }
+fn with_replicas(replicas: u32) -> Guarantee {
+    Guarantee::Replicas { replicas }
 }
 
 #[tokio::test(start_paused = true)]
@@ -207,21 +208,21 @@ async fn five_become_seven_and_then_four_on_a_ledger() {
 
 #[tokio::test(start_paused = true)]
 async fn five_become_seven_and_then_four_on_gossip() {
-    five_become_seven_and_then_four(gossip(5, 3), [3, 4, 3].map(holding)).await;
+    five_become_seven_and_then_four(gossip(5, 3), [3, 4, 3].map(with_replicas)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn five_become_seven_and_then_four_on_gossip_with_few_holders() {
-    five_become_seven_and_then_four(gossip(5, 2), [2, 2, 2].map(holding)).await;
+async fn five_become_seven_and_then_four_on_gossip_with_few_replicas() {
+    five_become_seven_and_then_four(gossip(5, 2), [2, 2, 2].map(with_replicas)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn five_become_seven_and_then_four_on_backups() {
-    five_become_seven_and_then_four(backup(5, 2), [3, 3, 3].map(holding)).await;
+    five_become_seven_and_then_four(backup(5, 2), [3, 3, 3].map(with_replicas)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_joins_a_store_without_replication() {
+async fn a_store_without_replication_refuses_new_nodes() {
     let mut cluster =
         Cluster::start(2, StoreConfig::new(Settings::new(Scheme::Local), [1, 2].map(NodeId))).await;
     cluster.backend.nodes.insert(NodeId(3));
@@ -253,12 +254,12 @@ async fn a_new_node_replaces_a_crashed_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_leave_together_do_not_hand_over_to_each_other() {
+async fn nodes_that_leave_together_do_not_transfer_leadership_to_each_other() {
     for backend in [gossip(7, 3), gossip(7, 2), backup(7, 2)] {
         let mut cluster = Cluster::start(7, backend).await;
         cluster.put().await;
         let before = cluster.epoch().unwrap();
-        // Whoever is asked first to take over leaves, too.
+        // The first candidate for the leadership transfer is leaving too.
         let leavers: BTreeSet<u64> = [before.node.0, 1, 2, 7].into();
         let leaving = leavers.iter().map(|node| cluster.stores[&NodeId(*node)].clone());
         let leaving: JoinSet<_> = leaving.map(|store| async move { store.leave().await }).collect();
@@ -294,7 +295,7 @@ async fn a_node_that_the_guarantees_need_cannot_leave() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_which_nothing_could_be_acknowledged_cannot_leave() {
+async fn a_node_needed_to_acknowledge_writes_cannot_leave() {
     for (nodes, backend, dead) in [(4, gossip(4, 3), 1), (5, gossip(5, 3), 2), (4, backup(4, 2), 1)] {
         let mut cluster = Cluster::start(nodes, backend).await;
         cluster.put().await;
@@ -304,7 +305,7 @@ async fn a_node_without_which_nothing_could_be_acknowledged_cannot_leave() {
         for node in dies {
             cluster.crash(*node).await;
         }
-        // The crashes are not detected yet.
+        // The requests to leave are made before the crashes have been detected.
         for node in [lives[0], aggregator.node.0] {
             let asked = Instant::now();
             let refused = cluster.stores[&NodeId(node)].leave().await.unwrap_err();
@@ -326,7 +327,7 @@ async fn a_crash_during_a_change_of_members_leaves_a_working_cluster() {
         let aggregator = cluster.epoch().unwrap().node.0;
         let workers: Vec<u64> = (1..=5).filter(|node| *node != aggregator).collect();
         cluster.crash(workers[0]).await;
-        // Until all nodes have detected the crash.
+        // Wait until all nodes have detected the crash.
         tokio::time::sleep(Duration::from_secs(10)).await;
         let leaver = cluster.stores[&NodeId(workers[1])].clone();
         let leaving = tokio::spawn(async move { leaver.leave().await });
@@ -353,7 +354,7 @@ async fn a_minority_cannot_add_members() {
     cluster.network.partition(&[&[aggregator, mate, NodeId(6)], &others]);
     until("another aggregator", || cluster.epoch().is_some_and(|epoch| epoch.node != aggregator)).await;
     let id = cluster.put().await;
-    assert!(others.contains(&id.epoch.node), "the majority goes on");
+    assert!(others.contains(&id.epoch.node), "the majority continues");
     cluster.network.repair();
     cluster.members([1, 2, 3, 4, 5, 6]).await;
     let id = cluster.put().await;

@@ -1,19 +1,20 @@
-//! What is specific to the ledger: members that were away for long, and one that lies. On the seeded network in virtual time.
+//! Tests specific to the ledger: members that fall far behind, and a Byzantine member. They run on the seeded
+//! network in virtual time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use replication::byzantine::falsify;
 use replication::conformance::{parameters, until};
-use replication::lies::falsify;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, ConfigError, Epoch, Metadata, NodeId, Observer,
-    Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
+    AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt, ConfigError, ElectionTimeout, Epoch, Metadata,
+    NodeId, Observer, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 
-/// More blocks than are kept.
+/// A number of blocks that exceeds how many the ledger retains.
 const MANY: u64 = 200;
 
 #[derive(Clone, Default)]
@@ -32,8 +33,9 @@ struct Cluster {
 }
 
 fn config(nodes: u64) -> StoreConfig {
-    let settings =
-        Settings::new(Scheme::Ledger).with_window(Window { from_ms: 300, to_ms: 600 }).with_heartbeat_ms(60);
+    let settings = Settings::new(Scheme::Ledger)
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
+        .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
 
@@ -71,11 +73,11 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_was_away_for_many_blocks_begins_with_a_snapshot() {
+async fn a_member_that_missed_many_blocks_catches_up_from_a_snapshot() {
     let mut cluster = Cluster::start(5).await;
     let epoch = cluster.stores[&1].await_aggregator().await.unwrap();
     cluster.network.isolate(NodeId(4));
-    // Until nothing that was sent to it is on its way any more.
+    // Wait until no message to the isolated node is still in flight.
     tokio::time::sleep(Duration::from_secs(10)).await;
     for round in 1..=MANY {
         cluster.put(epoch, round).await;
@@ -83,7 +85,7 @@ async fn a_member_that_was_away_for_many_blocks_begins_with_a_snapshot() {
     cluster.network.repair();
     until("member 4 to catch up", || cluster.holds(4, MANY)).await;
     assert!(cluster.saw(4, |event| matches!(event, StoreEvent::SnapshotInstalled { .. })));
-    // Who joins knows only the founders.
+    // A joining node knows only the initial members.
     cluster.open(6, StoreConfig { nodes: (1..=6).map(NodeId).collect(), ..config(5) }, true).await;
     until("node 6 to be a member", || cluster.stores[&1].candidates().contains(&NodeId(6))).await;
     cluster.put(epoch, MANY + 1).await;
@@ -91,7 +93,7 @@ async fn a_member_that_was_away_for_many_blocks_begins_with_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_tells_everybody_something_else_is_outvoted() {
+async fn an_equivocating_member_is_outvoted() {
     let cluster = Cluster::start(4).await;
     let epoch = cluster.stores[&1].await_aggregator().await.unwrap();
     cluster.network.set_byzantine(NodeId(3), 0.5, falsify);
@@ -105,11 +107,11 @@ async fn a_member_that_tells_everybody_something_else_is_outvoted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn members_that_gave_up_on_an_idle_aggregator_get_another_chance() {
+async fn members_that_suspected_an_idle_aggregator_follow_it_again() {
     let cluster = Cluster::start(4).await;
     let epoch = cluster.stores[&1].await_aggregator().await.unwrap();
     for node in [2, 3, 4] {
-        // Alone it suspects the aggregator, but cannot replace it.
+        // The isolated node suspects the aggregator, but cannot replace it alone.
         cluster.network.isolate(NodeId(node));
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.network.repair();
@@ -125,11 +127,11 @@ async fn a_new_aggregator_reads_while_others_are_a_block_behind() {
     let cluster = Cluster::start(7).await;
     let mut epoch = cluster.stores[&1].await_aggregator().await.unwrap();
     cluster.put(epoch, 1).await;
-    // All that are left have to follow.
+    // With two of seven nodes down, a quorum needs all the remaining ones.
     for node in [6, 7] {
         cluster.network.crash(NodeId(node));
     }
-    // Votes overtake each other, so that members decide one after the other.
+    // Add jitter, so that votes arrive out of order and members decide a block at different times.
     let (delay, jitter) = (Duration::from_millis(1), Duration::from_millis(40));
     cluster.network.set_link(LinkSpec { delay, jitter, ..LinkSpec::default() });
     for _ in 0..20 {

@@ -1,4 +1,5 @@
-//! Stores of several nodes in one process, most of them in virtual time: what each backend does beyond the conformance suite.
+//! Backend-specific tests beyond the conformance suite. They run several nodes in one process, mostly in
+//! virtual time.
 #![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
 
 mod backup;

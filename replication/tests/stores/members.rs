@@ -1,5 +1,5 @@
-//! Nodes that join a running Raft group and leave it, with both electorates and payload modes. On the seeded
-//! network in virtual time.
+//! Tests nodes that join and leave a running Raft group, with `raft` (all nodes vote) and `raft-subset` (some
+//! nodes vote), and with both payload modes. They run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use replication::conformance::{parameters, until};
 use replication::raft::{RaftStore, Subset};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, Epoch, Guarantee, Metadata, NodeId, Observer, Outcome,
-    Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent, Window,
+    Checkpoint, CheckpointId, CheckpointStore, ElectionTimeout, Epoch, Guarantee, Metadata, NodeId, Observer,
+    Outcome, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -40,7 +40,7 @@ impl Cluster {
     async fn start(nodes: u64, scheme: Scheme, payload: Payload, seed: u64) -> Self {
         let settings = Settings::new(scheme)
             .with_payload(payload)
-            .with_window(Window { from_ms: 300, to_ms: 600 })
+            .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
             .with_heartbeat_ms(60);
         let config = StoreConfig {
             min_put_timeout_ms: 3000,
@@ -131,7 +131,7 @@ impl Cluster {
 async fn five_become_seven_and_then_four() {
     for payload in [Payload::Inline, Payload::Digest] {
         let mut cluster = Cluster::start(5, Scheme::Raft, payload, 1).await;
-        // More than the log keeps, so a joining node needs a snapshot.
+        // Write more entries than the log retains, so that a joining node needs a snapshot.
         for _ in 0..40 {
             cluster.put().await;
         }
@@ -209,7 +209,8 @@ async fn a_member_that_lost_its_state_cannot_rejoin_under_its_old_id() {
     let follower = (1..=3).find(|node| leader.0 != *node).unwrap();
     cluster.network.crash(NodeId(follower));
     cluster.stores.remove(&NodeId(follower)).unwrap().close().await;
-    // It sends its request before the leader replicates to it, so its log is empty.
+    // Cut the link to the leader while the follower restarts, so that the follower's log is still empty when
+    // it asks to join.
     cluster.network.cut(leader, NodeId(follower));
     cluster.open(follower, true, None).await;
     cluster.network.repair();
@@ -230,7 +231,7 @@ async fn a_join_continues_under_the_next_leader() {
     }
     let leader = cluster.epoch().unwrap().node.0;
     cluster.open(6, true, None).await;
-    // It knows the leader, so it is a learner, which does not vote yet.
+    // Once node 6 knows the leader, it has been added as a learner but is not yet a voter.
     until("the learner", || cluster.store(6).aggregator().borrow().is_some()).await;
     cluster.crash(leader).await;
     cluster.voters([1, 2, 3, 4, 5, 6]).await;
@@ -239,7 +240,7 @@ async fn a_join_continues_under_the_next_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn among_the_most_suitable_a_voter_that_leaves_is_replaced_and_a_node_that_joins_may_be_chosen() {
+async fn raft_subset_replaces_a_leaving_voter_and_may_choose_a_new_node() {
     for payload in [Payload::Inline, Payload::Digest] {
         let mut cluster = Cluster::start(5, SUBSET, payload, 6).await;
         cluster.voters([3, 4, 5]).await;
@@ -287,7 +288,7 @@ async fn voters_that_leave_together_do_not_transfer_leadership_to_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_which_there_is_no_live_majority_cannot_leave() {
+async fn a_node_needed_for_a_live_majority_cannot_leave() {
     for (nodes, scheme, dead) in [(5, Scheme::Raft, 2), (3, SUBSET, 1)] {
         let mut cluster = Cluster::start(nodes, scheme, Payload::Inline, 8).await;
         cluster.put().await;
@@ -298,7 +299,7 @@ async fn a_node_without_which_there_is_no_live_majority_cannot_leave() {
             cluster.crash(*node).await;
         }
         let (left, needed) = (nodes as u32 - dead as u32 - 1, (nodes as u32 - 1) / 2 + 1);
-        // The crashes are not detected yet.
+        // The requests to leave must be refused even though the crashes have not been detected yet.
         for node in [lives[0], leader.node.0] {
             let asked = Instant::now();
             let refused = cluster.store(node).leave().await.unwrap_err();

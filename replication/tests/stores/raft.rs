@@ -1,5 +1,5 @@
-//! Properties that only Raft has: bounded memory, authentication, the time of suspicion, and catching up from
-//! a snapshot. On the seeded network in virtual time.
+//! Tests specific to Raft: bounded memory, authentication of messages, how soon a crashed leader is
+//! suspected, and catching up from a snapshot. They run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,15 +11,15 @@ use replication::raft::RaftStore;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Metadata,
-    NodeId, Observer, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
+    Epoch, Metadata, NodeId, Observer, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Size of the paper's model.
+/// Size of the model in the reference paper.
 const CHECKPOINT_BYTES: usize = 248_024;
-const WINDOW: Window = Window { from_ms: 300, to_ms: 600 };
+const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 300, to_ms: 600 };
 
 /// Records the events of one store with their times.
 #[derive(Clone)]
@@ -63,8 +63,10 @@ impl Cluster {
         let network = ChannelNetwork::new(seed, link, ids.iter().copied());
         let mut members = BTreeMap::new();
         for node in &ids {
-            let settings =
-                Settings::new(Scheme::Raft).with_payload(payload).with_window(WINDOW).with_heartbeat_ms(60);
+            let settings = Settings::new(Scheme::Raft)
+                .with_payload(payload)
+                .with_election_timeout(ELECTION_TIMEOUT)
+                .with_heartbeat_ms(60);
             let config =
                 StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, ids.clone()) };
             let transport = network.join(*node);
@@ -119,7 +121,8 @@ async fn memory_stays_bounded_over_a_thousand_rounds() {
             cluster.put(epoch, round, parameters(round, CHECKPOINT_BYTES)).await;
         }
         for (node, member) in &cluster.members {
-            // Retained checkpoints, and bytes that were pushed before their acknowledgement.
+            // A node may hold only its retained checkpoints, plus checkpoint bytes that it received for
+            // writes that are not yet acknowledged.
             let held = member.store.held_bytes();
             assert!(
                 held <= 2 * (DEFAULT_RETAINED * CHECKPOINT_BYTES) as u64,
@@ -172,7 +175,7 @@ async fn a_node_that_missed_the_log_catches_up_from_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_leader_is_suspected_within_the_window_after_the_last_contact() {
+async fn a_dead_leader_is_suspected_within_the_election_timeout() {
     let mut suspicions = Vec::new();
     for seed in 0..40 {
         let mut cluster = Cluster::start(5, Payload::Inline, seed).await;
@@ -189,8 +192,8 @@ async fn a_dead_leader_is_suspected_within_the_window_after_the_last_contact() {
     }
     // The last contact is at most one heartbeat old when the leader crashes.
     let age = Duration::from_millis(60 + 2);
-    let earliest = Duration::from_millis(WINDOW.from_ms) - age;
-    let latest = Duration::from_millis(WINDOW.to_ms + 2);
+    let earliest = Duration::from_millis(ELECTION_TIMEOUT.from_ms) - age;
+    let latest = Duration::from_millis(ELECTION_TIMEOUT.to_ms + 2);
     assert!(suspicions.iter().all(|after| (earliest..=latest).contains(after)), "{suspicions:?}");
     assert!(suspicions.len() >= 40);
 }
@@ -206,28 +209,29 @@ async fn a_healthy_leader_is_never_suspected() {
     }
 }
 
-/// Message tags on the wire. A malicious peer would not use our constants either.
+/// Message tags of the wire format. They are repeated here because the test plays a malicious peer, which
+/// builds its own frames.
 const VOTE: u8 = 2;
 const FORWARD_PUT: u8 = 6;
 const BLOB_OFFER: u8 = 16;
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_do_not_match_their_digest_are_refused_and_told_of() {
+async fn bytes_that_do_not_match_their_digest_are_refused_and_reported() {
     let cluster = Cluster::start(3, Payload::Digest, 4).await;
     let epoch = cluster.epoch().await;
-    let liar = cluster.members.values().find(|member| member.transport.local() != epoch.node).unwrap();
+    let byzantine = cluster.members.values().find(|member| member.transport.local() != epoch.node).unwrap();
     let promised = Digest::of(b"promised");
     let head = postcard::to_stdvec(&(promised, None::<()>, None::<()>)).unwrap();
     let push = Frame::new(BLOB_OFFER, head).with_segment(Bytes::from_static(b"served"));
-    let refusal = liar.transport.request(epoch.node, Class::Blob, push).await;
+    let refusal = byzantine.transport.request(epoch.node, Class::Blob, push).await;
     assert!(matches!(refusal, Err(TransportError::Refused { .. })), "{refusal:?}");
 
     // A forwarded write: id, digest, size and metadata; then bytes with another digest.
-    let slot = Slot::Worker { node: liar.transport.local(), part: 0 };
+    let slot = Slot::Worker { node: byzantine.transport.local(), part: 0 };
     let named = CheckpointId { slot, ..id(epoch, 1) };
     let head = postcard::to_stdvec(&(named, promised, 6_u64, Metadata::new())).unwrap();
     let forward = async |put: Frame| {
-        let answer = liar.transport.request(epoch.node, Class::Blob, put).await.unwrap();
+        let answer = byzantine.transport.request(epoch.node, Class::Blob, put).await.unwrap();
         postcard::from_bytes::<Result<replication::Receipt, replication::StoreError>>(&answer.head).unwrap()
     };
     let put = Frame::new(FORWARD_PUT, head);
@@ -235,23 +239,23 @@ async fn bytes_that_do_not_match_their_digest_are_refused_and_told_of() {
     assert!(
         matches!(outcome, Err(replication::StoreError::Corrupt { expected, .. }) if expected == promised)
     );
-    // The bytes of a write without them are pulled from the sender, which has none.
+    // If a write carries no bytes, the leader pulls them from the sender, which has none.
     assert!(matches!(forward(put).await, Err(replication::StoreError::Unavailable { .. })));
 
     let leader = cluster.leader(epoch);
-    let from = liar.transport.local();
+    let from = byzantine.transport.local();
     let reported = |event: &StoreEvent| *event == StoreEvent::CorruptBlob { from, digest: promised };
     assert_eq!(leader.events.count(reported), 2);
     assert_eq!(leader.store.get(named).await, Ok(None));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_cannot_speak_for_another_nor_garbage_harm() {
+async fn forged_votes_are_refused_and_garbage_is_harmless() {
     let cluster = Cluster::start(3, Payload::Inline, 5).await;
     let epoch = cluster.epoch().await;
     let others: Vec<NodeId> = cluster.members.keys().copied().filter(|node| *node != epoch.node).collect();
-    let [liar, victim] = others[..] else { panic!("three nodes") };
-    let transport = &cluster.members[&liar].transport;
+    let [byzantine, victim] = others[..] else { panic!("three nodes") };
+    let transport = &cluster.members[&byzantine].transport;
     // A request for votes in term 99, forged in the name of the other follower: term, voted_for as an option,
     // committed; no last log id; no leadership transfer.
     let head = postcard::to_stdvec(&((99_u64, Some(victim.0), false), None::<u8>, true)).unwrap();
@@ -260,7 +264,8 @@ async fn a_node_cannot_speak_for_another_nor_garbage_harm() {
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("may not speak as node")),
         "{refusal:?}"
     );
-    let reported = |event: &StoreEvent| matches!(event, StoreEvent::Refused { from, .. } if *from == liar);
+    let reported =
+        |event: &StoreEvent| matches!(event, StoreEvent::Refused { from, .. } if *from == byzantine);
     assert_eq!(cluster.leader(epoch).events.count(reported), 1);
     for tag in 0..=255 {
         for head in [&b""[..], b"\xff\xff\xff\xff\xff\xff\xff", &[0x80; 40], &[1; 40]] {
@@ -274,7 +279,7 @@ async fn a_node_cannot_speak_for_another_nor_garbage_harm() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_over_takes_one_term_and_is_not_for_others_to_order() {
+async fn a_leadership_transfer_takes_one_term_and_only_the_leader_can_start_it() {
     const TRANSFER: u8 = 5;
     let cluster = Cluster::start(5, Payload::Inline, 6).await;
     let mut epoch = cluster.epoch().await;
@@ -371,5 +376,22 @@ async fn a_slow_follower_does_not_make_the_log_grow() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         let (_, bytes) = cluster.leader(epoch).store.log_size();
         assert!(bytes < 40 << 20, "{bytes} bytes after round {round}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_reaches_only_one_follower_is_replaced_by_it() {
+    for seed in 1..=10 {
+        let cluster = Cluster::start(5, Payload::Inline, seed).await;
+        let old = cluster.epoch().await;
+        let hub = *cluster.members.keys().find(|node| **node != old.node).unwrap();
+        let spokes: Vec<NodeId> = cluster.members.keys().copied().filter(|node| *node != hub).collect();
+        for (index, one) in spokes.iter().enumerate() {
+            spokes[..index].iter().for_each(|other| cluster.network.cut(*one, *other));
+        }
+        let mut aggregator = cluster.members[&hub].store.aggregator();
+        let elected = aggregator.wait_for(|now| now.is_some_and(|epoch| epoch.node == hub));
+        let elected = tokio::time::timeout(Duration::from_secs(10), elected).await.is_ok();
+        assert!(elected, "seed {seed}");
     }
 }

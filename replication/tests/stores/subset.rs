@@ -1,5 +1,5 @@
-//! Raft among the most suitable nodes: who votes, what the other nodes hold and read, and which node replaces
-//! an unreachable voter. On the seeded network in virtual time.
+//! Tests of `raft-subset`: the choice of voters, storage and reads on the other nodes, and the replacement of
+//! unreachable voters. They run on the seeded network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use replication::raft::{RaftStore, Subset};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, ConfigError, Digest, Epoch, Metadata, NodeId, Observer,
-    Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent, Window,
+    Checkpoint, CheckpointId, CheckpointStore, ConfigError, Digest, ElectionTimeout, Epoch, Metadata, NodeId,
+    Observer, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
 };
 use tokio::sync::watch;
 
-/// Size of the paper's model.
+/// Size of the model in the reference paper.
 const CHECKPOINT_BYTES: usize = 248_024;
 const GRACE: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,7 +44,7 @@ fn config(nodes: u64, voters: u32, payload: Payload, seed: u64) -> StoreConfig {
     let settings =
         Settings::new(Scheme::RaftSubset(Subset { voters, voter_grace_ns: GRACE.as_nanos() as u64 }))
             .with_payload(payload)
-            .with_window(Window { from_ms: 300, to_ms: 600 })
+            .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
             .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, seed, ..StoreConfig::new(settings, (1..=nodes).map(NodeId)) }
 }
@@ -58,7 +58,8 @@ fn set<const N: usize>(nodes: [u64; N]) -> BTreeSet<NodeId> {
 }
 
 impl Cluster {
-    /// Three voters. The higher its id, the more suitable a node is: of seven nodes, 5, 6 and 7 vote.
+    /// Starts a cluster with three voters. Nodes with higher IDs are ranked as more suitable, so in a cluster
+    /// of seven the voters are 5, 6 and 7.
     async fn start(nodes: u64, payload: Payload, seed: u64) -> Self {
         let config = config(nodes, 3, payload, seed);
         let link = LinkSpec { delay: Duration::from_millis(1), ..LinkSpec::default() };
@@ -132,7 +133,7 @@ impl Cluster {
     }
 
     /// Nodes whose newest checkpoint has this digest.
-    fn holders(&self, digest: Digest) -> BTreeSet<NodeId> {
+    fn replicas(&self, digest: Digest) -> BTreeSet<NodeId> {
         let holds = |store: &RaftStore| store.held().is_some_and(|held| held.digest == digest);
         self.members.iter().filter(|(_, member)| holds(&member.store)).map(|(node, _)| *node).collect()
     }
@@ -149,13 +150,13 @@ impl Cluster {
     }
 }
 
-/// A voter of 5, 6, 7 that does not lead.
+/// Returns one of the voters 5, 6 and 7 that is not the leader of `epoch`.
 fn follower(epoch: Epoch) -> NodeId {
     (5..=7).map(NodeId).find(|node| *node != epoch.node).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_most_suitable_vote_and_the_others_hold_nothing_but_read() {
+async fn the_most_suitable_nodes_vote_and_the_others_only_read() {
     for payload in [Payload::Inline, Payload::Digest] {
         let cluster = Cluster::start(7, payload, 1).await;
         let epoch = cluster.epoch(None).await;
@@ -164,7 +165,7 @@ async fn the_most_suitable_vote_and_the_others_hold_nothing_but_read() {
         for round in 1..=3 {
             newest = cluster.put(epoch, round).await;
         }
-        cluster.until("voters hold", |cluster| cluster.holders(newest) == set([5, 6, 7])).await;
+        cluster.until("voters hold", |cluster| cluster.replicas(newest) == set([5, 6, 7])).await;
         for node in 1..=7 {
             let latest = cluster.store(node).latest().await.unwrap().unwrap();
             assert_eq!((latest.id(), latest.digest()), (id(epoch, 3), newest), "node {node}");
@@ -200,7 +201,7 @@ async fn an_unreachable_voter_is_replaced_and_acknowledged_checkpoints_survive()
         assert_eq!(*cluster.store(1).aggregator().borrow(), Some(epoch), "the leader stays");
 
         let newest = cluster.put(epoch, 6).await;
-        cluster.until("the new voter holds", |cluster| cluster.holders(newest) == voters).await;
+        cluster.until("the new voter holds", |cluster| cluster.replicas(newest) == voters).await;
         cluster.crash(epoch.node).await;
         let next = cluster.epoch(Some(epoch)).await;
         assert!(voters.contains(&next.node), "{next}");
@@ -235,7 +236,7 @@ async fn a_voter_that_returns_in_time_stays() {
         tokio::time::sleep(GRACE - Duration::from_millis(500)).await;
         cluster.network.repair();
         let newest = cluster.put(epoch, round).await;
-        cluster.until("it holds the newest", |cluster| cluster.holders(newest).contains(&away)).await;
+        cluster.until("it holds the newest", |cluster| cluster.replicas(newest).contains(&away)).await;
     }
     tokio::time::sleep(2 * GRACE).await;
     assert_eq!(cluster.changes(), []);
@@ -254,7 +255,7 @@ async fn a_voter_that_returns_too_late_causes_no_election_and_reads_like_the_oth
         let newest = cluster.put(epoch, 2).await;
         cluster.network.repair();
         let returned = cluster.store(lost.0);
-        cluster.until("it learns that it votes no more", |_| returned.held().is_none()).await;
+        cluster.until("it learns that it no longer votes", |_| returned.held().is_none()).await;
         let suspicions = cluster.suspicions();
         tokio::time::sleep(Duration::from_secs(30)).await;
         assert_eq!(cluster.suspicions(), suspicions, "it starts no election");
@@ -262,13 +263,13 @@ async fn a_voter_that_returns_too_late_causes_no_election_and_reads_like_the_oth
         let latest = returned.latest().await.unwrap().unwrap();
         assert_eq!((latest.id(), latest.digest()), (id(epoch, 2), newest));
 
-        // It is the most suitable of the remaining nodes, so it becomes a voter again when the next one is
-        // lost.
+        // The node that returned is the most suitable non-voter, so it becomes a voter again when another
+        // voter is lost.
         let second = set([4, 5, 6, 7]).into_iter().find(|node| *node != lost && *node != epoch.node).unwrap();
         cluster.network.isolate(second);
         cluster.until("it votes again", |cluster| cluster.changes().len() == 2).await;
         let newest = cluster.put(epoch, 3).await;
-        cluster.until("it holds again", |cluster| cluster.holders(newest).contains(&lost)).await;
+        cluster.until("it holds again", |cluster| cluster.replicas(newest).contains(&lost)).await;
         let found = returned.get(id(epoch, 2)).await.unwrap().unwrap();
         assert_eq!(*found.parameters(), parameters(2, CHECKPOINT_BYTES));
     }
@@ -294,7 +295,7 @@ async fn a_put_moves_its_bytes_to_the_voters_only() {
         let before = cluster.sent_bytes();
         for round in 1..=10 {
             let newest = cluster.put(epoch, round).await;
-            cluster.until("voters hold", |cluster| cluster.holders(newest).len() == 3).await;
+            cluster.until("voters hold", |cluster| cluster.replicas(newest).len() == 3).await;
         }
         let per_put = (cluster.sent_bytes() - before) as f64 / 10.0;
         let (least, most) = (2.0 * CHECKPOINT_BYTES as f64, 2.01 * CHECKPOINT_BYTES as f64);
@@ -308,10 +309,10 @@ async fn only_the_leader_sends_notices_and_only_the_lowest_node_bootstraps() {
     const NOTICE: u8 = 9;
     let cluster = Cluster::start(5, Payload::Inline, 8).await;
     let epoch = cluster.epoch(None).await;
-    let liar = &cluster.members[&NodeId(2)].transport;
+    let byzantine = &cluster.members[&NodeId(2)].transport;
     let forged = Epoch { counter: epoch.counter + 1, node: epoch.node };
     let head = postcard::to_stdvec(&(forged, None::<(u64, u64)>, set([1, 2, 3]))).unwrap();
-    let refusal = liar.request(NodeId(1), Class::Heartbeat, Frame::new(NOTICE, head)).await;
+    let refusal = byzantine.request(NodeId(1), Class::Heartbeat, Frame::new(NOTICE, head)).await;
     assert!(
         matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("may not speak as node")),
         "{refusal:?}"

@@ -1,4 +1,6 @@
-//! Large checkpoints through a swarm: as fast as one link, whoever fails meanwhile. On the seeded network in virtual time.
+//! Tests the swarm exchange, in which nodes forward pieces of a checkpoint to each other. A large checkpoint
+//! must reach all nodes in little more than the time to send one copy over one link, even if nodes fail
+//! during the transfer. The tests run on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,8 +13,8 @@ use replication::gossip::{Detector, Gossip};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, FrameCount, Transport};
 use replication::{
-    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, Epoch, Exchange,
-    Metadata, NodeId, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, Window, open,
+    AnyStore, Blob, Checkpoint, CheckpointId, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
+    Epoch, Exchange, Metadata, NodeId, Phase, Scheme, Settings, Silent, Site, Slot, StoreConfig, open,
 };
 use tokio::time::Instant;
 
@@ -20,26 +22,27 @@ const NODES: u64 = 10;
 const SIZE: usize = 8_000_000;
 /// 50 Mbit/s.
 const BYTES_PER_S: u64 = 6_250_000;
-const WINDOW: Window = Window { from_ms: 2000, to_ms: 4000 };
+const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 2000, to_ms: 4000 };
 const HEARTBEAT_MS: u64 = 300;
 
 fn backends() -> [(&'static str, StoreConfig); 3] {
     let nodes: BTreeSet<NodeId> = (1..=NODES).map(NodeId).collect();
     let (min_put_timeout_ms, retained, seed) = (30_000, DEFAULT_RETAINED, 1);
-    let settings = Settings::new(Scheme::Raft).with_window(WINDOW).with_heartbeat_ms(HEARTBEAT_MS);
+    let settings =
+        Settings::new(Scheme::Raft).with_election_timeout(ELECTION_TIMEOUT).with_heartbeat_ms(HEARTBEAT_MS);
     let raft =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings = Settings::new(Scheme::Gossip(Gossip {
-        holders: 6,
+        replicas: 6,
         fan_out: 2,
-        phi_milli: 8000,
-        detector: Detector::Phi,
+        suspicion_milli: 8000,
+        detector: Detector::Swim,
     }))
     .with_heartbeat_ms(HEARTBEAT_MS);
     let gossip =
         StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes.clone()) };
     let settings = Settings::new(Scheme::Backup(Backup { backups: NODES as u32 - 1 }))
-        .with_window(WINDOW)
+        .with_election_timeout(ELECTION_TIMEOUT)
         .with_heartbeat_ms(HEARTBEAT_MS);
     let backup = StoreConfig { min_put_timeout_ms, retained, seed, ..StoreConfig::new(settings, nodes) };
     [("raft", raft), ("gossip", gossip), ("backup", backup)]
@@ -67,7 +70,7 @@ impl Cluster {
         for store in stores.values() {
             epoch = store.await_aggregator().await.unwrap();
         }
-        // Members know each other before they write.
+        // Let the members discover each other before the first write.
         tokio::time::sleep(Duration::from_secs(5)).await;
         Self { network, transports, stores, epoch }
     }
@@ -77,7 +80,7 @@ impl Cluster {
         self.stores[&self.epoch.node].put(Checkpoint::new(id, bytes, Metadata::new())).await.unwrap();
     }
 
-    /// Checkpoint bytes that `node` has sent or received, in copies.
+    /// Returns the checkpoint bytes that `node` has sent or received, in multiples of the checkpoint size.
     fn copies(&self, node: NodeId, bytes: fn(&FrameCount) -> u64) -> f64 {
         let frames = self.transports[&node].traffic().frames;
         let blobs = frames.iter().find(|(class, _)| *class == Class::Blob);
@@ -91,7 +94,8 @@ impl Cluster {
     }
 }
 
-/// How long a put takes, and how long until all nodes have it, in S/B: the time of one copy on one link.
+/// Returns the time until a put is acknowledged and until all nodes have it. The unit is S/B (size over
+/// bandwidth), the time to send one copy over one link.
 fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
     simulate(1, async {
         let cluster = Cluster::start(backend, exchange).await;
@@ -106,7 +110,7 @@ fn copies_of(backend: &StoreConfig, exchange: Exchange) -> (f64, f64) {
 }
 
 #[test]
-fn a_checkpoint_is_everywhere_after_the_time_of_one_copy_and_a_half() {
+fn a_checkpoint_reaches_all_nodes_in_about_one_and_a_half_transfer_times() {
     for (name, backend) in backends() {
         let (star, swarm) = (copies_of(&backend, Exchange::Star), copies_of(&backend, Exchange::Swarm));
         println!("{name}: put and everywhere in S/B: star {star:.2?}, swarm {swarm:.2?}");
@@ -116,7 +120,7 @@ fn a_checkpoint_is_everywhere_after_the_time_of_one_copy_and_a_half() {
 }
 
 #[test]
-fn who_crashes_or_is_cut_off_halfway_keeps_nobody_from_the_bytes() {
+fn a_crash_or_partition_during_a_transfer_does_not_block_other_nodes() {
     for (name, backend) in backends().into_iter().take(2) {
         simulate(2, async {
             let cluster = Cluster::start(&backend, Exchange::Swarm).await;
@@ -135,13 +139,13 @@ fn who_crashes_or_is_cut_off_halfway_keeps_nobody_from_the_bytes() {
             };
             let ((), had) = tokio::join!(cluster.put(1, bytes.clone()), breaking);
             cluster.all_hold(Blob::new(bytes).digest(), &others[..1]).await;
-            // One for all, and at most one more for the node that was cut off.
+            // The writer sends one copy for the swarm, and at most one more for the isolated node.
             let sent = cluster.copies(cluster.epoch.node, |blobs| blobs.sent_bytes);
             println!("{name}: all but the crashed node have it; the writer sent {sent:.2} copies");
             assert!(sent < 2.1, "{name}: {sent}");
-            // If it began anew, it would receive a whole copy after what it had.
+            // If the transfer had started over, the node would have received a whole copy on top of `had`.
             let received = received();
-            println!("{name}: who was cut off had {had:.2} copies, and received {received:.2} in all");
+            println!("{name}: the isolated node had {had:.2} copies, and received {received:.2} in all");
             assert!(had > 0.2 && received < 1.0 + had / 2.0, "{name}: {had}, {received}");
         });
     }
@@ -162,7 +166,7 @@ fn a_backup_that_crashes_is_replaced_by_one_that_does_not_wait_for_pieces() {
         tokio::join!(cluster.put(1, parameters(9, SIZE)), breaking);
         let took = begun.elapsed();
         println!("put with a crashed backup: {took:?}");
-        // Its connection is given up, and one copy is sent.
+        // Allows for the connection to time out and for one more copy to be sent.
         assert!(took < Duration::from_secs(10), "{took:?}");
     });
 }

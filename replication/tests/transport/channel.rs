@@ -1,5 +1,4 @@
-//! Tests of what is specific to the simulated network: injected faults, virtual time, and repetition from a
-//! seed.
+//! Tests specific to the simulated network: injected faults, virtual time, and reproducibility from a seed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use futures_util::future::join_all;
 use replication::NodeId;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::frame::HEADER_BYTES;
+use replication::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use tokio::time::{Instant, timeout};
 
@@ -48,7 +48,7 @@ fn link() -> LinkSpec {
     LinkSpec { delay: 10 * MS, ..LinkSpec::default() }
 }
 
-/// Paused time advances in whole milliseconds.
+/// Asserts a duration with a tolerance of 4 ms, since paused time advances in whole milliseconds.
 fn about(measured: Duration, expected: Duration) {
     assert!(measured >= expected && measured <= expected + 4 * MS, "{measured:?} instead of {expected:?}");
 }
@@ -81,12 +81,12 @@ async fn bandwidth_is_shared_by_all_links_of_a_sender() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bandwidth_is_shared_by_all_who_send_to_a_node() {
+async fn bandwidth_is_shared_by_all_senders_to_a_node() {
     let link = LinkSpec { bandwidth_bytes_per_s: Some(1_000_000), ..link() };
     for shared in [false, true] {
         let (network, nodes) = network(1, link, 5).await;
         if shared {
-            network.share_medium();
+            network.set_routes(Arc::new(SharedAir));
         }
         let times = join_all(nodes[1..].iter().map(|node| ask(node, 1, Class::Blob, 100_000))).await;
         about(times.into_iter().map(Result::unwrap).max().unwrap(), 420 * MS);
@@ -185,7 +185,7 @@ async fn a_crashed_node_answers_nothing_and_its_transport_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_message_to_an_earlier_life_never_reaches_the_next_one() {
+async fn a_message_sent_before_a_restart_never_reaches_the_restarted_node() {
     let (network, nodes) = network(1, link(), 2).await;
     let mut request = Box::pin(nodes[0].request(NodeId(2), Class::Log, Frame::new(ECHO, "old")));
     assert!(timeout(MS, &mut request).await.is_err());
@@ -306,5 +306,17 @@ impl replication::transport::Handler for Counter {
     async fn handle(&self, _from: NodeId, _request: Frame) -> Result<Frame, replication::transport::Refusal> {
         self.0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         Ok(Frame::default())
+    }
+}
+
+/// A medium of 1 MB/s that all nodes share.
+#[derive(Debug)]
+struct SharedAir;
+
+impl LinkModel for SharedAir {
+    fn link(&self, _from: NodeId, _to: NodeId) -> Route {
+        let capacity = Capacity::Rate { bytes_per_s: 1_000_000 };
+        let air = Bottleneck { queue: Queue::Air, capacity, transmissions: 1.0 };
+        Route { bottlenecks: vec![air], ..Route::default() }
     }
 }

@@ -97,7 +97,7 @@ async fn a_client_without_certificate_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attempts_to_connect_to_nobody_are_counted() {
+async fn unanswered_connection_attempts_are_counted() {
     let silent = std::net::UdpSocket::bind(localhost()).unwrap();
     silent.set_nonblocking(true).unwrap();
     let transport = QuicNetwork::new(ids(2)).open(NodeId(1));
@@ -197,7 +197,7 @@ async fn nodes_of_different_authorities_refuse_each_other() {
 async fn a_dialled_node_with_another_nodes_certificate_is_refused() {
     let mut network = QuicNetwork::new(ids(5));
     let (one, five) = (network.open(NodeId(1)), network.open(NodeId(5)));
-    // Node 1 has the address of node 5 as that of node 4.
+    // Node 1 is given the address of node 5 for node 4.
     one.set_peers([(NodeId(4), five.local_addr())].into()).unwrap();
     five.set_peers([(NodeId(1), one.local_addr())].into()).unwrap();
     refused(&mut one.refusals(), "certificate").await;
@@ -241,7 +241,7 @@ async fn another_plane_or_protocol_version_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_version_in_the_greeting_is_named() {
+async fn another_version_in_the_greeting_is_reported() {
     let (network, transport) = one_node();
     let identity = network.authority.issue(NodeId(1)).unwrap();
     let config = identity.client_config(Plane::Replication, Lane::Control).unwrap();
@@ -256,7 +256,7 @@ async fn another_version_in_the_greeting_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_is_refused_and_the_connection_lives_on() {
+async fn garbage_is_refused_and_the_connection_stays_open() {
     let (network, transport) = one_node();
     let identity = network.authority.issue(NodeId(1)).unwrap();
     let (_endpoint, connection) = greeted(&identity, transport.local_addr(), NodeId(2), Lane::Bulk).await;
@@ -295,7 +295,7 @@ async fn garbage_is_refused_and_the_connection_lives_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flipped_bit_is_never_taken_for_what_was_sent() {
+async fn a_frame_with_a_flipped_bit_is_never_accepted() {
     let authority = Authority::new("test").unwrap();
     let bind = |id| {
         let config = quic_config(authority.issue(NodeId(id)).unwrap(), localhost());
@@ -329,7 +329,7 @@ async fn a_flipped_bit_is_never_taken_for_what_was_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unusable_answer_interrupts() {
+async fn an_invalid_response_interrupts_the_request() {
     let authority = Authority::new("test").unwrap();
     let [honest, faulty] = [1, 2].map(|id| authority.issue(NodeId(id)).unwrap());
     let transport = QuicTransport::bind(quic_config(honest, localhost())).unwrap();
@@ -355,7 +355,7 @@ async fn an_unusable_answer_interrupts() {
 }
 
 #[tokio::test]
-async fn an_occupied_port_is_named() {
+async fn the_error_for_an_occupied_port_names_it() {
     let (network, transport) = one_node();
     let addr = transport.local_addr();
     let identity = network.authority.issue(NodeId(1)).unwrap();
@@ -411,8 +411,8 @@ async fn dropping_an_unclosed_transport_leaves_no_task() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crossing_connections_settle_on_one() {
-    // All nodes dial each other at once, repeatedly. Whatever crosses, each must then be able to send
-    // requests to each other, and remain so.
+    // All nodes connect to each other at the same time, so two nodes may each open a connection to the other.
+    // Every node must still be able to send requests to every other node. Repeated to cover different orders.
     for _ in 0..5 {
         let mesh = Mesh::quic(4).await;
         let asked =
@@ -428,7 +428,7 @@ async fn crossing_connections_settle_on_one() {
     }
 }
 
-/// Node 2, and the endpoint at which it dials node 1, which a test answers for with this identity.
+/// Starts node 2. Also returns the raw endpoint and the identity with which the test plays node 1.
 fn dialling_a_test() -> (Arc<QuicTransport>, Endpoint, Identity) {
     let authority = Authority::new("test").unwrap();
     let [lower, higher] = [1, 2].map(|id| authority.issue(NodeId(id)).unwrap());
@@ -441,7 +441,7 @@ fn dialling_a_test() -> (Arc<QuicTransport>, Endpoint, Identity) {
     (transport, endpoint, lower)
 }
 
-/// Accepts a connection of node 2, up to its greeting, which is to be answered.
+/// Accepts a connection from node 2 and reads its greeting. The caller answers on the returned stream.
 async fn accepted(endpoint: &Endpoint) -> (Lane, Connection, SendStream) {
     let connection = endpoint.accept().await.unwrap().await.unwrap();
     let data = connection.handshake_data().unwrap().downcast::<HandshakeData>().unwrap();
@@ -479,7 +479,7 @@ async fn a_connection_that_was_not_kept_still_handles_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_crosses_the_end_of_an_unused_connection_is_repeated() {
-    /// With this code a node ends a connection that is unused.
+    /// The close code for an unused connection.
     const UNUSED: VarInt = VarInt::from_u32(4);
     let (transport, endpoint, _) = dialling_a_test();
     let mut connections = BTreeMap::new();
@@ -531,7 +531,7 @@ async fn a_cut_longer_than_the_idle_timeout_heals() {
     }
     network.silence(NodeId(2), false);
     let begin = Instant::now();
-    // The control connection may be back first.
+    // Retry, because the control connection may be re-established before the bulk connection.
     let answered = async {
         loop {
             network.ready().await;
@@ -576,7 +576,7 @@ async fn bulk_does_not_delay_control() {
     let bulk_took = begin.elapsed();
     let (idle, busy_median) = (median(&mut idle), median(&mut busy));
     println!("control: {idle:?} idle, {busy_median:?} beside {bulk_took:?} of bulk ({} samples)", busy.len());
-    // Behind the bulk data a ping would have waited for most of the transfer.
+    // If pings were queued behind the bulk data, each would have waited for most of the transfer.
     assert!(busy.len() >= 10, "{} pings in {bulk_took:?}", busy.len());
     assert!(busy_median < bulk_took / 10, "{busy_median:?} beside {bulk_took:?}");
     mesh.close().await;
@@ -642,8 +642,8 @@ async fn fan_out_costs_little(socket_buffer_bytes: usize) {
         hub.granted_buffer_bytes()
     );
     assert!(ratio <= 1.07, "{ratio}");
-    // Nothing is guaranteed in the other direction: the layer above paces uploads. The result is printed for
-    // information.
+    // Measure the opposite direction, from all peers to the hub, but assert nothing: uploads are paced by the
+    // layer above the transport. The result is printed for information.
     let peers = || network.transports.values().filter(|transport| transport.local() != hub.local());
     let sum = || peers().map(|peer| wire(&peer.traffic().bulk)).sum::<u64>();
     let before = sum();
@@ -684,9 +684,9 @@ async fn a_restarted_nodes_reset_is_faster_than_the_idle_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_process_that_ended_is_noticed_by_whom_it_owes_an_answer() {
+async fn a_pending_request_detects_that_the_peer_process_exited() {
     let mut network = QuicNetwork::new(ids(2));
-    // The idle timeout would be too late.
+    // Make the idle timeout longer than the test, so that it cannot be what detects the exit.
     network.idle_timeout = Duration::from_secs(600);
     let one = network.open(NodeId(1));
     let actor = Arc::new(Actor::default());
@@ -710,7 +710,46 @@ async fn a_process_that_ended_is_noticed_by_whom_it_owes_an_answer() {
     one.close().await;
 }
 
-/// So many nodes that connections for bulk data are made when there is some, and end when they are unused for so long.
+async fn quiet_pair() -> (QuicNetwork, [Arc<QuicTransport>; 2], Arc<Actor>) {
+    let mut network = QuicNetwork::new(ids(2));
+    // Make the keep-alive interval longer than the test, so that only on-demand pings can detect that the
+    // peer is silent.
+    network.quiet_keep_alive = Some(Duration::from_secs(600));
+    let (one, two) = (network.open(NodeId(1)), network.open(NodeId(2)));
+    let actor = Arc::new(Actor::default());
+    two.serve(actor.clone());
+    network.introduce();
+    network.ready().await;
+    (network, [one, two], actor)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_connection_outlives_the_idle_timeout() {
+    let (network, [one, two], _) = quiet_pair().await;
+    network.silence(NodeId(2), true);
+    let mut connected = one.connected();
+    let lost = tokio::time::timeout(2 * IDLE, connected.wait_for(|peers| peers.is_empty())).await.is_ok();
+    assert!(!lost, "no request was waiting");
+    network.silence(NodeId(2), false);
+    close_all([one, two]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_connection_notices_silence_while_a_request_waits() {
+    let (network, [one, two], actor) = quiet_pair().await;
+    let asker = one.clone();
+    let mut request =
+        tokio::spawn(async move { asker.request(NodeId(2), Class::Blob, Frame::new(HANG, "")).await });
+    actor.until_hanging(1).await;
+    assert!(tokio::time::timeout(2 * IDLE, &mut request).await.is_err(), "a slow peer answers the pings");
+    network.silence(NodeId(2), true);
+    let result = within("the silence to be noticed", request).await.unwrap();
+    assert!(matches!(result, Err(TransportError::Interrupted { .. })), "{result:?}");
+    close_all([one, two]).await;
+}
+
+/// Starts a cluster large enough that bulk connections are opened on demand. They close after being idle for
+/// `unused_after`.
 async fn large_cluster(unused_after: Option<Duration>) -> (QuicNetwork, Vec<Arc<QuicTransport>>) {
     let count = MAX_BULK_MESH as u64 + 2;
     let mut network = QuicNetwork::new(ids(count));
@@ -723,11 +762,11 @@ async fn large_cluster(unused_after: Option<Duration>) -> (QuicNetwork, Vec<Arc<
 }
 
 #[tokio::test]
-async fn in_a_large_cluster_a_connection_for_bulk_data_is_made_when_there_is_some() {
+async fn a_large_cluster_opens_bulk_connections_on_demand() {
     let (_network, nodes) = large_cluster(None).await;
     let (one, two, three) = (&nodes[0], &nodes[1], &nodes[2]);
     assert!(!one.is_live(NodeId(2), Lane::Bulk));
-    // Both at once, so their attempts may cross.
+    // Both nodes send at once, so their connection attempts may cross.
     let ask = |from: &Arc<QuicTransport>, to| {
         let from = from.clone();
         async move { from.request(to, Class::Blob, Frame::new(ECHO, "").with_segment(body(100_000))).await }
@@ -751,7 +790,7 @@ async fn bulk_ended(one: &QuicTransport, other: &QuicTransport) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn in_a_large_cluster_an_unused_connection_for_bulk_data_ends_and_is_made_again() {
+async fn a_large_cluster_closes_unused_bulk_connections_and_reopens_them() {
     let (_network, nodes) = large_cluster(Some(Duration::from_millis(500))).await;
     let [one, two, three, four] = [0, 1, 2, 3].map(|at| &nodes[at]);
     let actor = Arc::new(Actor::default());
@@ -764,7 +803,8 @@ async fn in_a_large_cluster_an_unused_connection_for_bulk_data_ends_and_is_made_
         let from = from.clone();
         tokio::spawn(async move { from.request(to, Class::Blob, Frame::new(HANG, "")).await })
     };
-    // On connections that node 1 has dialled it owes node 2 an answer, and node 4 owes it one.
+    // Node 1 opens the connections to both node 2 and node 4. One request stays pending on each: from node 2
+    // to node 1, and from node 1 to node 4.
     ask(one, two).await;
     let pending = [hang(two, NodeId(1)), hang(one, NodeId(4))];
     actor.until_hanging(2).await;
@@ -778,7 +818,7 @@ async fn in_a_large_cluster_an_unused_connection_for_bulk_data_ends_and_is_made_
     pending.iter().for_each(tokio::task::JoinHandle::abort);
     bulk_ended(one, two).await;
     bulk_ended(one, four).await;
-    assert!(!one.is_live(NodeId(3), Lane::Bulk), "it was dialled again for nothing");
+    assert!(!one.is_live(NodeId(3), Lane::Bulk), "it was redialled without need");
     assert!(one.is_live(NodeId(3), Lane::Control));
     join_all(nodes.iter().map(|node| node.close())).await;
 }
@@ -793,7 +833,7 @@ async fn bulk_data_never_goes_to_the_earlier_process_of_a_restarted_node() {
     restarted.serve(Arc::new(Actor::default()));
     network.introduce();
     within("it to be back", restarted.ready(&[NodeId(1)])).await;
-    // If node 1 dialled, it admits the connection only with the answer to its greeting.
+    // If node 1 dialled, it uses the connection only once its greeting is answered.
     within("node 1 to be connected", nodes[0].ready(&[NodeId(2)])).await;
     within("an answer of the new process", ask()).await.unwrap();
     restarted.close().await;
@@ -801,7 +841,7 @@ async fn bulk_data_never_goes_to_the_earlier_process_of_a_restarted_node() {
 }
 
 #[tokio::test]
-async fn limits_bind_the_announced_head_too() {
+async fn an_oversized_head_is_not_encoded() {
     let frame = Frame::new(ECHO, body(MAX_HEAD_BYTES as usize + 1));
     assert!(frame::encode(Status::Request, Class::Blob, &frame, MAX_BODY_BYTES).is_err());
 }

@@ -48,7 +48,7 @@ over_both! {
     a_killed_peer_interrupts_after_the_idle_timeout(3),
     a_restarted_node_with_a_lower_id_reconnects(3),
     a_restarted_node_with_a_higher_id_reconnects(3),
-    a_restart_interrupts_what_was_pending(2),
+    a_restart_interrupts_pending_requests(2),
 }
 
 const TWO: NodeId = NodeId(2);
@@ -213,8 +213,8 @@ async fn a_killed_peer_interrupts_after_the_idle_timeout(mut mesh: Mesh) {
     assert!(matches!(result, Err(TransportError::Interrupted { peer: TWO, .. })), "{result:?}");
     mesh.until_connected(NodeId(1), &[NodeId(3)]).await;
     let elapsed = begin.elapsed();
-    // The last packet may be as old as the keep-alive interval, and the request itself restarts the timer of
-    // the sender.
+    // The bounds are loose for two reasons: the peer's last packet may be up to one keep-alive interval old,
+    // and sending the request restarts the sender's idle timer.
     assert!(elapsed >= IDLE / 2 && elapsed <= IDLE * 3, "{elapsed:?}");
     mesh.close().await;
 }
@@ -232,7 +232,8 @@ async fn reconnects(mut mesh: Mesh, id: u64) {
     let begin = Instant::now();
     mesh.restart(id).await;
     for other in mesh.others(NodeId(id)) {
-        // The peer may still have a connection to the previous life, and lose it now.
+        // Retry, because the peer may still have a connection to the node's previous process, on which the
+        // first request fails.
         let answer = async {
             loop {
                 mesh.until_connected(other, &mesh.others(other)).await;
@@ -250,7 +251,7 @@ async fn reconnects(mut mesh: Mesh, id: u64) {
     mesh.close().await;
 }
 
-async fn a_restart_interrupts_what_was_pending(mut mesh: Mesh) {
+async fn a_restart_interrupts_pending_requests(mut mesh: Mesh) {
     let asker = mesh.node(1).transport.clone();
     let request = tokio::spawn(async move { asker.request(TWO, Class::Digest, Frame::new(HANG, "")).await });
     mesh.node(2).actor.until_hanging(1).await;

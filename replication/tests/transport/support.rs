@@ -23,13 +23,13 @@ use replication::transport::quic::{QuicConfig, QuicTransport, SOCKET_BUFFER_BYTE
 use replication::transport::{Frame, Handler, Refusal, Transport};
 use tokio::sync::watch;
 
-/// Answer with the request's head and body.
+/// Request tag: the test handler responds with the request's head and body.
 pub(crate) const ECHO: u8 = 1;
-/// Refuse with the head as text.
+/// Request tag: the test handler refuses the request, with the request's head as the reason.
 pub(crate) const REFUSE: u8 = 2;
-/// Never answer.
+/// Request tag: the test handler never responds.
 pub(crate) const HANG: u8 = 3;
-/// Answer with the id of the asker and the length of the body in the head.
+/// Request tag: the test handler responds with the sender's ID and the length of the request's body.
 pub(crate) const MEASURE: u8 = 4;
 
 /// Timeout of every wait.
@@ -84,7 +84,8 @@ impl Actor {
     }
 }
 
-/// Closes all transports at once. One after the other, the remaining ones would dial closed peers.
+/// Closes all transports concurrently. If they were closed in sequence, the remaining ones would dial closed
+/// peers.
 pub(crate) async fn close_all<T: Transport + ?Sized>(transports: impl IntoIterator<Item = Arc<T>>) {
     let closing = transports.into_iter().map(|transport| async move { transport.close().await });
     within("transports to close", join_all(closing)).await;
@@ -179,7 +180,7 @@ impl Mesh {
         transport
     }
 
-    /// Loses all messages from and to a node.
+    /// Drops all messages from and to a node.
     pub(crate) fn silence(&mut self, id: u64) {
         match &mut self.network {
             Network::Quic(network) => network.silence(NodeId(id), true),
@@ -228,6 +229,7 @@ pub(crate) struct QuicNetwork {
     silences: BTreeMap<NodeId, Arc<AtomicBool>>,
     pub(crate) socket_buffer_bytes: usize,
     pub(crate) idle_timeout: Duration,
+    pub(crate) quiet_keep_alive: Option<Duration>,
     pub(crate) bulk_unused_after: Option<Duration>,
 }
 
@@ -242,6 +244,7 @@ impl QuicNetwork {
             silences: BTreeMap::new(),
             socket_buffer_bytes: SOCKET_BUFFER_BYTES,
             idle_timeout: IDLE,
+            quiet_keep_alive: None,
             bulk_unused_after: None,
         }
     }
@@ -254,6 +257,7 @@ impl QuicNetwork {
         let mut config = quic_config(identity, bind);
         config.socket_buffer_bytes = self.socket_buffer_bytes;
         config.control_idle_timeout = self.idle_timeout;
+        config.quiet_keep_alive = self.quiet_keep_alive;
         config.bulk_unused_after = self.bulk_unused_after;
         let silenced = silence.clone();
         config.wrap_socket =
@@ -283,7 +287,7 @@ impl QuicNetwork {
         self.silences[&id].store(silent, Ordering::SeqCst);
     }
 
-    /// Loses all messages of the node, then closes its socket.
+    /// Drops all messages of the node, then closes its socket.
     pub(crate) async fn kill(&mut self, id: NodeId) {
         self.silence(id, true);
         if let Some(transport) = self.transports.remove(&id) {
@@ -301,7 +305,7 @@ pub(crate) fn quic_config(identity: Identity, bind: SocketAddr) -> QuicConfig {
     }
 }
 
-/// A socket that can lose all datagrams, in both directions.
+/// A socket that can drop all datagrams, in both directions.
 #[derive(Debug)]
 struct Silencer {
     inner: Arc<dyn AsyncUdpSocket>,

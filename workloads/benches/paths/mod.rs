@@ -12,7 +12,7 @@ use workloads::keyvalue::replica::Replica;
 
 use crate::inputs::epoch;
 
-/// FedAvg of parameters with 1,000 examples each.
+/// Averages `uploads` with FedAvg, weighting each with 1,000 examples.
 pub(crate) fn average(uploads: &[Vec<f32>]) -> Vec<f32> {
     let mut average = Average::new(PARAMETERS);
     for upload in uploads {
@@ -57,7 +57,7 @@ pub(crate) fn answer_reads(replica: &Replica, requests: &[Request]) -> usize {
         .count()
 }
 
-/// The whole state as a checkpoint.
+/// Encodes the whole state as a checkpoint.
 pub(crate) fn snapshot(replica: &Replica) -> Checkpoint {
     replica.snapshot().to_checkpoint(epoch())
 }

@@ -1,33 +1,35 @@
-//! The aggregator: one epoch of the job, from the newest acknowledged checkpoint to the last round or the end
-//! of the epoch.
+//! The aggregator's main loop. It runs the job from the newest acknowledged checkpoint until the last round
+//! finishes or the epoch ends.
 //!
-//! This module knows neither how the aggregator was elected nor how checkpoints are replicated. All state
-//! needed to continue is in the store: none is kept in memory across epochs.
+//! This module does not depend on how the aggregator is elected or how checkpoints are replicated. All state
+//! needed to resume is in the store; nothing is kept in memory across epochs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::try_join;
+use futures_util::future::{join_all, try_join};
 use replication::transport::Class;
-use replication::{Carrier, Epoch, Held, Metadata, NodeId, Phase, StoreError, Timers};
+use replication::{Carrier, Epoch, HeldCheckpoint, Metadata, NodeId, Phase, StoreError, Timers};
 use tokio::time::Instant;
 
 use super::checkpoint::{self, Writer};
 use super::dispatch::Fitted;
 use super::event::Event;
-use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, Stopped};
+use super::leadership::{Aggregator, Leadership, RETRY_PAUSE, START_GRACE, Stopped};
 use super::policy::Fitness;
+use super::probe::{self, REACH_TIMEOUT};
 use super::protocol;
-use super::registrations::Takeover;
+use super::registrations::Failover;
+use super::registrations::Registrations;
 use super::resume::{self, Position, Step};
 use super::train::Evaluation;
 
-/// Timeout of the successor's response before a leadership transfer.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait for the successor to acknowledge the announcement of a leadership transfer.
+const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Aggregator {
-    /// `takeover` is what this node knows of earlier aggregators.
-    pub(crate) async fn lead(&self, epoch: Epoch, takeover: &Takeover) -> Result<(), Stopped> {
+    /// Runs the job as the aggregator of `epoch`. `failover` describes the previous aggregators.
+    pub(crate) async fn lead(&self, epoch: Epoch, failover: &Failover) -> Result<(), Stopped> {
         self.registrations.send_modify(|registrations| registrations.open(epoch));
         loop {
             let restored = if self.config.stateless {
@@ -46,19 +48,80 @@ impl Aggregator {
             let global = match restored {
                 Some(restored) => restored.parameters,
                 None => self.initial.parameters(&self.config, &self.worker).ok_or_else(|| {
-                    Stopped::Failed("the seed does not give the initial parameters again".into())
+                    Stopped::Failed("cannot regenerate the initial parameters from the seed".into())
                 })?,
             };
             (self.events)(Event::Restored { epoch, from: from.map(|held| held.id), digest: global.digest() });
-            let mut leadership = Leadership::new(self, epoch, &takeover.suspected, from.is_some(), global);
-            match leadership.rounds(from, takeover.finished_round).await {
-                // An earlier write of unknown outcome took effect: continue from the newest acknowledged
-                // state.
+            let mut leadership = Leadership::new(self, epoch, &failover.suspected, from.is_some(), global);
+            let is_starting = from.is_none() && failover.suspected.is_empty();
+            let outcome = tokio::select! {
+                biased;
+                outcome = leadership.rounds(from, failover.finished_round) => outcome,
+                () = self.yield_if_cut_off(epoch, is_starting) => return Err(Stopped::Deposed),
+            };
+            match outcome {
+                // An earlier write with an unknown outcome took effect, so resume from the newest
+                // acknowledged checkpoint.
                 Err(Interruption::Superseded) => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(Interruption::Stopped(stopped)) => return Err(stopped),
                 Ok(()) => return Ok(()),
             }
         }
+    }
+
+    /// Transfers leadership if this node reaches too few workers for a round and another candidate reaches
+    /// enough. An election would not fix this, because under a partial partition the leader may still reach a
+    /// quorum of the store. Returns after the transfer.
+    async fn yield_if_cut_off(&self, epoch: Epoch, is_starting: bool) {
+        let needed = self.config.min_fit_clients.saturating_sub(self.config.aggregator_trains.into());
+        let mut connected = self.learning.connected();
+        let mut registrations = self.registrations.subscribe();
+        let is_enough = |registrations: &Registrations| registrations.joined.len() >= needed as usize;
+        // Wait for enough workers to register, then watch their connections; registered workers get regular
+        // requests, so a broken link is detected. Wait longer at the start of the job, when workers may still
+        // be loading.
+        let grace = if is_starting { START_GRACE } else { REACH_TIMEOUT };
+        loop {
+            if tokio::time::timeout(grace, registrations.wait_for(is_enough)).await.is_ok() {
+                let is_short = |peers: &Vec<NodeId>| {
+                    let joined = &self.registrations.borrow().joined;
+                    peers.iter().filter(|peer| joined.contains(peer)).count() < needed as usize
+                };
+                let _ = connected.wait_for(is_short).await;
+            }
+            if let Some(to) = self.better_connected(needed).await {
+                (self.events)(Event::TransferringLeadership { epoch, to });
+                match self.store.step_down(Some(to)).await {
+                    Ok(_) => return,
+                    Err(error) => (self.events)(Event::LeadershipTransferFailed {
+                        epoch,
+                        to,
+                        reason: error.to_string(),
+                    }),
+                }
+            }
+            tokio::time::sleep(REACH_TIMEOUT).await;
+        }
+    }
+
+    /// Returns the candidate that reaches the most peers, if that is at least `needed` and this node reaches fewer.
+    async fn better_connected(&self, needed: u32) -> Option<NodeId> {
+        let timers = Timers::new(self.learning.clone());
+        let ask = async |node: NodeId| {
+            let request = self.learning.request(
+                node,
+                Class::LearningControl,
+                protocol::frame(protocol::COUNT_PEERS, &()),
+            );
+            let response =
+                timers.reply(timers.reply_timeout(REACH_TIMEOUT) * 3 / 2, request).await.ok()?.ok()?;
+            Some((protocol::head::<u32>(&response).ok()?, node))
+        };
+        if probe::count_reachable(&self.learning).await >= needed {
+            return None;
+        }
+        let counts = join_all(self.store.candidates().into_iter().map(ask)).await;
+        counts.into_iter().flatten().max().filter(|(reached, _)| *reached >= needed).map(|(_, node)| node)
     }
 }
 
@@ -75,7 +138,11 @@ impl<E: Into<Stopped>> From<E> for Interruption {
 }
 
 impl Leadership<'_> {
-    async fn rounds(&mut self, mut written: Option<Held>, finished: u64) -> Result<(), Interruption> {
+    async fn rounds(
+        &mut self,
+        mut written: Option<HeldCheckpoint>,
+        finished: u64,
+    ) -> Result<(), Interruption> {
         let mut position = resume::after(written.map(|held| (held.id.round, held.id.phase)), finished);
         while position.round <= self.config().rounds {
             let begun = Instant::now();
@@ -85,13 +152,21 @@ impl Leadership<'_> {
                 self.aggregator.worker.forget_before(self.global.digest());
                 let outcome = self.fit(position.round).await?;
                 self.global = outcome.parameters.clone();
-                // In the next round this node may be a worker.
+                // Give the new global parameters to the local worker: another node may aggregate the next
+                // round.
                 self.aggregator.worker.keep(self.global.clone());
                 fitted = Some(outcome);
             }
             let storing = self.store_averaged(position.round, fitted.as_ref(), &mut written);
-            let (workers, evaluation) = if self.aggregator.reuses() {
-                // The write waits for parameters that the evaluation sends, so both run concurrently.
+            let (workers, evaluation) = if self.aggregator.reuses() && self.config().fraction_train < 1.0 {
+                // Evaluate first. The evaluation sends the parameters to the sampled workers, so the store
+                // only has to send them to the remaining replicas.
+                let evaluated = self.evaluate(position.round).await;
+                storing.await?;
+                evaluated
+            } else if self.aggregator.reuses() {
+                // Run both concurrently: the checkpoint write completes only after the evaluation has
+                // delivered the parameters to the replicas.
                 try_join(storing, async { Ok(self.evaluate(position.round).await) }).await?.1
             } else {
                 storing.await?;
@@ -100,7 +175,7 @@ impl Leadership<'_> {
             let fitness = fitted.as_ref().map(|fitted| fitted.fitness.clone()).unwrap_or_default();
             self.finished(position.round, begun, fitted, workers, evaluation);
             if position.round < self.config().rounds {
-                self.hand_over_if_due(position.round, fitness).await?;
+                self.transfer_leadership_if_due(position.round, fitness).await?;
             }
             position = Position { round: position.round + 1, step: Step::Fit };
         }
@@ -110,7 +185,7 @@ impl Leadership<'_> {
     }
 
     /// Transfers leadership to another node if the policy asks for it after this round.
-    async fn hand_over_if_due(
+    async fn transfer_leadership_if_due(
         &mut self,
         finished: u64,
         mut fitness: BTreeMap<NodeId, Fitness>,
@@ -120,19 +195,23 @@ impl Leadership<'_> {
         let own = self.aggregator.worker.fitness();
         let Some(to) = self.selector.select(self.begun.elapsed(), own, &fitness) else { return Ok(()) };
         let epoch = self.epoch;
-        self.emit(Event::HandingOver { epoch, to });
+        self.emit(Event::TransferringLeadership { epoch, to });
         let learning = &self.aggregator.learning;
-        let notice =
-            learning.request(to, Class::LearningControl, protocol::frame(protocol::HAND_OVER, &finished));
-        let transferred = match Timers::new(learning.clone()).reply(HAND_OVER_TIMEOUT, notice).await {
+        let notice = learning.request(
+            to,
+            Class::LearningControl,
+            protocol::frame(protocol::TRANSFER_LEADERSHIP, &finished),
+        );
+        let transferred = match Timers::new(learning.clone()).reply(LEADERSHIP_TRANSFER_TIMEOUT, notice).await
+        {
             Ok(Ok(_)) => self.aggregator.store.step_down(Some(to)).await.map_err(|error| error.to_string()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("it did not respond within {HAND_OVER_TIMEOUT:?}")),
+            Err(_) => Err(format!("the successor did not respond within {LEADERSHIP_TRANSFER_TIMEOUT:?}")),
         };
         match transferred {
             Ok(_) => Err(Stopped::Deposed),
             Err(reason) => {
-                self.emit(Event::HandOverFailed { epoch, to, reason });
+                self.emit(Event::LeadershipTransferFailed { epoch, to, reason });
                 Ok(())
             }
         }
@@ -143,7 +222,7 @@ impl Leadership<'_> {
         &self,
         round: u64,
         fitted: Option<&Fitted>,
-        written: &mut Option<Held>,
+        written: &mut Option<HeldCheckpoint>,
     ) -> Result<(), Interruption> {
         if let Some(fitted) = fitted {
             let mut metadata = Metadata::from([("examples".to_owned(), fitted.examples.to_string())]);
@@ -153,13 +232,13 @@ impl Leadership<'_> {
         self.write(round, Phase::ConfigureEvaluate, written, Metadata::new()).await
     }
 
-    /// Writes the global state of a phase, if the profile includes it and it is not written yet. Repeats a
-    /// write of unknown outcome until it is acknowledged or the epoch ends.
+    /// Writes the global state of a phase, unless the profile skips that phase or it is already written.
+    /// Retries a write with an unknown outcome until it is acknowledged or the epoch ends.
     async fn write(
         &self,
         round: u64,
         phase: Phase,
-        written: &mut Option<Held>,
+        written: &mut Option<HeldCheckpoint>,
         metadata: Metadata,
     ) -> Result<(), Interruption> {
         let profile = self.config().profile;
@@ -170,7 +249,8 @@ impl Leadership<'_> {
             return Ok(());
         }
         let writer = Writer { store: self.aggregator.store.as_ref(), events: &self.aggregator.events };
-        let carrier = if self.aggregator.reuses() { Carrier::Caller } else { Carrier::Store };
+        let reaches_all = self.aggregator.reuses() && self.config().fraction_train >= 1.0;
+        let carrier = if reaches_all { Carrier::Caller } else { Carrier::Store };
         loop {
             let at = (self.epoch, round, phase);
             let put = writer.put_global(profile, at, &self.global, metadata.clone(), carrier);
@@ -179,7 +259,7 @@ impl Leadership<'_> {
                     *written = Some(held);
                     return Ok(());
                 }
-                // Nothing is lost: the store may become available, or the disk may be given space.
+                // Both errors can be temporary: the store may recover, or disk space may be freed.
                 Err(StoreError::Unavailable { .. } | StoreError::DiskFull { .. }) => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }

@@ -17,13 +17,13 @@ const SCALE: f64 = (1u64 << 32) as f64;
 /// Largest sum of |parameter| x examples that fits into the fixed point.
 const CAPACITY: f64 = (1u64 << 30) as f64;
 
-/// See [`quickly_rounded`].
+/// The constant 1.5 * 2^52. Adding it to an `f64` rounds that value to an integer; see [`quickly_rounded`].
 const BESIDE: f64 = (3u64 << 51) as f64;
 
-/// Largest absolute value that [`quickly_rounded`] takes.
+/// Largest absolute value that [`quickly_rounded`] accepts.
 const QUICKLY_ROUNDED: f64 = (1u64 << 51) as f64;
 
-/// The average is unchanged.
+/// An error from [`Average`]. A rejected upload leaves the average unchanged.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AverageError {
@@ -35,7 +35,7 @@ pub enum AverageError {
         "parameters up to {largest} from {examples} examples are too large to be averaged: training diverged"
     )]
     TooLarge {
-        /// Largest absolute parameter of the upload, or 2 if it is below.
+        /// Largest absolute parameter of the upload, or 2 if all are smaller than 2.
         largest: f32,
         examples: u64,
     },
@@ -43,7 +43,7 @@ pub enum AverageError {
     Empty,
 }
 
-/// A weighted mean that uploads are added to.
+/// A running mean of the workers' parameters, weighted by their numbers of examples (FedAvg).
 #[derive(Debug, Clone)]
 pub struct Average {
     /// Sum of parameter x examples, in units of 1 / [`SCALE`].
@@ -55,6 +55,7 @@ pub struct Average {
 }
 
 impl Average {
+    /// Creates an empty average for a model with `parameters` parameters.
     #[must_use]
     pub fn new(parameters: usize) -> Self {
         Self { sums: vec![0; parameters], examples: 0, uploads: 0, bound: 0.0 }
@@ -66,8 +67,8 @@ impl Average {
     /// [`AverageError`] other than `Empty`; the average is unchanged then.
     pub fn add(&mut self, parameters: &[f32], examples: u64) -> Result<(), AverageError> {
         let largest = bound(parameters);
-        // A value that is not finite makes the bound infinite or NaN, so only then the full check is needed
-        // to name it.
+        // A non-finite value makes the bound infinite or NaN. Only then is the slower full check needed, to
+        // report which value it is.
         if parameters.len() != self.sums.len() || !largest.is_finite() {
             model::check_sized(parameters, self.sums.len())?;
         }
@@ -81,7 +82,8 @@ impl Average {
             return Err(AverageError::TooLarge { largest, examples });
         };
         let weight = weight * SCALE;
-        // Nothing overflows within the bound. Checks for it would keep the loops from being vectorised.
+        // Wrapping addition is safe, because the capacity check above rules out overflow. Checked addition
+        // would prevent vectorisation.
         let terms = self.sums.iter_mut().zip(parameters);
         if f64::from(largest) * weight <= QUICKLY_ROUNDED {
             let term = |parameter: f32| quickly_rounded(f64::from(parameter) * weight);
@@ -103,17 +105,18 @@ impl Average {
         self.examples
     }
 
-    /// The mean, which is finite. The same uploads give the same bits in any order.
+    /// Returns the mean, which is always finite. The result is bit-identical for any order of uploads.
     ///
     /// # Errors
-    /// [`AverageError::Empty`].
+    /// Returns [`AverageError::Empty`] if nothing was added.
     pub fn finish(self) -> Result<Vec<f32>, AverageError> {
         if self.examples == 0 {
             return Err(AverageError::Empty);
         }
         let scale = 1.0 / (SCALE * self.examples as f64);
         let mean = |sum: f64| (sum * scale) as f32;
-        // The margin covers the rounding of the terms.
+        // Use the fast conversion only up to half of its limit, to leave a margin for rounding errors in the
+        // sums.
         if self.bound * SCALE <= QUICKLY_ROUNDED / 2.0 {
             return Ok(self.sums.iter().map(|sum| mean(quickly_converted(*sum))).collect());
         }
@@ -133,17 +136,18 @@ fn quickly_rounded(value: f64) -> i64 {
     (value + BESIDE).to_bits().wrapping_sub(BESIDE.to_bits()) as i64
 }
 
-/// `sum as f64`, for values within +-[`QUICKLY_ROUNDED`]: the inverse of [`quickly_rounded`].
+/// Computes `sum as f64` for values within +-[`QUICKLY_ROUNDED`]. Inverse of [`quickly_rounded`].
 fn quickly_converted(sum: i64) -> f64 {
     f64::from_bits((sum as u64).wrapping_add(BESIDE.to_bits())) - BESIDE
 }
 
-/// A bound of the absolute values: 2 if all are below, as in a usual network, else the largest of them. NaN
-/// counts as larger than infinity.
+/// Returns an upper bound on the absolute values: 2 if all are below 2, as is typical for a neural network,
+/// otherwise the maximum. NaN counts as larger than infinity.
 fn bound(parameters: &[f32]) -> f32 {
     const MAGNITUDE: u32 = 0x7fff_ffff;
     const TWO: u32 = 0x4000_0000;
-    // Only values of at least 2 have this bit, and combining bits is several times faster than a maximum.
+    // Fast path: only values of magnitude 2 or more have the bit `TWO` set, and OR-ing the bits is several
+    // times faster than computing a maximum.
     if parameters.iter().fold(0, |bits, x| bits | x.to_bits()) & TWO == 0 {
         return f32::from_bits(TWO);
     }
@@ -167,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn weights_are_examples() {
+    fn uploads_are_weighted_by_example_count() {
         let mean = average(&[(vec![1.0; PARAMETERS], 1), (vec![-3.0; PARAMETERS], 3)]);
         assert!(mean.iter().all(|x| *x == -2.0));
     }
@@ -180,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_uploads_are_refused_and_leave_no_trace() {
+    fn invalid_uploads_are_rejected_and_leave_the_average_unchanged() {
         let good = model::initial(1);
         let mut average = Average::new(PARAMETERS);
         average.add(&good, 10).unwrap();
@@ -203,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn rounding_is_the_same_quickly() {
+    fn fast_rounding_matches_exact_rounding_on_edge_cases() {
         let halves = (-9..9).map(|half| f64::from(half) / 2.0);
         let large = [1.0, 0.5, 0.25, 0.0].map(|less| QUICKLY_ROUNDED - less);
         for value in halves.chain(large).flat_map(|value| [value, -value]) {
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_is_2_or_the_largest() {
+    fn the_bound_is_the_largest_magnitude_but_at_least_2() {
         assert_eq!(bound(&[]), 2.0);
         assert_eq!(bound(&[-1.999, 0.0, 1.0]), 2.0);
         assert_eq!(bound(&[0.5, -2.5, 2.0]), 2.5);
@@ -223,7 +227,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rounding_is_the_same_quickly_anywhere(value in -QUICKLY_ROUNDED..QUICKLY_ROUNDED) {
+        fn fast_rounding_matches_exact_rounding_on_random_values(value in -QUICKLY_ROUNDED..QUICKLY_ROUNDED) {
             for value in [value, value / 1e6, value / 1e12] {
                 prop_assert_eq!(quickly_rounded(value), rounded(value));
             }

@@ -1,10 +1,10 @@
-//! Conversion between global parameters and the store's checkpoints, by profile.
+//! Writes and restores the global parameters in the checkpoint layout of each profile.
 
 use bytes::Bytes;
 use replication::transport::head;
 use replication::{
-    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, Digest, Epoch, Held, Metadata, Phase, Slot,
-    StoreError,
+    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, Digest, Epoch, HeldCheckpoint, Metadata, Phase,
+    Slot, StoreError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -21,15 +21,19 @@ pub(crate) struct Writer<'a> {
 
 impl Writer<'_> {
     /// Puts one checkpoint and measures the time.
-    pub(crate) async fn put(&self, checkpoint: Checkpoint, carrier: Carrier) -> Result<Held, StoreError> {
+    pub(crate) async fn put(
+        &self,
+        checkpoint: Checkpoint,
+        carrier: Carrier,
+    ) -> Result<HeldCheckpoint, StoreError> {
         let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
         let begun = tokio::time::Instant::now();
         match self.store.put_carried(checkpoint, carrier).await {
             Ok(receipt) => {
                 let put_ns = begun.elapsed().as_nanos() as u64;
-                let replication::Receipt { digest, guarantee, holders, .. } = receipt;
-                (self.events)(Event::CheckpointPut { id, digest, bytes, put_ns, guarantee, holders });
-                Ok(Held { id, digest })
+                let replication::Receipt { digest, guarantee, replicas, .. } = receipt;
+                (self.events)(Event::CheckpointPut { id, digest, bytes, put_ns, guarantee, replicas });
+                Ok(HeldCheckpoint { id, digest })
             }
             Err(error) => {
                 let may_have_happened = error.outcome() == replication::Outcome::Unknown;
@@ -47,7 +51,7 @@ impl Writer<'_> {
         parameters: &Blob,
         metadata: Metadata,
         carrier: Carrier,
-    ) -> Result<Held, StoreError> {
+    ) -> Result<HeldCheckpoint, StoreError> {
         let id = |slot| CheckpointId { epoch, round, phase, slot };
         if profile != Profile::Prototype {
             let checkpoint = Checkpoint::of_blob(id(Slot::Global), parameters.clone(), metadata);
@@ -59,13 +63,13 @@ impl Writer<'_> {
             index.parts.push(checkpoint.id());
             self.put(checkpoint, carrier).await?;
         }
-        // The index completes the phase, so it comes last.
+        // Write the index of the tensors last, because it marks the checkpoint of this phase as complete.
         self.put(Checkpoint::new(id(Slot::Global), head::encode(&index), metadata), carrier).await
     }
 }
 
-/// The tensors of encoded parameters, each with its part number. Parameters of another size than the model's
-/// are one part.
+/// Splits encoded parameters into tensors, each with its part number. Parameters that do not have the model's
+/// size are returned as a single part.
 pub(crate) fn tensors(parameters: &Bytes) -> Vec<(u16, Bytes)> {
     let model_bytes: usize = TENSORS.iter().map(|tensor| 4 * tensor.len()).sum();
     if parameters.len() != model_bytes {
@@ -78,15 +82,16 @@ pub(crate) fn tensors(parameters: &Bytes) -> Vec<(u16, Bytes)> {
     TENSORS.iter().enumerate().map(slice).collect()
 }
 
-/// The index that profile `prototype` writes last in a phase: the checkpoints of the tensors, and the digest
-/// of all of them together.
+/// The last checkpoint that profile `prototype` writes in a phase. It lists the checkpoints of the tensors
+/// and the digest of their concatenation.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Index {
     digest: Digest,
     parts: Vec<CheckpointId>,
 }
 
-/// The global parameters whose `index` profile `prototype` wrote, with the bytes of each `part`. None if it is no index, or a part is gone.
+/// Reassembles the global parameters from an `index` written by profile `prototype`, calling `part` to read
+/// each tensor. Returns `None` if the index is invalid, a part is missing or the digest does not match.
 pub fn assembled(index: &[u8], part: impl Fn(CheckpointId) -> Option<Bytes>) -> Option<Bytes> {
     let index: Index = head::decode(index).ok()?;
     let parts: Option<Vec<Bytes>> = index.parts.into_iter().map(part).collect();
@@ -97,7 +102,7 @@ pub fn assembled(index: &[u8], part: impl Fn(CheckpointId) -> Option<Bytes>) -> 
 #[derive(Debug, Clone)]
 pub(crate) struct Restored {
     /// The checkpoint in the store. With profile `prototype` it is an index.
-    pub(crate) held: Held,
+    pub(crate) held: HeldCheckpoint,
     pub(crate) parameters: Blob,
 }
 
@@ -107,7 +112,7 @@ pub(crate) async fn restore(
     profile: Profile,
 ) -> Result<Option<Restored>, StoreError> {
     let Some(latest) = store.latest().await? else { return Ok(None) };
-    let held = Held { id: latest.id(), digest: latest.digest() };
+    let held = HeldCheckpoint { id: latest.id(), digest: latest.digest() };
     if profile != Profile::Prototype {
         return Ok(Some(Restored { held, parameters: latest.into_blob() }));
     }

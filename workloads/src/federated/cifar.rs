@@ -27,17 +27,17 @@ pub(super) const FILES: [&str; 6] = [
     "data_batch_5.bin",
     "test_batch.bin",
 ];
-/// The names of the classes, which are not used.
+/// The file with the class names. It is never read.
 const META: &str = "batches.meta.txt";
-/// Identifies the shard in a folder or archive that has one node's images only; the first entry of an
-/// archive.
+/// Name of the file that identifies the shard in a folder or archive that holds only one node's images. In an
+/// archive it must be the first entry.
 pub const SHARD_FILE: &str = "shard.json";
-/// Largest size of that file.
+/// Maximum size of [`SHARD_FILE`].
 const MAX_SHARD_FILE_BYTES: u64 = 4096;
 pub(super) const RECORD_BYTES: usize = 1 + PIXELS;
 pub(super) const FILE_RECORDS: u32 = 10_000;
 pub(super) const FILE_BYTES: u64 = FILE_RECORDS as u64 * RECORD_BYTES as u64;
-/// Least size of a file of the Python version.
+/// Minimum size of a file of the Python version.
 const MIN_PYTHON_BYTES: u64 = FILE_RECORDS as u64 * (2 + PIXELS as u64);
 /// Buffer size for sequential reads.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -51,12 +51,12 @@ fn files(split: Split) -> &'static [&'static str] {
     }
 }
 
-/// The name of a file in the Python version.
+/// Returns the name that a file has in the Python version.
 fn python_name(name: &'static str) -> &'static str {
     name.strip_suffix(".bin").unwrap_or(name)
 }
 
-/// The path of a file in `folder`, in whichever version exists.
+/// Returns the path of a file in `folder`, for whichever version exists.
 fn file_in(folder: &Path, name: &'static str) -> PathBuf {
     let (binary, python) = (folder.join(name), folder.join(python_name(name)));
     if !binary.exists() && python.exists() { python } else { binary }
@@ -64,14 +64,14 @@ fn file_in(folder: &Path, name: &'static str) -> PathBuf {
 
 /// The layout of the records in a file.
 struct Layout {
-    /// The labels, in the Python version: they come first.
+    /// The labels. Set only for the Python version, where they precede all images.
     labels: Option<Vec<u8>>,
     first_at: u64,
     record_bytes: u64,
 }
 
 impl Layout {
-    /// Reads the layout of `file` from its beginning; `from` is then at the first record.
+    /// Reads the layout from the start of `file`, leaving `from` at the first record.
     fn read(file: &Path, from: impl Read) -> Result<Self, DataError> {
         if file.extension().is_some() {
             return Ok(Self { labels: None, first_at: 0, record_bytes: RECORD_BYTES as u64 });
@@ -91,7 +91,7 @@ impl Layout {
             let record = bytes.saturating_sub(self.first_at) / self.record_bytes;
             return Err(DataError::Truncated { file, bytes, record });
         }
-        // In the Python version names follow the images.
+        // The Python version is longer, because file names follow the images.
         if self.labels.is_none() && bytes > end {
             return Err(DataError::TooLong { file, bytes });
         }
@@ -102,7 +102,8 @@ impl Layout {
         self.first_at + u64::from(record) * self.record_bytes
     }
 
-    /// Fills in a record: `read` reads the part at its offset, and the label may be known already.
+    /// Fills `bytes` with a record. Calls `read` for the whole record, or only for the pixels if the layout
+    /// already has the labels.
     fn fill(
         &self,
         record: u32,
@@ -115,7 +116,7 @@ impl Layout {
     }
 }
 
-/// Location of the six files.
+/// The folder or archive that holds the six CIFAR-10 files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Location {
@@ -162,7 +163,7 @@ impl Location {
         }
     }
 
-    /// The shard, if the images of one shard only are here.
+    /// Returns the shard ID if this location holds the images of only one shard.
     pub(super) fn shard(&self) -> Result<Option<ShardId>, DataError> {
         let (path, id) = match self {
             Self::Folder(folder) => {
@@ -182,7 +183,7 @@ impl Location {
         Ok(labels)
     }
 
-    /// `indices` are in range.
+    /// Reads the examples at `indices`, which must be in range.
     pub(super) fn read(&self, split: Split, indices: &[u32]) -> Result<Examples, DataError> {
         // Sorted, so that each file is opened once and read forwards.
         let mut wanted: Vec<(u32, usize)> = indices.iter().copied().zip(0..).collect();
@@ -207,7 +208,7 @@ impl Location {
     }
 
     /// Calls `each(index, record)` for every example of a split, and checks all labels. The files of an
-    /// archive come in the archive's order.
+    /// archive are visited in archive order.
     fn scan(&self, split: Split, mut each: impl FnMut(u32, &Record)) -> Result<(), DataError> {
         match self {
             Self::Folder(folder) => {
@@ -243,13 +244,13 @@ fn shard_file_of_archive(path: &Path) -> Result<Option<Vec<u8>>, DataError> {
     first.filter(is_id).map(read_bounded).transpose().map_err(broken)
 }
 
-/// The size of a file; none if it does not exist.
+/// Returns the size of a file, or `None` if it does not exist.
 fn size(path: &Path) -> Result<Option<u64>, DataError> {
     match path.metadata() {
         Ok(metadata) if metadata.is_file() => Ok(Some(metadata.len())),
         Ok(_) => Ok(None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(DataError::io("look at", path)(error)),
+        Err(error) => Err(DataError::io("inspect", path)(error)),
     }
 }
 
@@ -260,7 +261,8 @@ fn check_label(file: &Path, record: u32, bytes: &Record) -> Result<(), DataError
     }
 }
 
-/// Reads single records of a folder; `wanted` is sorted by index and has the position of each in the result.
+/// Reads individual records from a folder. `wanted` holds (example index, position in the result) pairs,
+/// sorted by index.
 fn read_records(
     folder: &Path,
     split: Split,
@@ -277,7 +279,7 @@ fn read_records(
             let place = layout.place_of(record);
             match layout.fill(record, &mut bytes, |bytes| file.read_exact_at(bytes, place)) {
                 Ok(()) => check_label(&path, record, &bytes)?,
-                // The file was complete when it was opened, so it has shrunk.
+                // The file had the right size when it was opened, so it must have been truncated since.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     layout.check_size(&path, size(&path)?.unwrap_or(0))?;
                     return Err(DataError::io("read", &path)(error));
@@ -290,7 +292,7 @@ fn read_records(
     Ok(())
 }
 
-/// Reads the 10,000 records of a file; `reader` is at the first.
+/// Reads the 10,000 records of a file. `reader` must be positioned at the first record.
 fn scan_records(
     mut reader: impl Read,
     layout: &Layout,
@@ -318,7 +320,7 @@ fn archive(path: &Path) -> Result<tar::Archive<impl Read + use<>>, DataError> {
     Ok(tar::Archive::new(GzDecoder::new(BufReader::with_capacity(BUFFER_BYTES, file))))
 }
 
-/// The name of an archive entry, if it is a file of the data set in either version.
+/// Returns the name of an archive entry if it is a dataset file of either version.
 fn entry_name<R: Read>(entry: &tar::Entry<'_, R>) -> Option<&'static str> {
     let path = entry.path().ok()?;
     let name = path.file_name()?;
@@ -351,13 +353,14 @@ fn scan_archive(path: &Path, split: Split, mut each: impl FnMut(u32, &Record)) -
     Ok(())
 }
 
+/// The actual and expected size of one CIFAR-10 file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileStatus {
     /// Name within the folder.
     pub name: &'static str,
-    /// Its size in bytes; none: it is missing.
+    /// Size in bytes, or `None` if the file is missing.
     pub bytes: Option<u64>,
-    /// Required size; none: the file is optional and may have any size.
+    /// Required size in bytes, or `None` if the file is optional and may have any size.
     pub expected_bytes: Option<u64>,
 }
 
@@ -366,18 +369,18 @@ impl FileStatus {
         self.bytes = Some(bytes);
         if is_python {
             self.name = python_name(self.name);
-            // The files differ in length by the names of their images.
+            // Python files have no fixed size, because the image names differ in length.
             self.expected_bytes = Some(bytes.max(MIN_PYTHON_BYTES));
         }
     }
 
-    /// Whether the file has the required size or is optional.
+    /// Returns whether the file has the required size or is optional.
     pub fn is_complete(&self) -> bool {
         self.expected_bytes.is_none() || self.bytes == self.expected_bytes
     }
 }
 
-/// The state of a copy of CIFAR-10.
+/// The files found in a copy of CIFAR-10, as returned by [`status`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     pub location: Location,
@@ -386,16 +389,18 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns whether all required files are present and have the right size.
     pub fn is_complete(&self) -> bool {
         self.files.iter().all(FileStatus::is_complete)
     }
 }
 
-/// Checks presence and size of CIFAR-10's files at `path` without reading the images. An archive is
-/// decompressed once, which takes seconds; a truncated one is reported up to its end.
+/// Checks the presence and size of the CIFAR-10 files at `path` without parsing the images. An archive is
+/// decompressed once, which takes a few seconds. For a truncated archive, the readable part is reported.
 ///
 /// # Errors
-/// [`DataError::NotFound`], [`DataError::Archive`] if the file is no archive at all, or [`DataError::Io`].
+/// Returns [`DataError::NotFound`] if `path` does not exist, [`DataError::Archive`] if it is a file but not
+/// an archive, or [`DataError::Io`].
 pub fn status(path: &Path) -> Result<Status, DataError> {
     let location = Location::at(path)?;
     let names = FILES.into_iter().chain([META]);
@@ -419,7 +424,7 @@ pub fn status(path: &Path) -> Result<Status, DataError> {
     Ok(Status { location, files })
 }
 
-/// Fills in the sizes of an archive's files: the bytes that can be read.
+/// Sets the size of each file in an archive to the number of bytes that can be read from it.
 fn status_of_archive(path: &Path, files: &mut [FileStatus]) -> Result<(), DataError> {
     let mut archive = archive(path)?;
     for entry in archive.entries().map_err(|source| DataError::Archive { path: path.to_owned(), source })? {

@@ -1,4 +1,5 @@
-//! Tests of the file formats: folder and archive agree, and each kind of damage has its error.
+//! Tests of the CIFAR-10 file formats: a folder and an archive yield the same examples, and each kind of
+//! corruption produces the matching error.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write;
@@ -14,7 +15,7 @@ use super::super::pickled;
 use super::super::synthetic::write_synthetic;
 use super::*;
 
-/// The synthetic set in files, read-only. Concurrent tests share it, and the last one removes it.
+/// Returns a folder with the synthetic dataset. Concurrent tests share it read-only; the last one removes it.
 fn written() -> Arc<TempDir> {
     static WRITTEN: Mutex<Weak<TempDir>> = Mutex::new(Weak::new());
     let mut shared = WRITTEN.lock().unwrap();
@@ -26,7 +27,7 @@ fn written() -> Arc<TempDir> {
     })
 }
 
-/// A folder of six links to the shared files, whose links a test may replace.
+/// Creates a folder of six symlinks to the shared files, so that a test can replace individual files.
 fn links(written: &TempDir) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
     for name in FILES {
@@ -36,7 +37,7 @@ fn links(written: &TempDir) -> TempDir {
     directory
 }
 
-/// An archive of some of the shared files, uncompressed for speed.
+/// Creates an archive of some of the shared files, uncompressed for speed.
 fn archive_of(written: &TempDir, names: &[&str]) -> (TempDir, PathBuf) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("cifar-10-binary.tar.gz");
@@ -152,7 +153,7 @@ fn missing_short_and_long_files_are_named() {
 }
 
 #[test]
-fn a_wrong_label_is_found_where_it_is() {
+fn an_invalid_label_is_reported_with_its_file_and_record() {
     let written = written();
     let folder = links(&written);
     let file = folder.path().join(FILES[1]);
@@ -205,7 +206,7 @@ fn invalid_and_incomplete_archives_are_errors() {
 }
 
 #[test]
-fn synthetic_files_are_not_overwritten_unasked() {
+fn synthetic_files_are_overwritten_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let folder = directory.path().join(FOLDER);
     fs::create_dir(&folder).unwrap();

@@ -2,25 +2,29 @@
 
 use std::path::PathBuf;
 
-use replication::CheckpointStore;
+use rand::RngExt;
+use replication::{CheckpointStore, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// What is written to the store in each round. Backends are compared with equal profiles.
+use super::seed;
+
+/// Selects which checkpoints are written in each round. Backends are compared under the same profile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Profile {
-    /// The averaged parameters, once a round.
+    /// Writes one checkpoint per round, with the averaged parameters.
     Once,
     /// Global parameters at `configure_fit`, `aggregate_fit` and `configure_evaluate` (Dautov and Husom 2024, Fig. 1, 2).
     Paper,
-    /// As the published prototype: the same three, with one write per tensor plus an index, and each worker
-    /// also writes the parameters it received.
+    /// Like the published prototype: the same three phases, with one write per tensor plus an index. Each
+    /// worker also writes the parameters it received.
     Prototype,
-    /// As `once`, plus each worker's own parameters (level 4 of the paper's Table 1).
+    /// Like `once`, and each worker also checkpoints its own trained parameters (level 4 in Table 1 of Dautov
+    /// and Husom 2024).
     Workers,
 }
 
-/// Which node is the aggregator while no failure decides it.
+/// Decides which node should be the aggregator in the absence of failures.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Policy {
@@ -31,9 +35,9 @@ pub enum Policy {
     Latency,
     /// The most suitable node ([`replication::suitability`]).
     Suitability,
-    /// Every node in turn (Behera et al. 2021).
+    /// The aggregator role rotates through all nodes at a fixed interval (Behera et al. 2021).
     Rotate {
-        /// Time after which the next node takes over, in milliseconds.
+        /// Milliseconds between leadership transfers.
         every_ms: u64,
     },
 }
@@ -52,10 +56,11 @@ pub enum Partition {
     },
 }
 
+/// The engine that workers train with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EngineKind {
-    /// Pure Rust. Results of 2026 name it `candle`, after the library it used then.
+    /// Pure Rust. Result files from 2026 call it `candle`, after the library it used at the time.
     #[serde(alias = "candle")]
     Builtin,
     /// libtorch, with the feature `torch`.
@@ -64,7 +69,7 @@ pub enum EngineKind {
     None,
 }
 
-/// Local training on a worker.
+/// Hyperparameters of local training on a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Training {
     /// Passes over the shard per round.
@@ -76,7 +81,7 @@ pub struct Training {
     pub momentum: f64,
 }
 
-/// A federated job.
+/// The configuration of a federated job. It must be the same on every node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Config {
     pub rounds: u64,
@@ -85,47 +90,78 @@ pub struct Config {
     pub examples_per_node: u32,
     pub test_examples_per_node: u32,
     pub partition: Partition,
-    /// Folder or archive of CIFAR-10; none: the built-in synthetic set.
+    /// Folder or archive of CIFAR-10. `None` selects the built-in synthetic dataset.
     pub data: Option<PathBuf>,
-    /// File with the parameters to begin with ([`tensors`](crate::tensors)); none: random ones.
+    /// File with the initial parameters (see [`tensors`](crate::tensors)). `None` selects random values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub initial: Option<PathBuf>,
     /// Seed of the initial model, the data split and the batch order.
     pub seed: u64,
-    /// What is written to the store.
+    /// Selects which checkpoints are written to the store in each round.
     pub profile: Profile,
-    /// Least number of results for a round.
+    /// Minimum number of worker results needed to finish a round.
     pub min_fit_clients: u32,
-    /// Milliseconds after which a round continues without missing results.
+    /// The fraction of the available workers that is sampled for each round, above 0 and at most 1.
+    #[serde(default = "all_workers")]
+    pub fraction_train: f64,
+    /// Milliseconds after which a round stops waiting for late workers.
     pub round_deadline_ms: u64,
     pub aggregator_trains: bool,
-    /// Whether parameters are sent with every instruction, as in Flower, and not only if the worker lacks
+    /// Whether to send the parameters with every instruction, as Flower does, even if the worker already has
     /// them.
     pub resend: bool,
-    /// Whether the store reuses parameters that the learning plane transfers, instead of sending them again.
-    /// Without effect if the store replicates them inline, and in profile `prototype`.
+    /// Whether a replica takes a checkpoint's parameters from the copy that it already received as a worker,
+    /// so that the store need not send them again. Has no effect if the store replicates parameters inside
+    /// its log entries, or with profile `prototype`.
     pub reuse: bool,
     /// Whether the store only elects the aggregator (level 2 of self-recovery): nothing is written or
     /// restored, and a new aggregator restarts the job.
     pub stateless: bool,
     pub policy: Policy,
     pub engine: EngineKind,
-    /// Size of the encoded parameters in bytes, a multiple of 4. Only [`EngineKind::None`] allows another
-    /// size than the model's.
+    /// Size of the encoded parameters in bytes, a multiple of 4. Must equal the model's size unless the
+    /// engine is [`EngineKind::None`].
     pub parameter_bytes: u64,
-    /// Milliseconds that a worker takes for its part of a round with [`EngineKind::None`], in place of training.
+    /// Simulated training time per round with [`EngineKind::None`], in milliseconds.
     #[serde(default)]
     pub fit_ms: u64,
 }
 
+const fn all_workers() -> f64 {
+    1.0
+}
+
 impl Config {
+    /// Returns how many of `available` workers train in a round: their [fraction](Self::fraction_train), rounded
+    /// down as in Flower, but at least [`min_fit_clients`](Self::min_fit_clients).
+    #[must_use]
+    pub fn sample_size(&self, available: usize) -> usize {
+        ((available as f64 * self.fraction_train) as usize).max(self.min_fit_clients as usize).min(available)
+    }
+
+    /// Returns the workers that train in `round`, in the order of `available`. A worker that drops out is replaced
+    /// without changing the rest of the sample.
+    pub(super) fn sample(&self, round: u64, mut available: Vec<NodeId>) -> Vec<NodeId> {
+        let size = self.sample_size(available.len());
+        if size < available.len() {
+            let mut ranked = available.clone();
+            ranked.sort_by_cached_key(|node| {
+                seed::generator(self.seed, "sample", &[round, node.0]).random::<u64>()
+            });
+            available.retain(|node| ranked[..size].contains(node));
+        }
+        available
+    }
+
+    /// Returns the number of `f32` parameters.
     #[must_use]
     pub fn parameters(&self) -> usize {
         self.parameter_bytes as usize / size_of::<f32>()
     }
 
-    /// Whether parameters of the learning plane are passed to `store`: if [`Config::reuse`] is set and the
-    /// store can use them. Profile `prototype` never does this: it is the control.
+    /// Returns whether parameters received on the learning plane are passed to `store`. This requires
+    /// [`Config::reuse`] and a store that supports it. Profile `prototype` never does so, because it is the
+    /// experimental baseline.
     pub(crate) fn reuses(&self, store: &dyn CheckpointStore) -> bool {
         self.reuse
             && !self.stateless

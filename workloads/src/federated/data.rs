@@ -1,9 +1,8 @@
-//! Labelled examples: CIFAR-10 in its binary or its Python version (Krizhevsky 2009), or a built-in synthetic
-//! set of the same shape.
+//! Labelled examples: CIFAR-10 in its binary or Python version (Krizhevsky 2009), or a built-in synthetic
+//! dataset of the same shape.
 //!
-//! A node reads only its shard. This module neither downloads data nor keeps the whole set in memory, and
-//! does not decide which node gets which example (see `shard`). All functions block; call them outside of an
-//! async runtime.
+//! A node reads only its shard. This module does not download data, keep the whole dataset in memory, or
+//! assign examples to nodes (see `shard`). All functions block; call them outside of an async runtime.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,11 +16,14 @@ pub const PIXELS: usize = 3 * 32 * 32;
 
 /// URL of the official archive.
 pub const ARCHIVE_URL: &str = "https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz";
+/// Size of the official archive in bytes.
 pub const ARCHIVE_BYTES: u64 = 170_052_171;
-/// MD5 of the official archive, as its page states it.
+/// MD5 of the official archive, as published on its download page.
 pub const ARCHIVE_MD5: &str = "c32a1d4ab5d03f1284b67883e8d87530";
+/// SHA-256 of the official archive.
 pub const ARCHIVE_SHA256: &str = "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd";
 
+/// The training or the test part of the dataset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Split {
     /// 50,000 examples to train on.
@@ -31,6 +33,7 @@ pub enum Split {
 }
 
 impl Split {
+    /// Returns the number of examples in this split.
     pub const fn examples(self) -> u32 {
         match self {
             Split::Train => 50_000,
@@ -39,16 +42,17 @@ impl Split {
     }
 }
 
+/// An error while reading or writing a dataset.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataError {
     #[error("there is no CIFAR-10 at {path}: no such folder or archive. Get it from {ARCHIVE_URL}, or leave the \
-             path out to use the built-in synthetic set", path = .path.display())]
+             path out to use the built-in synthetic dataset", path = .path.display())]
     NotFound { path: PathBuf },
     #[error("{file} is missing: a CIFAR-10 folder holds data_batch_1.bin to data_batch_5.bin and test_batch.bin. \
              Unpack {ARCHIVE_URL} there", file = .file.display())]
     Missing {
-        /// The file; in an archive, the archive's path and the name in it.
+        /// Path of the file. For an archive, the archive's path joined with the entry name.
         file: PathBuf,
     },
     #[error("{file} is truncated: it has {bytes} bytes and ends in record {record} (from 0) of 10,000. Copy or unpack \
@@ -64,7 +68,7 @@ pub enum DataError {
             file = .file.display(), expected = cifar::FILE_BYTES)]
     TooLong { file: PathBuf, bytes: u64 },
     /// A file without an extension is not a batch file of CIFAR-10's Python version.
-    #[error("{file} is no batch file of CIFAR-10's Python version. Get it again, or the binary version from \
+    #[error("{file} is not a CIFAR-10 Python batch file. Download it again, or get the binary version from \
              {ARCHIVE_URL}", file = .file.display())]
     Unpickled { file: PathBuf },
     #[error("{file}, record {record} (from 0): label {label} is not a class (0 to 9). The file is damaged or of another \
@@ -78,20 +82,20 @@ pub enum DataError {
     #[error("{path} is not a readable .tar.gz archive. Get it again from {ARCHIVE_URL} ({ARCHIVE_BYTES} bytes)",
             path = .path.display())]
     Archive { path: PathBuf, source: io::Error },
-    #[error("{path} has the images of {has} only, not those of {wants}: use the options that it was cut for, or cut it \
-             again", path = .path.display())]
+    #[error("{path} holds the shard of {has}, not of {wants}: use the options it was created with, or \
+             create it again", path = .path.display())]
     OtherShard { path: PathBuf, has: Box<ShardId>, wants: Box<ShardId> },
-    #[error("{path} does not say whose shard it is: cut it again", path = .path.display())]
+    #[error("{path} is not a valid shard file: create the shard again", path = .path.display())]
     ShardFileInvalid { path: PathBuf, source: serde_json::Error },
-    #[error("there is no example {index} in {split:?}: it has {}", .split.examples())]
+    #[error("example {index} is out of range: the {split:?} split has {} examples", .split.examples())]
     Index { split: Split, index: u32 },
-    #[error("{labels} labels and {pixels} pixel bytes are not examples of {PIXELS} bytes with labels 0 to 9")]
+    #[error("got {labels} labels and {pixels} pixel bytes; expected labels 0 to 9 with {PIXELS} bytes each")]
     Shape {
         labels: usize,
         /// Pixel bytes given.
         pixels: usize,
     },
-    #[error("{file} exists and would be overwritten: choose another folder, or ask for overwriting",
+    #[error("{file} exists and would be overwritten: choose another folder, or allow overwriting",
             file = .file.display())]
     Exists { file: PathBuf },
     #[error("cannot {action} {path}", path = .path.display())]
@@ -113,10 +117,10 @@ pub struct Examples {
 }
 
 impl Examples {
-    /// Examples from their labels (0 to 9) and their pixels, [`PIXELS`] bytes each.
+    /// Creates examples from their labels (0 to 9) and their pixels, [`PIXELS`] bytes each.
     ///
     /// # Errors
-    /// [`DataError::Shape`].
+    /// Returns [`DataError::Shape`] if the lengths do not match or a label is out of range.
     pub fn new(labels: Vec<u8>, pixels: Vec<u8>) -> Result<Self, DataError> {
         if labels.len().checked_mul(PIXELS) != Some(pixels.len()) || labels.iter().any(|label| *label > 9) {
             return Err(DataError::Shape { labels: labels.len(), pixels: pixels.len() });
@@ -132,12 +136,12 @@ impl Examples {
         self.labels.is_empty()
     }
 
-    /// The classes, 0 to 9.
+    /// Returns the class of each example, 0 to 9.
     pub fn labels(&self) -> &[u8] {
         &self.labels
     }
 
-    /// The pixels, `[len, 3, 32, 32]` row-major.
+    /// Returns the pixels in row-major order, with shape `[len, 3, 32, 32]`.
     pub fn pixels(&self) -> &[u8] {
         &self.pixels
     }
@@ -148,7 +152,8 @@ impl Examples {
 pub enum Source {
     /// CIFAR-10, in a folder or an archive, made with [`Source::open`].
     Cifar(Location),
-    /// The built-in set, generated on demand; [`write_synthetic`](super::write_synthetic) writes it to files.
+    /// The built-in dataset, generated on demand. [`write_synthetic`](super::write_synthetic) writes it to
+    /// files.
     Synthetic {
         /// Seed of the images. Classes are the same for every seed.
         seed: u64,
@@ -156,22 +161,23 @@ pub enum Source {
 }
 
 impl Source {
-    /// CIFAR-10 at `path`, in its binary or its Python version: a folder with the six files, a folder with
-    /// `cifar-10-batches-bin/` or `cifar-10-batches-py/`, or the `.tar.gz`.
+    /// Opens CIFAR-10 at `path`, in its binary or Python version. `path` is a folder with the six files, a
+    /// folder that contains `cifar-10-batches-bin/` or `cifar-10-batches-py/`, or the `.tar.gz` archive.
     ///
-    /// The check is cheap. For a folder it covers presence and size of the files; for an archive only its
-    /// beginning, since the rest is checked while it is read.
+    /// Validation is cheap. For a folder, it checks the presence and size of the files. For an archive, it
+    /// checks only the first entry; the rest is checked while it is read.
     ///
     /// # Errors
-    /// [`DataError`], naming the file at fault and a remedy.
+    /// Returns a [`DataError`] that names the faulty file and a remedy.
     pub fn open(path: &Path) -> Result<Self, DataError> {
         Location::open(path).map(Self::Cifar)
     }
 
-    /// The shard, if the source has the images of one shard only. All other images are black.
+    /// Returns the shard ID if the source holds the images of only one shard. All other images in such a
+    /// source are black.
     ///
     /// # Errors
-    /// [`DataError`].
+    /// Fails if the shard file is unreadable or invalid.
     pub fn shard(&self) -> Result<Option<ShardId>, DataError> {
         match self {
             Self::Cifar(location) => location.shard(),
@@ -182,7 +188,7 @@ impl Source {
     /// Checks that the source has the images of `wanted`.
     ///
     /// # Errors
-    /// [`DataError::OtherShard`] if it has those of another shard.
+    /// Returns [`DataError::OtherShard`] if the source holds a different shard.
     pub fn check_shard(&self, wanted: ShardId) -> Result<(), DataError> {
         match (self, self.shard()?) {
             (Self::Cifar(Location::Folder(path) | Location::Archive(path)), Some(has)) if has != wanted => {
@@ -196,10 +202,10 @@ impl Source {
         matches!(self, Self::Synthetic { .. })
     }
 
-    /// The class of every example of `split`, by index. Reads the whole split, in bounded memory.
+    /// Returns the class of every example of `split`, by index. Reads the whole split in bounded memory.
     ///
     /// # Errors
-    /// [`DataError`]; every label is checked.
+    /// Fails if a file is unreadable or any label is invalid.
     pub fn labels(&self, split: Split) -> Result<Vec<u8>, DataError> {
         match self {
             Self::Cifar(location) => location.labels(split),
@@ -207,11 +213,11 @@ impl Source {
         }
     }
 
-    /// The examples of `split` at `indices`, in their order; an index may be repeated. In a folder only these
-    /// records are read; an archive is read once from start to end.
+    /// Reads the examples of `split` at `indices`, in that order. Indices may repeat. From a folder, only
+    /// these records are read; an archive is scanned once from start to end.
     ///
     /// # Errors
-    /// [`DataError`]; the labels of the examples read are checked.
+    /// Fails if an index is out of range, a file is unreadable or a label that was read is invalid.
     pub fn read(&self, split: Split, indices: &[u32]) -> Result<Examples, DataError> {
         if let Some(index) = indices.iter().find(|index| **index >= split.examples()) {
             return Err(DataError::Index { split, index: *index });

@@ -1,6 +1,6 @@
-//! The communication of the aggregator with its workers: instructions out, results in.
+//! Sends the aggregator's instructions to the workers and collects their results.
 //!
-//! This module knows neither what is written to the store nor which round comes next.
+//! Writing checkpoints and choosing the next round are left to `aggregator`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,13 +25,13 @@ use super::slices;
 use super::train::Evaluation;
 use super::worker::Worker;
 
-/// Attempts at a round whose workers refuse to train.
+/// Maximum number of attempts at a round in which workers refuse to train.
 const FIT_ATTEMPTS: u32 = 3;
 
 /// Why a worker returned no usable result.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    /// The worker cannot train, or its result is invalid. Another aggregator would get the same.
+    /// The worker cannot train, or its result is invalid. Changing the aggregator would not help.
     #[error("{0}")]
     Unable(String),
     /// The worker refused the request, or sent an invalid response.
@@ -64,13 +64,13 @@ impl From<Missing> for Failure {
 /// The results of one attempt at a round.
 #[derive(Default)]
 struct Collected {
-    /// Those that are in the average.
+    /// The results included in the average.
     results: BTreeMap<NodeId, FitResult>,
-    /// Encoded; none if there are no results.
+    /// The encoded average, or `None` if there are no results.
     average: Option<Bytes>,
-    /// Number of workers that cannot train, whichever aggregator asks.
+    /// Number of workers that cannot train under any aggregator.
     unable: u32,
-    /// The last reason of a worker that is alive but did not train.
+    /// The last error from a worker that is alive but did not train.
     refused: Option<String>,
     fitness: BTreeMap<NodeId, Fitness>,
 }
@@ -83,15 +83,16 @@ pub(super) struct Fitted {
     pub(super) begun: Instant,
     pub(super) fit_ns: u64,
     pub(super) workers: u32,
-    /// Mean training loss; none where nothing is trained.
+    /// Mean training loss, or `None` if the engine does not train.
     pub(super) loss: Option<f64>,
     pub(super) fitness: BTreeMap<NodeId, Fitness>,
 }
 
 /// The deadline of one phase of a round.
 ///
-/// It cuts off stragglers. If too few workers have answered by then and parameters are still moving, it is the links
-/// that are slow, and a new attempt would only send the same bytes again. The phase then lasts until transfers stall.
+/// The deadline cuts off stragglers. If too few workers have responded by then but transfers are still making
+/// progress, the links are slow, and a retry would only resend the same bytes. In that case the phase is
+/// extended until the transfers stall.
 struct Deadline {
     timers: Timers,
     length: Duration,
@@ -101,7 +102,8 @@ struct Deadline {
 }
 
 impl Deadline {
-    /// The next of `answers`, after so many usable `results`; `None` when the phase is over.
+    /// Returns the next of `answers`, or `None` when the phase is over. `results` is the number of usable
+    /// results so far.
     async fn next<T>(&mut self, answers: &mut (impl Stream<Item = T> + Unpin), results: u32) -> Option<T> {
         if let Some(at) = self.at {
             let progress = (results < self.min_results).then(|| self.timers.progress(None));
@@ -132,7 +134,7 @@ impl Leadership<'_> {
         let enough = self.config().min_fit_clients;
         let mut failures = 0;
         loop {
-            let workers = self.workers(enough).await?;
+            let workers = self.config().sample(round, self.workers(enough).await?);
             let (begun, asked) = (Instant::now(), workers.len() as u32);
             let epoch = self.epoch;
             self.emit(Event::RoundStarted { epoch, round, workers: asked });
@@ -149,21 +151,21 @@ impl Leadership<'_> {
             if let Some(reason) = refused {
                 if asked - unable < enough {
                     let words =
-                        format!("round {round}: {unable} of {asked} workers cannot train, {enough} have to");
-                    return Err(Stopped::JobFailed(format!("{words}; the last one said: {reason}")));
+                        format!("round {round}: {unable} of {asked} workers cannot train, {enough} required");
+                    return Err(Stopped::JobFailed(format!("{words}; last error: {reason}")));
                 }
                 failures += 1;
                 if failures == FIT_ATTEMPTS {
                     let words = format!("round {round} failed on the workers {FIT_ATTEMPTS} times");
-                    return Err(Stopped::Failed(format!("{words}; the last one said: {reason}")));
+                    return Err(Stopped::Failed(format!("{words}; last error: {reason}")));
                 }
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// Instructs `workers` and averages their updates: as they arrive, until all have responded or the deadline has
-    /// passed, or in slices after that.
+    /// Sends fit instructions to `workers` and collects results until all have responded or the deadline has
+    /// passed. Averages the updates as they arrive or, if the swarm is used, in slices afterwards.
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
         let in_slices = self.swarm_for(workers.len()).is_some();
@@ -202,7 +204,8 @@ impl Leadership<'_> {
             }
         }
         drop(asked);
-        // Who has not answered needs these parameters no more.
+        // Stop the swarm transfer of the global parameters: workers that missed the deadline no longer need
+        // them.
         drop(spreading);
         for worker in missing {
             let reason = "no result before the round's deadline".to_owned();
@@ -222,13 +225,15 @@ impl Leadership<'_> {
         collected
     }
 
-    /// The swarm, if it is used for parameters of this size and so many workers.
+    /// Returns the swarm, in which workers relay parameters to each other, if it should be used for this
+    /// parameter size and number of workers.
     fn swarm_for(&self, workers: usize) -> Option<&Arc<Swarm>> {
         let Aggregator { config, swarm, .. } = self.aggregator;
         swarm.as_ref().filter(|_| !config.resend && Swarm::pays_for(config.parameter_bytes, workers))
     }
 
-    /// Begins to send the global parameters to those of `workers` that may lack them, if a swarm does.
+    /// Starts a swarm transfer of the global parameters to the `workers` that may lack them. Returns `None`
+    /// if the swarm is not used.
     fn spread(&self, workers: &[NodeId]) -> Option<Transfer> {
         let has = self.has();
         let may_lack =
@@ -237,7 +242,7 @@ impl Leadership<'_> {
         Some(self.swarm_for(lacking.len())?.send(&self.global, lacking))
     }
 
-    /// Waits until the global parameters are with `worker`, or cannot reach it.
+    /// Waits until `worker` has received the global parameters or is unreachable.
     async fn reached(&self, worker: NodeId, transfer: &Transfer) {
         let mut connected = self.aggregator.learning.connected();
         tokio::select! {
@@ -246,7 +251,7 @@ impl Leadership<'_> {
         }
     }
 
-    /// Returns a worker's result, and its update unless that is averaged `in_slices`.
+    /// Asks `worker` to train and returns its result. Also downloads its update, unless `in_slices` is set.
     async fn fit_one(
         &self,
         worker: NodeId,
@@ -260,7 +265,7 @@ impl Leadership<'_> {
         }
         if worker == self.epoch.node {
             let update = self.aggregator.worker.update(result.update);
-            let update = update.ok_or_else(|| Failure::Lost("the update is gone".into()))?;
+            let update = update.ok_or_else(|| Failure::Lost("the update is no longer available".into()))?;
             return Ok((result, Some(update.bytes().clone())));
         }
         let update = {
@@ -276,8 +281,9 @@ impl Leadership<'_> {
         Ok((result, Some(update)))
     }
 
-    /// Sends an instruction and returns the result, after the `transfer` of its parameters if there is one. Sends their
-    /// digest first if the worker may have them, else the parameters too.
+    /// Sends an instruction and returns the result, first waiting for the parameter `transfer` if there is
+    /// one. If the worker may already have the parameters, sends only their digest, and the parameters
+    /// themselves on request.
     async fn instruct<T: DeserializeOwned + LocalAnswer>(
         &self,
         worker: NodeId,
@@ -313,7 +319,9 @@ impl Leadership<'_> {
                     return Ok(done);
                 }
                 None if send => {
-                    return Err(Failure::Refused("it did not keep the parameters it was sent".into()));
+                    return Err(Failure::Refused(
+                        "the worker did not keep the parameters it was sent".into(),
+                    ));
                 }
                 None => send = true,
             }
@@ -324,14 +332,18 @@ impl Leadership<'_> {
         match answer {
             Answer::Done(done) => Ok(Some(done)),
             Answer::ParametersMissing => Ok(None),
-            Answer::Stale(epoch) => Err(Failure::Lost(format!("it follows epoch {epoch}"))),
+            Answer::Stale(epoch) => Err(Failure::Lost(format!("the worker is in epoch {epoch}"))),
             Answer::Failed(reason) => Err(Failure::Unable(reason)),
         }
     }
 
-    /// Results that arrive after the deadline are ignored.
+    /// Runs the evaluation phase. Returns the number of workers that responded before the deadline and the
+    /// sum of their results.
     pub(super) async fn evaluate(&self, round: u64) -> (u32, Evaluation) {
         let Ok(workers) = self.workers(0).await else { return (0, Evaluation::default()) };
+        // Evaluate on the workers that are sampled for the next round, because they need these parameters for
+        // that round anyway.
+        let workers = self.config().sample(round + 1, workers);
         let mut deadline = self.deadline();
         let transfer = self.spread(&workers);
         let transfer = transfer.as_ref();

@@ -1,4 +1,4 @@
-//! The engines of this build.
+//! Selects one of the training engines that are compiled into this build.
 
 use super::config::EngineKind;
 use super::engine_builtin::BuiltinEngine;

@@ -1,6 +1,6 @@
-//! The default engine, in pure Rust: building it needs no system library, and one static binary runs on a
-//! board. It computes the gradient of this one model by hand; the layers are in `kernels`. It knows no
-//! rounds, and starts no threads.
+//! The default engine, in pure Rust. It needs no system library, so a single static binary runs on a
+//! single-board computer. Backpropagation is hand-written for this one model; the layers are in `kernels`.
+//! The engine starts no threads.
 
 use super::config::Training;
 use super::data::Examples;
@@ -19,15 +19,15 @@ const FC1: Linear = Linear { inputs: 400, outputs: 120 };
 const FC2: Linear = Linear { inputs: 120, outputs: 84 };
 const FC3: Linear = Linear { inputs: 84, outputs: CLASSES };
 
-/// The pure Rust engine. Equal arguments give equal results on one kind of processor. Another kind, whose
-/// instructions add in another order, may differ in the last bits.
+/// The pure Rust engine. Results are deterministic on a given processor type. They may differ in the last
+/// bits between processor types, whose instructions sum in different orders.
 #[derive(Debug, Default)]
 pub struct BuiltinEngine {
     _private: (),
 }
 
 impl BuiltinEngine {
-    /// The engine keeps no memory between calls.
+    /// Creates the engine. It keeps no state between calls.
     pub fn new() -> Self {
         Self::default()
     }
@@ -47,7 +47,7 @@ struct Activations {
     logits: Vec<f32>,
 }
 
-/// The model's tensors in the flat parameters, weight and bias by turns.
+/// Splits the flat parameters into the model's tensors, alternating weight and bias.
 fn tensors(parameters: &[f32]) -> [&[f32]; TENSORS.len()] {
     TENSORS.map(|spec| &parameters[spec.range()])
 }
@@ -57,13 +57,13 @@ fn relu(mut x: Vec<f32>) -> Vec<f32> {
     x
 }
 
-/// The gradient before ReLU, given its result and the gradient of that.
+/// Returns the gradient of a ReLU's input, given its output `y` and the output's gradient `dy`.
 fn relu_backward(y: &[f32], mut dy: Vec<f32>) -> Vec<f32> {
     dy.iter_mut().zip(y).for_each(|(dy, y)| *dy = if *y > 0.0 { *dy } else { 0.0 });
     dy
 }
 
-/// `pixels` is `[n, 3, 32, 32]`.
+/// Runs the forward pass. `pixels` has shape `[n, 3, 32, 32]`.
 fn forward(parameters: &[f32], pixels: &[f32]) -> Activations {
     let [w1, b1, w2, b2, w3, b3, w4, b4, w5, b5] = tensors(parameters);
     let conv1 = CONV1.forward(pixels, w1, b1);
@@ -74,8 +74,8 @@ fn forward(parameters: &[f32], pixels: &[f32]) -> Activations {
     Activations { conv1, conv2, fc1, fc2, logits }
 }
 
-/// Mean cross-entropy of n examples and its gradient: the probability of each class, less 1 for the correct
-/// one, divided by n.
+/// Returns the mean cross-entropy of n examples and its gradient: the probability of each class, minus 1 for
+/// the correct class, divided by n.
 fn cross_entropy(logits: &[f32], labels: &[u8]) -> (f64, Vec<f32>) {
     let (mut loss, mut gradient) = (0.0, logits.to_vec());
     for (row, label) in gradient.chunks_exact_mut(CLASSES).zip(labels) {
@@ -91,7 +91,7 @@ fn cross_entropy(logits: &[f32], labels: &[u8]) -> (f64, Vec<f32>) {
     (loss / labels.len() as f64, gradient)
 }
 
-/// Mean loss of a batch and its gradient, flat.
+/// Returns the mean loss of a batch and its gradient as a flat vector.
 fn gradient(parameters: &[f32], batch: &Batch) -> (f64, Vec<f32>) {
     let [w1, b1, w2, b2, w3, _, w4, _, w5, _] = tensors(parameters);
     let Activations { conv1, conv2, fc1, fc2, logits } = forward(parameters, &batch.pixels);
@@ -149,8 +149,8 @@ mod tests {
         let mut batch = Batch::default();
         batch.fill(&examples, &[0, 1, 2, 3, 4, 5]);
         let mut parameters = model::initial(2);
-        // The initial outputs are so close to each other that differences would be lost in rounding: enlarge
-        // them.
+        // Scale up the last layer. The initial outputs are so close together that finite differences would be
+        // lost in rounding.
         parameters[TENSORS[8].offset..].iter_mut().for_each(|x| *x *= 8.0);
         let (_, analytic) = gradient(&parameters, &batch);
         for spec in &TENSORS {

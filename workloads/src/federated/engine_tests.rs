@@ -10,7 +10,7 @@ use super::*;
 
 const TRAINING: Training = Training { local_epochs: 1, batch_size: 32, lr: 0.001, momentum: 0.9 };
 
-/// The engines of this build.
+/// Returns the engines available in this build.
 fn engines() -> Vec<Box<dyn Engine>> {
     let kinds = [EngineKind::Builtin, EngineKind::Torch];
     kinds.into_iter().filter_map(|kind| open_engine(kind).ok()).collect()
@@ -55,7 +55,7 @@ fn the_loss_falls() {
 }
 
 #[test]
-fn equal_work_has_equal_results() {
+fn training_is_deterministic() {
     let train = examples(Split::Train, 0..100);
     let order = order(&train, 1, &TRAINING);
     for (mut one, mut two) in engines().into_iter().zip(engines()) {
@@ -82,14 +82,14 @@ fn cancelling_stops_within_a_batch() {
         let result = engine.fit(&model::initial(1), &train, &order, endless, &cancel);
         let stopped = Instant::now();
         assert!(matches!(result, Err(EngineError::Cancelled)));
-        // A batch takes milliseconds. The margin is for a busy machine.
+        // Cancellation takes at most one batch, a few milliseconds. The 2 s limit allows for a busy machine.
         assert!(stopped.duration_since(canceller.join().unwrap()) < Duration::from_secs(2));
         assert!(matches!(engine.evaluate(&model::initial(1), &train, &cancel), Err(EngineError::Cancelled)));
     }
 }
 
 #[test]
-fn invalid_work_is_refused() {
+fn invalid_arguments_are_rejected() {
     let train = examples(Split::Train, 0..10);
     let none = Examples::default();
     for mut engine in engines() {

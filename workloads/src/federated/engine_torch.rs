@@ -13,13 +13,14 @@ use super::train::{
 
 const NAME: &str = "libtorch 1.13";
 
+/// The libtorch engine, used as a reference for the pure Rust engine. Requires the feature `torch`.
 #[derive(Debug, Default)]
 pub struct TorchEngine {
     _private: (),
 }
 
 impl TorchEngine {
-    /// The engine keeps no memory between calls.
+    /// Creates the engine. It keeps no state between calls.
     pub fn new() -> Self {
         Self::default()
     }
@@ -31,7 +32,7 @@ impl From<tch::TchError> for EngineError {
     }
 }
 
-/// Logits `[n, 10]` of a batch under the model's ten tensors.
+/// Computes the logits `[n, 10]` of a batch from the model's ten tensors.
 fn forward(tensors: &[Tensor], batch: &Batch) -> Result<Tensor, tch::TchError> {
     let n = batch.len() as i64;
     let mut x = Tensor::f_of_slice(&batch.pixels)?.f_reshape(&[n, 3, 32, 32])?;
@@ -46,7 +47,7 @@ fn forward(tensors: &[Tensor], batch: &Batch) -> Result<Tensor, tch::TchError> {
     x.f_linear(&tensors[8], Some(&tensors[9]))
 }
 
-/// The model's tensors, copied out of the flat parameters.
+/// Copies the flat parameters into the model's tensors.
 fn tensors(parameters: &[f32], trained: bool) -> Result<Vec<Tensor>, tch::TchError> {
     let tensor = |spec: &super::model::TensorSpec| {
         let shape: Vec<i64> = spec.shape.iter().map(|side| *side as i64).collect();
@@ -60,7 +61,7 @@ fn copy(tensor: &Tensor, into: &mut [f32]) -> Result<(), tch::TchError> {
     tensor.f_contiguous()?.f_copy_data(into, into.len())
 }
 
-/// One SGD step on the tensors; returns the mean loss of the batch before it.
+/// Applies one SGD step to the tensors. Returns the mean loss of the batch before the step.
 fn step(
     tensors: &mut [Tensor],
     velocity: &mut [Tensor],

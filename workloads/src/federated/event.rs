@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use replication::{CheckpointId, Digest, Epoch, Guarantee, Held, NodeId};
+use replication::{CheckpointId, Digest, Epoch, Guarantee, HeldCheckpoint, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// Receives the events of a node, in order, from any thread. Must not block.
 pub type Events = Arc<dyn Fn(Event) + Send + Sync>;
 
+/// A progress report from one node of a federated job. Fields ending in `_ns` are in nanoseconds.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -22,12 +23,12 @@ pub enum Event {
         synthetic: bool,
         engine: String,
     },
-    /// This node became the aggregator, and has the parameters from which it continues.
+    /// This node became the aggregator and loaded the parameters to resume from.
     Restored {
         epoch: Epoch,
-        /// The checkpoint it continues from; none: the initial model.
+        /// The checkpoint it resumes from, or `None` if it starts from the initial model.
         from: Option<CheckpointId>,
-        /// Digest of the parameters it continues from.
+        /// Digest of the loaded parameters.
         digest: Digest,
     },
     /// The first worker registered with this aggregator in this epoch.
@@ -55,7 +56,7 @@ pub enum Event {
         round: u64,
         /// Examples trained on, all local epochs together.
         examples: u64,
-        /// Mean training loss; none where nothing is trained.
+        /// Mean training loss, or `None` if the engine does not train.
         loss: Option<f64>,
         train_ns: u64,
     },
@@ -82,34 +83,36 @@ pub enum Event {
         digest: Digest,
         /// Size of its parameters.
         bytes: u64,
-        /// From the call of `put` to its return.
+        /// Duration of the `put` call.
         put_ns: u64,
-        /// The guarantee that held when it returned.
+        /// The guarantee that held when `put` returned.
         guarantee: Guarantee,
         /// Nodes known to hold the parameters at that time.
-        holders: Vec<NodeId>,
+        #[serde(rename = "holders")]
+        replicas: Vec<NodeId>,
     },
     /// A checkpoint was not acknowledged.
     CheckpointFailed {
         id: CheckpointId,
         reason: String,
-        /// Whether it may have been written all the same.
+        /// Whether the write may have taken effect despite the error.
         may_have_happened: bool,
     },
     /// The aggregator finished a round: training, averaging, storing and evaluation.
     RoundFinished {
         epoch: Epoch,
         round: u64,
-        /// Time from the first fit instruction to the last evaluation. For a round taken over after its
-        /// averaging, time from the take-over.
+        /// Time from the first fit instruction to the last evaluation. If a failover happened after the round
+        /// was averaged, time since the failover.
         round_ns: u64,
-        /// Time from the first fit instruction to the averaged parameters; 0 if another aggregator did this part.
+        /// Time from the first fit instruction to the averaged parameters. 0 if a previous aggregator
+        /// averaged this round.
         fit_ns: u64,
-        /// Workers whose parameters were averaged; 0 if another aggregator did this part.
+        /// Number of workers whose parameters were averaged. 0 if a previous aggregator averaged this round.
         fit_workers: u32,
-        /// Examples behind the average.
+        /// Total number of examples of the averaged workers.
         fit_examples: u64,
-        /// Mean training loss over the examples, as the workers reported it; none if unknown.
+        /// Mean training loss over the examples, as reported by the workers, or `None` if unknown.
         train_loss: Option<f64>,
         evaluate_workers: u32,
         evaluate_examples: u64,
@@ -121,13 +124,15 @@ pub enum Event {
         digest: Digest,
     },
     /// This aggregator transfers its leadership, as the policy requires.
-    HandingOver {
-        /// The epoch that is to end.
+    #[serde(rename = "handing_over")]
+    TransferringLeadership {
+        /// The epoch that the transfer will end.
         epoch: Epoch,
         to: NodeId,
     },
     /// The leadership transfer failed, and this aggregator continues.
-    HandOverFailed { epoch: Epoch, to: NodeId, reason: String },
+    #[serde(rename = "hand_over_failed")]
+    LeadershipTransferFailed { epoch: Epoch, to: NodeId, reason: String },
     /// This node is no longer the aggregator, because another epoch is current.
     Deposed {
         /// The epoch that ended.
@@ -139,8 +144,8 @@ pub enum Event {
     Completed {
         epoch: Epoch,
         rounds: u64,
-        /// The final checkpoint; none if the job writes none.
-        last: Option<Held>,
+        /// The final checkpoint, or `None` if the job writes no checkpoints.
+        last: Option<HeldCheckpoint>,
         /// Digest of the final global parameters.
         digest: Digest,
     },

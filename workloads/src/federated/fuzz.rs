@@ -11,15 +11,15 @@ use super::checkpoint;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};
 use super::train::Evaluation;
 
-/// Decodes a request by its tag.
+/// Decodes a request according to its tag.
 ///
 /// # Errors
-/// Why the frame is invalid.
+/// Fails if the frame is invalid.
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         protocol::JOIN => stable(frame, again::<Epoch>),
         protocol::FIT | protocol::EVALUATE => stable(frame, again::<Instruction>),
-        protocol::HAND_OVER => stable(frame, again::<u64>),
+        protocol::TRANSFER_LEADERSHIP => stable(frame, again::<u64>),
         protocol::FETCH_UPDATE => stable(frame, again::<(Digest, Range<u64>)>),
         protocol::AVERAGE => stable(frame, again::<SliceOrder>),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
@@ -29,11 +29,12 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
 /// Decodes the response to a request with the tag of `frame`.
 ///
 /// # Errors
-/// Why the frame is invalid.
+/// Fails if the frame is invalid.
 pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         protocol::FIT => stable(frame, again::<Answer<FitResult>>),
         protocol::EVALUATE => stable(frame, again::<Answer<Evaluation>>),
+        protocol::COUNT_PEERS => stable(frame, again::<u32>),
         protocol::AVERAGE => stable(frame, again::<Vec<Missing>>),
         unknown => Err(Refusal(format!("the response to message {unknown} has no content"))),
     }
@@ -42,7 +43,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
 /// Decodes the index of profile `prototype` from the head of `frame`.
 ///
 /// # Errors
-/// Why the frame is invalid.
+/// Fails if the frame is invalid.
 pub fn index(frame: &Frame) -> Result<(), Refusal> {
     stable(frame, again::<checkpoint::Index>)
 }

@@ -1,7 +1,7 @@
-//! The parameters that a job begins with, the same on every node.
+//! The initial parameters of a job, which are the same on every node.
 //!
-//! They are needed in the first round, and again only by an aggregator that finds no checkpoint. Random ones of any size
-//! are drawn again for that, so that no node keeps a copy of them.
+//! After the first round, only an aggregator that finds no checkpoint needs them. Random parameters can be
+//! arbitrarily large, so they are regenerated from the seed instead of being kept in memory.
 
 use replication::{Blob, Digest};
 
@@ -11,9 +11,9 @@ use super::worker::Worker;
 
 /// Where the initial parameters come from.
 pub(crate) enum Initial {
-    /// Those of the model, which are small.
+    /// The parameters of the real model, which are small enough to keep in memory.
     Kept(Blob),
-    /// Drawn from the seed.
+    /// Random parameters with this digest, regenerated from the seed on demand.
     Drawn(Digest),
 }
 
@@ -25,7 +25,8 @@ impl Initial {
         }
     }
 
-    /// The parameters; none if the seed gives others than in the beginning. `worker` is that of this node.
+    /// Returns the parameters, or `None` if the regenerated ones do not match the original digest. `worker`
+    /// is this node's worker, which may still have a copy.
     pub(super) fn parameters(&self, config: &Config, worker: &Worker) -> Option<Blob> {
         match self {
             Self::Kept(parameters) => Some(parameters.clone()),

@@ -36,8 +36,8 @@ impl<'a> Matrix<'a> {
 /// Computes `out = a b`, or `out += a b` if `accumulate`. `out` is row-major.
 fn multiply(out: &mut [f32], a: Matrix<'_>, b: Matrix<'_>, accumulate: bool) {
     assert_eq!(a.columns, b.rows, "inner dimensions agree");
-    assert_eq!(out.len(), a.rows * b.columns, "the product has its place");
-    // The transposed product, because the library's kernels write results by column.
+    assert_eq!(out.len(), a.rows * b.columns, "the output has the size of the product");
+    // Compute the transposed product, because the gemm library writes its result in column-major order.
     let (rows, columns) = (b.columns, a.rows);
     // SAFETY: the strides address rows x columns elements of each slice, whose lengths are checked above and in
     // `Matrix::new`; `out` is borrowed mutably, so it overlaps neither factor, and it is initialised.
@@ -66,12 +66,12 @@ fn multiply(out: &mut [f32], a: Matrix<'_>, b: Matrix<'_>, accumulate: bool) {
     }
 }
 
-/// Convolution 5x5 (stride 1, no padding), then max-pooling 2x2, then ReLU, of square images: `x [n, in, s, s]`,
-/// `weight [out, in, 5, 5]`, `bias [out]` to `[n, out, (s-4)/2, (s-4)/2]`, `s` even.
+/// Convolution 5x5 (stride 1, no padding), then max-pooling 2x2, then ReLU, of square images: `x [n, in, s,
+/// s]`, `weight [out, in, 5, 5]`, `bias [out]` to `[n, out, (s-4)/2, (s-4)/2]`, `s` even.
 ///
-/// The three are one kernel, because the intermediate results are large and can be recomputed image by image.
-/// Of equal values in a window the first one gets the gradient, as in PyTorch; none gets any where the result
-/// is 0.
+/// The three operations are fused, because the intermediate results are large and can be recomputed per
+/// image. If a pooling window has several maxima, the first receives the gradient, as in PyTorch. No gradient
+/// flows where the output is 0.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConvPoolRelu {
     /// Channels of `x`.
@@ -102,12 +102,12 @@ impl ConvPoolRelu {
         self.conv_side() * self.conv_side()
     }
 
-    /// Elements of one image.
+    /// Returns the number of input elements per image.
     fn image(&self) -> usize {
         self.in_channels * self.in_side * self.in_side
     }
 
-    /// Elements of one image's result.
+    /// Returns the number of output elements per image.
     fn result(&self) -> usize {
         self.out_channels * self.conv_pixels() / 4
     }
@@ -165,7 +165,7 @@ impl ConvPoolRelu {
         multiply(&mut scratch.conv, weight, unfolded, true);
     }
 
-    /// The pooling windows: for every index of the result the four indices into the convolution.
+    /// Returns the pooling windows: for each output element, its four indices in the convolution result.
     fn windows(&self) -> impl Iterator<Item = [usize; 4]> + use<> {
         let side = self.conv_side();
         (0..self.out_channels * side / 2).flat_map(move |line| {
@@ -174,7 +174,7 @@ impl ConvPoolRelu {
         })
     }
 
-    /// Results of all images in `x`.
+    /// Computes the outputs for all images in `x`.
     pub(super) fn forward(&self, x: &[f32], weight: &[f32], bias: &[f32]) -> Vec<f32> {
         let weight = Matrix::new(weight, self.out_channels, self.taps());
         let mut scratch = self.scratch();
@@ -188,7 +188,8 @@ impl ConvPoolRelu {
         y
     }
 
-    /// Gradients of `x` (empty unless wanted), weight and bias, given the result and its gradient.
+    /// Returns the gradients of `x` (empty unless `input_gradient` is set), weight and bias, given the output
+    /// `y` and its gradient `dy`.
     pub(super) fn backward(
         &self,
         x: &[f32],
@@ -200,7 +201,8 @@ impl ConvPoolRelu {
         let (taps, pixels, channels) = (self.taps(), self.conv_pixels(), self.out_channels);
         let weight = Matrix::new(weight, channels, taps);
         let mut dx = vec![0.0; if self.input_gradient { x.len() } else { 0 }];
-        // Transposed, [taps, out]: the other order would rearrange the unfolded image in every product.
+        // Accumulate the weight gradient transposed, as `[taps, out]`. With the other layout, every matrix
+        // product would have to rearrange the unfolded image.
         let mut dweight = vec![0.0; taps * channels];
         let mut dbias = vec![0.0; channels];
         let mut scratch = self.scratch();
@@ -235,7 +237,7 @@ impl ConvPoolRelu {
     }
 }
 
-/// Sum of an image's gradient per channel, where ReLU lets it pass.
+/// Sums an image's gradient per channel, over the elements where ReLU is active.
 fn dy_by_channel<'a>(y: &'a [f32], dy: &'a [f32], channels: usize) -> impl Iterator<Item = f32> + 'a {
     let plane = y.len() / channels;
     let planes = y.chunks_exact(plane).zip(dy.chunks_exact(plane));
@@ -245,14 +247,14 @@ fn dy_by_channel<'a>(y: &'a [f32], dy: &'a [f32], channels: usize) -> impl Itera
 /// Fully connected layer: `x [n, in]`, `weight [out, in]`, `bias [out]` to `[n, out]`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Linear {
-    /// Values of one example before the layer.
+    /// Number of inputs per example.
     pub(super) inputs: usize,
-    /// Values of one example after it.
+    /// Number of outputs per example.
     pub(super) outputs: usize,
 }
 
 impl Linear {
-    /// Results of all examples in `x`.
+    /// Computes the outputs for all examples in `x`.
     pub(super) fn forward(&self, x: &[f32], weight: &[f32], bias: &[f32]) -> Vec<f32> {
         let n = x.len() / self.inputs;
         let weight = Matrix::new(weight, self.outputs, self.inputs);
@@ -261,7 +263,7 @@ impl Linear {
         y
     }
 
-    /// Gradients of `x`, weight and bias, given that of the result.
+    /// Returns the gradients of `x`, weight and bias, given the output's gradient `dy`.
     pub(super) fn backward(&self, x: &[f32], weight: &[f32], dy: &[f32]) -> [Vec<f32>; 3] {
         let n = x.len() / self.inputs;
         let (mut dx, mut dweight, mut dbias) =

@@ -18,12 +18,13 @@ use super::policy::SuccessorSelector;
 use super::registrations::Registrations;
 use super::worker::Worker;
 
-/// Concurrent downloads of updates. More would overflow the receive buffer of the aggregator.
+/// Maximum concurrent downloads of updates. More would overflow the aggregator's receive buffer.
 const UPLOADS_AT_ONCE: usize = 2;
 
-/// How long the first round of an epoch waits for nodes that have not registered, although enough have. At
-/// the start of the job nodes are still loading; after a failure another one may have died.
-const START_GRACE: Duration = Duration::from_secs(30);
+/// How long the first round of an epoch waits for the remaining nodes to register, even if it already has
+/// enough workers. The wait is long at the start of a job, when nodes are still loading, and short after a
+/// failover, when a missing node has probably crashed.
+pub(super) const START_GRACE: Duration = Duration::from_secs(30);
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -54,7 +55,7 @@ pub(crate) struct Aggregator {
     pub(crate) config: Config,
     pub(crate) store: AnyStore,
     pub(crate) learning: Arc<dyn Transport>,
-    /// None: parameters are sent to each worker, and by each worker to the aggregator.
+    /// If `None`, parameters travel directly between the aggregator and each worker.
     pub(crate) swarm: Option<Arc<Swarm>>,
     pub(crate) worker: Arc<Worker>,
     pub(crate) registrations: watch::Sender<Registrations>,
@@ -63,7 +64,7 @@ pub(crate) struct Aggregator {
 }
 
 impl Aggregator {
-    /// Whether parameters received on the learning plane are passed to the store.
+    /// Returns whether parameters received on the learning plane are passed to the store.
     pub(super) fn reuses(&self) -> bool {
         self.config.reuses(self.store.as_ref())
     }
@@ -75,18 +76,18 @@ pub(super) struct Leadership<'a> {
     pub(super) epoch: Epoch,
     /// Nodes that should register before the first round.
     expected: BTreeSet<NodeId>,
-    /// Until when the first round waits for them.
+    /// When the first round stops waiting for the `expected` nodes.
     deadline: Instant,
     pub(super) uploads: Semaphore,
     pub(super) global: Blob,
     /// Whether [`Event::Serving`] was reported.
     serving: AtomicBool,
-    /// Whether the first round has started. Later rounds wait for no missing node.
+    /// Whether the first round has started. Later rounds do not wait for missing nodes.
     assembled: AtomicBool,
     pub(super) begun: Instant,
     pub(super) selector: SuccessorSelector,
-    /// The parameters that each worker is known to have. An unlisted worker may have them, and is asked by
-    /// digest first.
+    /// The digest of the parameters that each worker is known to have. A worker that is not listed may
+    /// already have the current parameters, so the aggregator first sends it only their digest.
     pub(super) has: Mutex<BTreeMap<NodeId, Digest>>,
 }
 
@@ -130,7 +131,7 @@ impl<'a> Leadership<'a> {
         self.has.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Workers that are registered and connected, once there are at least `enough`.
+    /// Waits until at least `enough` workers are registered and connected, and returns them.
     pub(super) async fn workers(&self, enough: u32) -> Result<Vec<NodeId>, Stopped> {
         let mut reported_waiting = false;
         let own = usize::from(self.config().aggregator_trains);

@@ -12,7 +12,7 @@ pub struct Update {
     pub parameters: Bytes,
     /// Examples in the shard: the weight of this update in the average.
     pub examples: u64,
-    /// Mean training loss; none where nothing is trained.
+    /// Mean training loss, or `None` if the engine does not train.
     pub loss: Option<f64>,
 }
 
@@ -28,12 +28,12 @@ pub trait Learner: Send + Sync + 'static {
     /// Trains from `parameters`. The result depends only on `parameters`, `round` and the node.
     ///
     /// # Errors
-    /// Parameters of another model, or an engine that failed.
+    /// Fails if the parameters do not fit the model or the engine fails.
     async fn fit(&self, round: u64, parameters: Bytes) -> Result<Update, LearnerError>;
 
     /// Evaluates `parameters` on this node's test examples.
     ///
     /// # Errors
-    /// Parameters of another model, or an engine that failed.
+    /// Fails if the parameters do not fit the model or the engine fails.
     async fn evaluate(&self, parameters: Bytes) -> Result<Evaluation, LearnerError>;
 }

@@ -29,7 +29,7 @@ pub enum LocalError {
     Engine(#[from] EngineError),
     #[error("node {0} is not one of the job's nodes")]
     Stranger(NodeId),
-    #[error("the data was not read: {0}")]
+    #[error("reading the dataset was interrupted: {0}")]
     Interrupted(String),
 }
 
@@ -47,11 +47,12 @@ pub struct LocalLearner {
 
 impl LocalLearner {
     /// Reads the shard of `node` and starts the engine. The position of `node` in `nodes` selects the shard.
-    /// `nodes` are all nodes of the job, including those that join later, so a node that joins changes no
-    /// other shard.
+    /// `nodes` must list all nodes of the job, including any that join later, so that a join does not change
+    /// the other shards.
     ///
     /// # Errors
-    /// Missing or damaged data, too few examples, or an engine that this build does not have.
+    /// Fails if the data is missing or damaged, there are too few examples, or the engine is not in this
+    /// build.
     pub async fn open(config: &Config, node: NodeId, nodes: &[NodeId]) -> Result<Self, LocalError> {
         let place = nodes.iter().position(|other| *other == node).ok_or(LocalError::Stranger(node))?;
         let trainer = Trainer::start(config.engine).await?;
@@ -70,7 +71,7 @@ impl LocalLearner {
         })
     }
 
-    /// Number of training and test examples in the shard.
+    /// Returns the numbers of training and test examples in the shard.
     #[must_use]
     pub fn examples(&self) -> (u64, u64) {
         (self.train.len() as u64, self.test.len() as u64)

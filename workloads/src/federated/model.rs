@@ -7,7 +7,7 @@
 //!         -fc-> 120 -ReLU-> -fc-> 84 -ReLU-> -fc-> 10 logits
 //! ```
 //!
-//! This module knows names, shapes and encoding. It does not compute: see `train` and the engines.
+//! This module defines names, shapes and the encoding. For the computation, see `train` and the engines.
 
 use std::borrow::Cow;
 
@@ -20,8 +20,10 @@ use super::seed::generator;
 /// Number of classes, and of logits.
 pub const CLASSES: usize = 10;
 
+/// Number of parameters of the model.
 pub const PARAMETERS: usize = 62_006;
 
+/// Size of the encoded parameters in bytes.
 pub const ENCODED_BYTES: usize = PARAMETERS * size_of::<f32>();
 
 /// One tensor of the model and its place in the flat parameters.
@@ -39,7 +41,7 @@ pub struct TensorSpec {
 }
 
 impl TensorSpec {
-    /// Number of parameters.
+    /// Returns the number of parameters.
     pub const fn len(&self) -> usize {
         let (mut product, mut i) = (1, 0);
         while i < self.shape.len() {
@@ -54,7 +56,7 @@ impl TensorSpec {
         self.len() == 0
     }
 
-    /// Its indices in the flat parameters.
+    /// Returns the tensor's index range in the flat parameters.
     pub const fn range(&self) -> std::ops::Range<usize> {
         self.offset..self.offset + self.len()
     }
@@ -85,10 +87,11 @@ const _: () = {
     assert!(end == PARAMETERS, "the tensors must hold all parameters");
 };
 
+/// Parameters that do not fit the model: they have the wrong length or contain a non-finite value.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ModelError {
-    #[error("{actual} bytes are not the model's parameters, which take {expected} bytes of f32")]
+    #[error("got {actual} bytes of parameters, but the model has {expected} bytes of f32")]
     EncodedLength { actual: usize, expected: usize },
     #[error("{actual} parameters given, the model has {expected}")]
     Length { actual: usize, expected: usize },
@@ -101,8 +104,9 @@ pub enum ModelError {
     },
 }
 
-/// PyTorch's default initial parameters: uniform in +-1/sqrt(fan_in), biases too (`nn.Conv2d`, `nn.Linear`:
-/// `kaiming_uniform_(a=sqrt(5))`). [`PARAMETERS`] values, a function of `seed` alone.
+/// Returns [`PARAMETERS`] initial values that depend only on `seed`. Uses PyTorch's default initialisation:
+/// uniform in +-1/sqrt(fan_in) for weights and biases (`nn.Conv2d`, `nn.Linear`:
+/// `kaiming_uniform_(a=sqrt(5))`).
 pub fn initial(seed: u64) -> Vec<f32> {
     let mut rng = generator(seed, "initial parameters", &[]);
     let mut parameters = Vec::with_capacity(PARAMETERS);
@@ -173,7 +177,7 @@ fn to_bytes(parameters: Vec<f32>, expected: usize) -> Result<Bytes, ModelError> 
     return Ok(parameters.iter().flat_map(|x| x.to_le_bytes()).collect::<Vec<u8>>().into());
 }
 
-/// Owns the numbers whose memory is the encoded bytes.
+/// Exposes a vector of `f32` as bytes without copying it.
 #[cfg(target_endian = "little")]
 struct Words(Vec<f32>);
 
@@ -256,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_lengths_and_numbers_are_refused() {
+    fn wrong_lengths_and_non_finite_values_are_rejected() {
         assert_eq!(decode(&[0; 7]), Err(ModelError::EncodedLength { actual: 7, expected: ENCODED_BYTES }));
         assert_eq!(encode(vec![0.0; 3]), Err(ModelError::Length { actual: 3, expected: PARAMETERS }));
         for value in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {

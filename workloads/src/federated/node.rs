@@ -1,4 +1,5 @@
-//! One node's part in a federated job: aggregator in the epochs of this node, worker in all others.
+//! Runs one node of a federated job: as the aggregator while it leads the current epoch, otherwise as a
+//! worker.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +16,7 @@ use super::event::{Event, Events};
 use super::initial::Initial;
 use super::leadership::{Aggregator, Stopped};
 use super::learner::Learner;
-use super::registrations::{Predecessors, Registrations, Takeover};
+use super::registrations::{Failover, Predecessors, Registrations};
 use super::worker::{FromSwarm, Inbox, Worker};
 
 /// What a node needs to take part in a job.
@@ -42,7 +43,7 @@ impl std::fmt::Debug for Participant {
     }
 }
 
-/// This node cannot aggregate any more. Another one may.
+/// This node can no longer act as the aggregator. Another node may still be able to.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("node {node} cannot aggregate: {reason}")]
 pub struct JobError {
@@ -54,14 +55,16 @@ pub struct JobError {
 /// [`Event::Completed`] or [`Event::JobFailed`]; nodes remain available afterwards.
 ///
 /// # Errors
-/// The store failed permanently while this node was the aggregator, or the workers refused it.
+/// Fails if, while this node is the aggregator, the store fails permanently or the workers refuse its
+/// instructions.
 pub async fn run(mut participant: Participant) -> Result<(), JobError> {
     let initial = Blob::new(std::mem::take(&mut participant.initial));
     let worker = Arc::new(Worker::new(&participant, initial.clone()));
     let Participant { config, store, learning, exchange, events, .. } = participant;
     let initial = Initial::new(&config, initial);
     let classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
-    // A node that would not start a swarm still takes part in that of an aggregator.
+    // Create the swarm even if this node never starts a swarm transfer: it may have to receive a transfer
+    // from another aggregator.
     let swarm = Arc::new(Swarm::new(learning.clone(), classes, exchange, FromSwarm(Arc::downgrade(&worker))));
     let node = learning.local();
     let registrations = watch::Sender::new(Registrations::default());
@@ -99,8 +102,8 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
         let leading = async {
             match current {
                 Some(epoch) if epoch.node == node => {
-                    let takeover = locked(&predecessors).take_over(Instant::now());
-                    lead(&aggregator, epoch, &takeover).await
+                    let failover = locked(&predecessors).fail_over(Instant::now());
+                    lead(&aggregator, epoch, &failover).await
                 }
                 Some(epoch) => {
                     worker.join(epoch).await;
@@ -126,8 +129,8 @@ pub async fn run(mut participant: Participant) -> Result<(), JobError> {
     }
 }
 
-async fn lead(aggregator: &Aggregator, epoch: Epoch, takeover: &Takeover) -> Result<(), String> {
-    match aggregator.lead(epoch, takeover).await {
+async fn lead(aggregator: &Aggregator, epoch: Epoch, failover: &Failover) -> Result<(), String> {
+    match aggregator.lead(epoch, failover).await {
         Ok(()) => Ok(()),
         // Another aggregator would fail as well, so this node keeps its leadership.
         Err(Stopped::JobFailed(reason)) => {

@@ -11,10 +11,10 @@ use super::data::PIXELS;
 
 /// Bytes of a file's images, which are contiguous.
 const IMAGES_BYTES: u32 = FILE_RECORDS * PIXELS as u32;
-/// Most bytes before the images: labels take 20 KB, the rest some hundred bytes.
+/// Maximum number of bytes before the images. The labels take 20 KB and the rest a few hundred bytes.
 const MAX_HEAD_BYTES: u64 = 64 * 1024;
-/// The words that describe the array, in this order, possibly with others in between: one image per row,
-/// unsigned bytes. The last word says whether the array is column-major.
+/// The tokens that describe the array (one image per row, unsigned bytes). They must occur in this order,
+/// possibly with other tokens in between. The final token before the images is the column-major flag.
 const ARRAY: [&str; 6] =
     ["numpy.core.multiarray._reconstruct", "numpy.ndarray", "10000", "3072", "numpy.dtype", "u1"];
 const ROWS_FIRST: &str = "false";
@@ -32,7 +32,8 @@ impl Head {
     /// Reads up to the first image.
     ///
     /// # Errors
-    /// [`io::ErrorKind::InvalidData`] or [`io::ErrorKind::UnexpectedEof`] if it is no such file.
+    /// Returns [`io::ErrorKind::InvalidData`] or [`io::ErrorKind::UnexpectedEof`] if the input is not a
+    /// CIFAR-10 batch file.
     pub(super) fn read(from: impl Read) -> io::Result<Self> {
         let mut from = from.take(MAX_HEAD_BYTES);
         let (mut labels, mut labels_follow, mut words) = (Vec::new(), false, Vec::new());
@@ -116,7 +117,7 @@ fn line(from: &mut impl Read) -> io::Result<String> {
 pub(super) mod tests {
     use super::*;
 
-    /// The part before the images, as Python 2 writes it, with these labels.
+    /// Builds the part of a file before the images, as Python 2 writes it, with the given labels.
     pub(in super::super) fn head(labels: &[u8]) -> Vec<u8> {
         let mut head =
             b"\x80\x02}q\x01(U\x0bbatch_labelq\x02U\x15training batch 1 of 5q\x03U\x06labelsq\x04]q\x05"
@@ -134,7 +135,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn labels_and_the_place_of_the_images_are_found() {
+    fn reads_the_labels_and_the_image_offset() {
         let labels: Vec<u8> = (0..FILE_RECORDS).map(|record| (record % 10) as u8).collect();
         let mut file = head(&labels);
         let bytes = file.len() as u64;
@@ -153,7 +154,7 @@ pub(super) mod tests {
         for file in [
             head(&labels[1..]),
             whole[..whole.len() - 1].to_vec(),
-            // Column-major; another type; another shape; code to execute; endless words.
+            // Column-major order; wrong type; wrong shape; code execution; too many tokens.
             changed(b"\x89", b"\x88"),
             changed(b"u1", b"i1"),
             changed(b"M\x10'M\x00\x0c", b"M\x00\x0cM\x10'"),

@@ -1,11 +1,11 @@
-//! Which node should be the aggregator next: a pure decision after each round.
+//! Decides after each round whether to transfer leadership, and to which node.
 //!
-//! This module knows the fitness that nodes report and how long this node has been the aggregator. It knows
-//! neither checkpoints nor how leadership is transferred.
+//! The decision is a pure function of the fitness that nodes report and of how long this node has been the
+//! aggregator. The transfer itself happens in `aggregator`.
 //!
 //! # Stability
-//! A node takes over only if it is clearly better ([`CLEARLY_BETTER_PERCENT`], and by [`LEAST_GAIN_NS`] in
-//! latency), and was the better one after [`CONFIRMATIONS`] rounds in a row.
+//! To avoid flapping, a successor must be clearly better ([`CLEARLY_BETTER_PERCENT`], and by
+//! [`LEAST_GAIN_NS`] for latency) for [`CONFIRMATIONS`] consecutive rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,18 +16,18 @@ use serde::{Deserialize, Serialize};
 
 use super::config::Policy;
 
-/// A successor's mean round-trip time is at most this share of the aggregator's, or its score exceeds the
-/// aggregator's in that proportion.
+/// A successor's mean round-trip time must be at most this percentage of the aggregator's. For scores, the
+/// aggregator's must be below this percentage of the successor's.
 const CLEARLY_BETTER_PERCENT: u64 = 80;
-/// Least gain in latency that is worth a transfer.
+/// Minimum latency gain that justifies a transfer.
 const LEAST_GAIN_NS: u64 = 1_000_000;
 /// Consecutive rounds that must select the same successor.
 const CONFIRMATIONS: u32 = 2;
 
-/// How fit a node is as aggregator, as it reports itself.
+/// A node's self-reported suitability as aggregator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Fitness {
-    /// Mean round-trip time to its peers; none where it was not measured.
+    /// Mean round-trip time to its peers, or `None` if it was not measured.
     pub(crate) mean_round_trip_ns: Option<u64>,
     pub(crate) score: u32,
 }
@@ -54,8 +54,7 @@ impl SuccessorSelector {
         Self { policy, local, selected: None }
     }
 
-    /// The successor among `candidates`, given how long this node has been the aggregator; none: this node
-    /// stays.
+    /// Returns the successor among `candidates`, or `None` if this node should stay the aggregator.
     pub(crate) fn select(
         &mut self,
         leading_for: Duration,
@@ -79,7 +78,7 @@ impl SuccessorSelector {
     }
 }
 
-/// The next higher node id, or the lowest after the highest.
+/// Returns the next higher node ID, wrapping around to the lowest.
 fn next_in_turn(local: NodeId, candidates: &BTreeSet<NodeId>) -> Option<NodeId> {
     candidates.iter().find(|node| **node > local).or_else(|| candidates.first()).copied()
 }
@@ -146,12 +145,12 @@ mod tests {
     }
 
     #[test]
-    fn a_clearly_nearer_node_takes_over_once_confirmed() {
+    fn a_node_with_clearly_lower_latency_is_selected_once_confirmed() {
         let mut selector = SuccessorSelector::new(Policy::Latency, NodeId(1));
         let nearer = others(&[(2, fitness(30, 1)), (3, fitness(10, 1))]);
         assert_eq!(selector.select(LONG, fitness(50, 1), &nearer), None);
         assert_eq!(selector.select(LONG, fitness(50, 1), &nearer), Some(NodeId(3)));
-        // Not the same successor twice in a row; not better by enough; not worth a transfer.
+        // No transfer if the best node alternates, or if the relative or absolute gain is too small.
         let mut selector = SuccessorSelector::new(Policy::Latency, NodeId(1));
         for node in [2, 3, 2, 3] {
             let alternating = others(&[(node, fitness(10, 1))]);
@@ -167,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clearly_fitter_node_takes_over_once_confirmed() {
+    fn a_node_with_a_clearly_higher_score_is_selected_once_confirmed() {
         let mut selector = SuccessorSelector::new(Policy::Suitability, NodeId(1));
         let fitter = others(&[(2, fitness(1, 900)), (3, fitness(1, 950))]);
         assert_eq!(selector.select(LONG, fitness(1, 600), &fitter), None);

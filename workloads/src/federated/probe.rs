@@ -1,16 +1,16 @@
 //! Measures round-trip times to the other nodes with small requests.
 //!
-//! The round-trip estimate of a transport is as old as its last message, and workers send little to each
-//! other. Compared with the aggregator, which talks to all nodes, every worker would look near. This module
-//! knows neither policies nor which node is the aggregator.
+//! The transport's own estimate is only as recent as its last message, and workers rarely talk to each other.
+//! Their stale estimates would make them all look closer to their peers than the aggregator, which talks to
+//! every node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::NodeId;
 use replication::transport::{Class, Transport};
+use replication::{NodeId, Timers};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::protocol;
@@ -18,9 +18,24 @@ use super::protocol;
 /// Interval of probes to each peer.
 const INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Number of recent samples per peer. The fastest is the round-trip time, since the others include waiting
-/// for a processor. Fewer samples are not used: at the start every node is busy with handshakes.
+/// Number of recent samples kept per peer. The minimum is taken as the round-trip time, since the others
+/// include CPU scheduling delays. A peer is ignored until it has this many samples, because at startup all
+/// nodes are busy with handshakes.
 const SAMPLES: usize = 8;
+/// How long a peer has to answer to count as reachable.
+pub(super) const REACH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the number of peers that answer a probe now. The list of connections is not enough, because an
+/// idle connection can look open for seconds after its link has failed.
+pub(super) async fn count_reachable(learning: &Arc<dyn Transport>) -> u32 {
+    let (timers, peers) = (Timers::new(learning.clone()), learning.connected().borrow().clone());
+    let probe = |peer| {
+        let request = learning.request(peer, Class::LearningControl, protocol::frame(protocol::PROBE, &()));
+        timers.reply(REACH_TIMEOUT, request)
+    };
+    let answers = join_all(peers.into_iter().map(probe)).await;
+    answers.iter().filter(|answer| matches!(answer, Ok(Ok(_)))).count() as u32
+}
 
 /// Round-trip times from one node to its peers.
 pub(crate) struct Probes {
@@ -59,7 +74,7 @@ impl Probes {
         }
     }
 
-    /// The round-trip time to each connected peer with enough samples, in ascending order of peers.
+    /// Returns the round-trip time to each connected peer that has enough samples, sorted by peer.
     pub(crate) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
         let samples = self.samples();
         let enough = samples.iter().filter(|(_, times)| times.len() == SAMPLES);

@@ -16,24 +16,29 @@ use super::policy::Fitness;
 
 /// A worker registers with the aggregator of an epoch.
 pub(crate) const JOIN: u8 = 64;
-/// Train. The response follows when training has ended.
+/// Asks a worker to train. The worker responds when training has finished.
 pub(crate) const FIT: u8 = 65;
-/// Fetch parameters of a finished training: the head has the update's digest and the range of its parameters.
+/// Fetches trained parameters. The head holds the update's digest and the range of parameters to return.
 pub(crate) const FETCH_UPDATE: u8 = 66;
-/// Evaluate. The response is the result.
+/// Asks a worker to evaluate. The response holds the result.
 pub(crate) const EVALUATE: u8 = 67;
 
-/// An aggregator announces a leadership transfer to its successor, with the last round it finished. It
-/// continues as a worker.
-pub(crate) const HAND_OVER: u8 = 68;
+/// Sent by an aggregator to its successor to announce a leadership transfer, with the last round that the
+/// sender finished. The sender then continues as a worker.
+pub(crate) const TRANSFER_LEADERSHIP: u8 = 68;
 
-/// Measures the round-trip time. The response follows at once.
+/// Measures the round-trip time. The receiver responds immediately.
 pub(crate) const PROBE: u8 = 69;
 
-/// Average a slice of the workers' updates. The response has those that are missing, or the encoded slice.
+/// Asks a worker to average one slice of all updates. The response holds the encoded slice, or lists the
+/// updates that could not be fetched.
 pub(crate) const AVERAGE: u8 = 70;
 
-/// Head of [`FIT`] and [`EVALUATE`]. The body has the parameters, or is empty if the worker should have them.
+/// Asks how many of its peers the receiver can reach. The response is that number.
+pub(crate) const COUNT_PEERS: u8 = 71;
+
+/// The header of a [`FIT`] or [`EVALUATE`] request. The request's body contains the global parameters, or is
+/// empty if the aggregator expects the worker to have them already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Instruction {
     pub(crate) epoch: Epoch,
@@ -46,37 +51,37 @@ pub(crate) struct Instruction {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Answer<T> {
     Done(T),
-    /// The worker does not have the parameters: the aggregator sends them.
+    /// The worker does not have the parameters, so the aggregator must send them.
     ParametersMissing,
-    /// The instruction's epoch has ended; this one is current.
+    /// The instruction's epoch has ended. Holds the current epoch.
     Stale(Epoch),
     Failed(String),
 }
 
-/// The parameters are fetched separately.
+/// A worker's response to [`FIT`]. The trained parameters are fetched separately.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) struct FitResult {
     /// Digest of the trained parameters.
     pub(crate) update: Digest,
     /// Examples in the worker's shard: its weight in the average.
     pub(crate) examples: u64,
-    /// Mean training loss; none where nothing is trained.
+    /// Mean training loss, or `None` if the engine does not train.
     pub(crate) loss: Option<f64>,
     pub(crate) fitness: Fitness,
 }
 
-/// Head of [`AVERAGE`].
+/// The header of an [`AVERAGE`] request: which slice of which updates the worker must average.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SliceOrder {
     pub(crate) epoch: Epoch,
-    /// Indices of parameters.
+    /// The range of parameter indices to average.
     pub(crate) slice: Range<u64>,
 
-    /// In ascending order of workers.
+    /// The updates to average, sorted by worker.
     pub(crate) updates: Vec<Contribution>,
 }
 
-/// An update that counts.
+/// An update to include in the average.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contribution {
     pub(crate) worker: NodeId,
@@ -85,7 +90,7 @@ pub(crate) struct Contribution {
     pub(crate) examples: u64,
 }
 
-/// An update that is not in an average.
+/// An update that could not be included in the average.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Missing {
     pub(crate) worker: NodeId,
@@ -93,19 +98,19 @@ pub(crate) struct Missing {
     pub(crate) reason: String,
 }
 
-/// Why an update could not be had.
+/// Why an update is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Why {
-    /// Its worker or the connection failed.
+    /// The worker that produced the update is down or unreachable.
     Unreachable,
     Late,
-    /// Its worker does not have it.
+    /// The worker that produced the update no longer has it.
     Refused,
-    /// It is invalid, whoever asks for it.
+    /// The update is invalid, so fetching it from another node would not help.
     Unusable,
 }
 
-/// A frame with an encoded head.
+/// Builds a frame with `value` encoded in its head.
 pub(crate) fn frame<T: Serialize>(tag: u8, value: &T) -> Frame {
     Frame::new(tag, head::encode(value))
 }
@@ -123,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_are_read_back_as_written(
+        fn messages_round_trip(
             counter: u64, node: u64, round: u64, bytes: Vec<u8>, loss in prop::num::f64::NORMAL, reason: String,
         ) {
             let (epoch, parameters) = (Epoch { counter, node: NodeId(node) }, Digest::of(&bytes));
@@ -138,7 +143,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_messages_or_refused(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes: Vec<u8>) {
             let frame = Frame::new(FIT, bytes);
             let _ = head::<Instruction>(&frame);
             let _ = head::<Answer<FitResult>>(&frame);

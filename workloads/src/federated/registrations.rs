@@ -1,4 +1,4 @@
-//! The workers registered with this aggregator in its epoch, and what it knows of earlier aggregators.
+//! Tracks the workers registered with this aggregator, and the previous aggregators.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl Registrations {
     }
 }
 
-/// Former aggregators. One that did not transfer its leadership may have crashed.
+/// Former aggregators. An aggregator that was replaced without a leadership transfer may have crashed.
 #[derive(Debug, Default)]
 pub(crate) struct Predecessors {
     replaced: BTreeMap<NodeId, Instant>,
@@ -41,34 +41,35 @@ pub(crate) struct Predecessors {
     finished_round: u64,
 }
 
-/// What a new aggregator knows of its predecessors.
+/// Information about previous aggregators, passed to a new one.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Takeover {
-    /// Nodes that the first round does not wait for.
+pub(crate) struct Failover {
+    /// Previous aggregators that may have crashed. The new aggregator's first round does not wait for them.
     pub(crate) suspected: BTreeSet<NodeId>,
     /// All rounds up to this one are finished, evaluation included.
     pub(crate) finished_round: u64,
 }
 
 impl Predecessors {
-    /// `node` is no longer the aggregator.
+    /// Records that `node` is no longer the aggregator.
     pub(crate) fn replaced(&mut self, node: NodeId, now: Instant) {
         self.replaced.insert(node, now);
     }
 
-    /// `node` announces that it transfers its leadership after `finished_round`, and continues as a worker.
+    /// Records that `node` is transferring its leadership after `finished_round` and stays on as a worker.
     pub(crate) fn announce_transfer(&mut self, node: NodeId, finished_round: u64) {
         self.transferred.insert(node);
         self.finished_round = self.finished_round.max(finished_round);
     }
 
-    /// This node becomes the aggregator. Each announced transfer counts once.
-    pub(crate) fn take_over(&mut self, now: Instant) -> Takeover {
+    /// Returns the information that this node needs as the new aggregator, and clears the announced
+    /// transfers.
+    pub(crate) fn fail_over(&mut self, now: Instant) -> Failover {
         for node in std::mem::take(&mut self.transferred) {
             self.replaced.remove(&node);
         }
         self.replaced.retain(|_, lost| now < *lost + SUSPECTED_FOR);
         let suspected = self.replaced.keys().copied().collect();
-        Takeover { suspected, finished_round: self.finished_round }
+        Failover { suspected, finished_round: self.finished_round }
     }
 }

@@ -1,4 +1,4 @@
-//! Where a job continues: pure decisions based on the newest acknowledged checkpoint.
+//! Decides where a job resumes, based on the newest acknowledged checkpoint.
 
 use replication::Phase;
 
@@ -19,8 +19,8 @@ pub(crate) struct Position {
     pub(crate) step: Step,
 }
 
-/// Where to continue when `latest` is acknowledged and all rounds up to `finished` are evaluated. An averaged
-/// round is never trained again.
+/// Returns where to resume if `latest` is the newest acknowledged checkpoint and all rounds up to `finished`
+/// are evaluated. An averaged round is never trained again.
 pub(crate) fn after(latest: Option<(u64, Phase)>, finished: u64) -> Position {
     match latest {
         Some((round, Phase::AggregateFit | Phase::ConfigureEvaluate)) if round <= finished => {
@@ -34,7 +34,7 @@ pub(crate) fn after(latest: Option<(u64, Phase)>, finished: u64) -> Position {
     }
 }
 
-/// Whether the profile writes the global parameters at `phase`.
+/// Returns whether the profile writes the global parameters at `phase`.
 pub(crate) fn writes_at(profile: Profile, phase: Phase) -> bool {
     match profile {
         Profile::Once | Profile::Workers => phase == Phase::AggregateFit,
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_finished_before_a_hand_over_is_not_evaluated_again() {
+    fn a_round_finished_before_a_leadership_transfer_is_not_evaluated_again() {
         assert_eq!(after(Some((7, Phase::AggregateFit)), 7), Position { round: 8, step: Step::Fit });
     }
 }

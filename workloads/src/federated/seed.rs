@@ -1,10 +1,11 @@
-//! Independent random generators from one seed. Every random choice of a job names its purpose, so that no
-//! two share a stream, and a new choice changes no other.
+//! Derives independent random generators from one seed. Each use of randomness names its purpose and gets its
+//! own stream, so adding a new use does not affect the existing ones.
 
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
-/// The generator for `purpose` and its coordinates (node, round, index, ...), derived from the trial's seed.
+/// Returns the generator for `purpose` and its coordinates (node, round, index, ...), derived from the
+/// trial's seed.
 ///
 /// Equal arguments give equal streams on every platform.
 pub(super) fn generator(seed: u64, purpose: &'static str, coordinates: &[u64]) -> ChaCha8Rng {

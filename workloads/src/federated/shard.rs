@@ -11,10 +11,12 @@ use super::config::{Config, Partition};
 use super::model::CLASSES;
 use super::seed::generator;
 
-/// Most iterations of the fitting: enough for an alpha of 0.05. A smaller alpha converges more slowly, and a
-/// worker's minor classes matter less.
+/// Maximum number of iterations when fitting the workers' class proportions to the available examples. This
+/// is enough for a Dirichlet alpha of 0.05. A smaller alpha converges more slowly, but then a worker's rare
+/// classes also matter less.
 const MAX_FITTINGS: usize = 1000;
-/// Largest ratio of demand to supply that counts as met.
+/// Tolerance of the proportional fitting: it stops when no class is requested more than this factor times the
+/// number of its available examples.
 const FITTING: f64 = 1.001;
 
 /// How examples are split into shards. Equal plans give equal shards of the same data.
@@ -31,6 +33,7 @@ pub struct ShardPlan {
 }
 
 impl ShardPlan {
+    /// Returns the plan for the job `config` with `nodes` nodes.
     #[must_use]
     pub fn of(config: &Config, nodes: usize) -> Self {
         Self {
@@ -43,6 +46,7 @@ impl ShardPlan {
     }
 }
 
+/// Identifies one node's shard within a [`ShardPlan`].
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct ShardId {
     /// Position of its node among the nodes, from 1.
@@ -63,10 +67,10 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// The examples that are split.
+/// The examples to split into shards.
 #[derive(Debug, Clone, Copy)]
 pub enum Pool<'a> {
-    /// Only their number, which suffices for [`Partition::Iid`].
+    /// Only the number of examples, which is all that [`Partition::Iid`] needs.
     Len(u32),
     /// The class of each example, 0 to 9.
     Labels(&'a [u8]),
@@ -85,6 +89,7 @@ impl Pool<'_> {
     }
 }
 
+/// An error from [`assign`]: the examples cannot be split as requested.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShardError {
@@ -100,7 +105,7 @@ pub enum ShardError {
     Label { index: usize, label: u8 },
 }
 
-/// Suggests a demand that can be met.
+/// Suggests a shard size and a number of workers that fit the available examples.
 fn advice(available: usize, workers: u64, examples_per_node: u32) -> String {
     let each = available as u64 / workers.max(1);
     let nodes = available as u64 / u64::from(examples_per_node.max(1));
@@ -111,13 +116,14 @@ fn advice(available: usize, workers: u64, examples_per_node: u32) -> String {
 /// are disjoint and in random order. Equal arguments give equal shards.
 ///
 /// The Dirichlet split follows Hsu et al. 2019: a worker's class proportions are sampled from a symmetric
-/// Dirichlet distribution, then its examples one by one from these proportions, without replacement. If all
-/// workers together demand more of a class than there is, the proportions are first fitted to the supply; so
-/// shards that use all examples are about as skewed as others. When a class runs out all the same, its
-/// proportion goes to the worker's other classes. Workers draw in turn, so that a shortage affects all alike.
+/// Dirichlet distribution, then its examples one by one from these proportions, without replacement. If the
+/// workers together need more of a class than is available, the proportions are first fitted to the supply,
+/// so that shards stay about equally skewed even when all examples are used. If a class still runs out, its
+/// proportion goes to the worker's other classes. Workers sample in turn, so that a shortage affects them
+/// equally.
 ///
 /// # Errors
-/// [`ShardError`].
+/// Fails if there are too few examples, `alpha` is invalid, or a Dirichlet split lacks valid labels.
 pub fn assign(
     partition: Partition,
     pool: Pool<'_>,
@@ -169,7 +175,7 @@ fn dirichlet(
     for _ in 0..examples_per_node {
         for (shard, shares) in shards.iter_mut().zip(&shares) {
             let class = draw_class(shares, &left, &mut rng);
-            // There are enough examples for all draws, so `draw_class` returns a class that has one.
+            // There are enough examples for all workers, so `draw_class` returns a non-empty class.
             shard.extend(left[class].pop());
         }
     }
@@ -190,7 +196,7 @@ fn fit(log_shares: &mut [[f64; CLASSES]], examples_per_node: u32, available: [f6
         }
         let mut fits = true;
         for class in 0..CLASSES {
-            // A class without examples is never drawn, whatever its proportion.
+            // A class without examples is never sampled, whatever its proportion.
             if available[class] > 0.0 && wanted[class] > available[class] * FITTING {
                 fits = false;
                 let less = (available[class] / wanted[class]).ln();
@@ -203,7 +209,7 @@ fn fit(log_shares: &mut [[f64; CLASSES]], examples_per_node: u32, available: [f6
     }
 }
 
-/// Draws a class that has examples left, with a probability proportional to the worker's share of it (given
+/// Samples a class that has examples left, with a probability proportional to the worker's share of it (given
 /// as logarithms).
 fn draw_class(log_shares: &[f64; CLASSES], left: &[Vec<u32>; CLASSES], rng: &mut impl Rng) -> usize {
     let available = || (0..CLASSES).filter(|class| !left[*class].is_empty());
@@ -224,11 +230,11 @@ fn draw_class(log_shares: &[f64; CLASSES], left: &[Vec<u32>; CLASSES], rng: &mut
     chosen
 }
 
-/// The logarithm of a Gamma(alpha, 1) variate (Marsaglia and Tsang 2000, with their boost for alpha below 1).
+/// Samples the log of a Gamma(alpha, 1) variate (Marsaglia and Tsang 2000, with their boost for alpha < 1).
 /// Normalised to sum 1, such variates are Dirichlet distributed. For a small alpha the variate itself would
 /// underflow to 0.
 fn log_gamma_variate(alpha: f64, rng: &mut impl Rng) -> f64 {
-    // In (0, 1]: its logarithm is finite.
+    // Sample from (0, 1], so that the logarithm is finite.
     let mut uniform = || 1.0 - rng.random::<f64>();
     let boost = if alpha < 1.0 { uniform().ln() / alpha } else { 0.0 };
     let d = if alpha < 1.0 { alpha + 1.0 } else { alpha } - 1.0 / 3.0;

@@ -14,10 +14,10 @@ use super::model::{self, ModelError};
 use super::seed::generator;
 use super::train::Evaluation;
 
-/// Largest absolute random value: about the size of a model's parameters.
+/// Largest absolute random value, similar in magnitude to the parameters of a real model.
 const SPREAD: f32 = 0.05;
 
-/// A [`Learner`] without data and engine.
+/// A [`Learner`] that returns random updates of a configured size. It needs no dataset and no engine.
 #[derive(Debug, Clone)]
 pub struct SizedLearner {
     node: NodeId,
@@ -28,31 +28,32 @@ pub struct SizedLearner {
 }
 
 impl SizedLearner {
-    /// The learner of `node`, with updates of the size that the job configures.
+    /// Creates the learner of `node`, with the update size from `config`.
     #[must_use]
     pub fn new(config: &Config, node: NodeId) -> Self {
         let fit = Duration::from_millis(config.fit_ms);
         Self { node, seed: config.seed, parameters: config.parameters(), fit, on_this_thread: false }
     }
 
-    /// The same, which keeps to the thread that it is asked on: in a simulation nothing may depend on how fast threads are.
+    /// Makes the learner compute updates on the calling thread. Simulations need this, because their results
+    /// must not depend on thread timing.
     #[must_use]
     pub fn on_this_thread(self) -> Self {
         Self { on_this_thread: true, ..self }
     }
 
-    /// The initial parameters, encoded: a function of the job's seed and size.
+    /// Returns the encoded initial parameters, which depend only on the job's seed and parameter size.
     ///
     /// # Errors
-    /// None in practice: the random values are finite.
+    /// Never fails in practice, because the random values are finite.
     pub fn initial(config: &Config) -> Result<Bytes, ModelError> {
         let mut rng = generator(config.seed, "initial sized parameters", &[]);
         let drawn = (0..config.parameters()).map(|_| (rng.random::<f32>() * 2.0 - 1.0) * SPREAD);
         model::encode_sized(drawn.collect(), config.parameters())
     }
 
-    /// The mean of `start` and random values for the node and the round, so that every update has another
-    /// digest.
+    /// Returns the mean of `start` and random values seeded by node and round, so that every update has a
+    /// different digest.
     fn update(&self, round: u64, start: &[u8]) -> Result<Bytes, ModelError> {
         let start = model::decode_sized(start, self.parameters)?;
         let mut rng = generator(self.seed, "sized update", &[self.node.0, round]);

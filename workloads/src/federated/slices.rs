@@ -1,15 +1,17 @@
-//! Averaging in slices: every worker averages a part of the parameters over all updates, and the aggregator puts the
-//! parts together.
+//! Distributed averaging: each worker averages some slices of the parameters over all updates, and the
+//! aggregator concatenates the results.
 //!
 //! ```text
-//!   workers    --slices of their updates--> each other     about one copy in and one copy out of each
-//!   workers    --averaged slices----------> aggregator     one copy in all
+//!   workers    --slices of their updates--> each other     about one copy in and one out per worker
+//!   workers    --averaged slices----------> aggregator     one copy in total
 //! ```
 //!
-//! So no link carries more than one copy of the parameters, where otherwise all updates enter the aggregator by its own.
-//! The bits are the same ([`Average`]). The aggregator decides whose updates count, once for all slices: if one of them
-//! cannot be had, all slices are averaged again without it. A worker gets its next slice when it has returned the last
-//! one, so slices follow the speed of links, and those of a worker that fails go to others.
+//! No link carries more than one copy of the parameters, whereas central averaging sends every update over
+//! the aggregator's link. The result is bit-identical (see [`Average`]).
+//!
+//! The aggregator chooses one set of updates for all slices. If an update is unavailable, all slices are
+//! averaged again without it. A worker receives a new slice whenever it returns one, so workers with faster
+//! links do more of the work, and the slices of a failed worker are reassigned.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -28,26 +30,27 @@ use super::model;
 use super::protocol::{self, Contribution, FitResult, Missing, SliceOrder, Why};
 use super::worker::Worker;
 
-/// Slices of each worker. More of them follow the links better, and cost more messages.
+/// Target number of slices per worker. More slices adapt better to link speeds but need more messages.
 const SLICES_PER_WORKER: usize = 32;
-/// Parameters of a slice, unless the last one has fewer: below that its messages take as long as its bytes.
+/// Minimum parameters per slice, except for the last. Below this size, message overhead dominates the
+/// transfer time.
 const LEAST_PER_SLICE: usize = 7 * 1024;
-/// Slices that a worker averages at once, so that its link is busy while it returns one.
+/// Slices that a worker averages concurrently, which keeps its link busy while it returns a result.
 const SLICES_AT_ONCE: usize = 2;
-/// Updates of which a worker fetches a slice at once. More would overflow its receive buffer.
+/// Maximum concurrent downloads per slice. More would overflow the worker's receive buffer.
 const FETCHES_AT_ONCE: usize = 2;
 
-/// How long a download may make no progress, and number of attempts.
+/// How long a download may stall before it is abandoned.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(20);
 const FETCH_ATTEMPTS: u32 = 3;
 
-/// How long a worker may take to answer that it is there.
+/// How long a worker may take to respond to a reachability probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Downloads a slice of an update. Retries: the request is idempotent.
+/// Downloads a slice of an update. The request is idempotent, so it is retried on failure.
 ///
 /// # Errors
-/// That of the last attempt.
+/// Returns the error of the last attempt.
 pub(super) async fn fetch(
     learning: &Arc<dyn Transport>,
     Contribution { worker, update, .. }: Contribution,
@@ -60,7 +63,7 @@ pub(super) async fn fetch(
         let response = learning.request(worker, Class::LearningBulk, request.clone());
         match timers.transfer(Some(worker), FETCH_TIMEOUT, response).await {
             Ok(Ok(response)) => return Ok(response.into_body()),
-            // Also if the request was damaged on its way.
+            // Retried too, because the request may have been corrupted in transit.
             Ok(Err(TransportError::Refused { reason, .. })) => failure = (Why::Refused, reason),
             Ok(Err(error)) => failure = (Why::Unreachable, error.to_string()),
             Err(_) => return Err((Why::Late, format!("its update made no progress for {FETCH_TIMEOUT:?}"))),
@@ -71,11 +74,12 @@ pub(super) async fn fetch(
 }
 
 impl Worker {
-    /// Averages a slice of the parameters; returns it encoded, or whose updates are missing.
+    /// Averages a slice of the parameters. Returns the encoded slice, or the list of missing updates.
     pub(super) async fn average(&self, order: &SliceOrder) -> Result<Bytes, Vec<Missing>> {
         let SliceOrder { slice, updates, .. } = order;
 
-        // Every worker begins at another one, or all would ask the same one first.
+        // Each worker starts with the update of the next higher node id, so that the workers do not all fetch
+        // from the same node first.
         let begin = updates.partition_point(|update| update.worker <= self.node());
         let (before, after) = updates.split_at(begin);
         let in_order: Vec<Contribution> = after.iter().chain(before).copied().collect();
@@ -112,17 +116,19 @@ impl Worker {
     }
 }
 
-/// The slices of so many parameters for so many workers, in order.
+/// Splits `parameters` parameters into consecutive slices for `workers` workers.
 fn slices(parameters: usize, workers: usize) -> Vec<Range<u64>> {
     let width = parameters.div_ceil(SLICES_PER_WORKER * workers.max(1)).max(LEAST_PER_SLICE);
     (0..parameters).step_by(width).map(|begin| begin as u64..(begin + width).min(parameters) as u64).collect()
 }
 
-/// The updates that a worker could not get, by their workers; none if it failed itself.
+/// The updates that a worker could not fetch, keyed by their owner. Empty if the worker itself failed.
 type Missed = BTreeMap<NodeId, Missing>;
 
-/// Whose updates do not count after workers missed some, of which `reachable` answer the aggregator. A worker that misses most of
-/// them in time is itself slow.
+/// Returns the updates to exclude from the average. `missed` lists, for each worker, the updates that it
+/// could not fetch. A report is ignored if the reporting worker's own link is the likely cause. That is the
+/// case if the update's owner is in `reachable` (it answers the aggregator), or if the reporting worker timed
+/// out on most updates.
 fn left_out(
     missed: &BTreeMap<NodeId, Missed>,
     updates: usize,
@@ -141,20 +147,20 @@ fn left_out(
     left_out
 }
 
-/// What has come of some slices.
+/// The state of an averaging pass.
 #[derive(Default)]
 struct Progress {
     waiting: VecDeque<Range<u64>>,
-    /// All slices, and how many of them are averaged.
+    /// The output buffer for all slices. `done` counts the slices filled in so far.
     averaged: BytesMut,
     done: usize,
-    /// By the worker that missed them.
+    /// The missing updates, keyed by the worker that reported them.
     missed: BTreeMap<NodeId, Missed>,
 }
 
 impl Leadership<'_> {
-    /// Averages the updates of `results` in slices. Takes out whose update cannot be had,
-    /// and says why. Returns the encoded parameters, or nothing if too few updates are left.
+    /// Averages the updates of `results` in slices. Removes unavailable updates from `results` and reports
+    /// each to `leave_out`. Returns the encoded parameters, or `None` if too few updates remain.
     pub(super) async fn average_in_slices(
         &self,
         results: &mut BTreeMap<NodeId, FitResult>,
@@ -169,7 +175,7 @@ impl Leadership<'_> {
             Mutex::new(Progress { waiting: slices.clone().into(), averaged, ..Progress::default() });
         let progress = || progress.lock().unwrap_or_else(PoisonError::into_inner);
         while results.len() >= self.config().min_fit_clients as usize {
-            // The last one that can average is the aggregator, as without slices.
+            // If no worker can average, the aggregator does it itself.
             let own = BTreeSet::from([self.epoch.node]);
             let asked = if able.is_empty() { &own } else { &able };
             let updates: Vec<Contribution> = results
@@ -215,7 +221,8 @@ impl Leadership<'_> {
                 let unreachable = missing.filter(|missing| missing.why == Why::Unreachable);
                 let reachable = self.reachable(unreachable.map(|missing| missing.worker).collect()).await;
                 let out = left_out(&missed, results.len(), &reachable);
-                // Who missed an update that counts, or failed, averages no more.
+                // Assign no more slices to a worker that failed, or that missed an update that is still
+                // included.
                 let blames = |missing: &Missed| {
                     !missing.is_empty() && missing.keys().all(|worker| out.contains_key(worker))
                 };
@@ -242,7 +249,8 @@ impl Leadership<'_> {
         let in_order = |missing: &Missing| order.updates.iter().any(|update| update.worker == missing.worker);
         for _ in 0..FETCH_ATTEMPTS {
             let response = self.aggregator.learning.request(worker, Class::LearningBulk, request.clone());
-            // Needs no timeout: the worker gives up stalled downloads, and a silent worker loses its connection.
+            // No timeout is needed: the worker abandons stalled downloads, and an unresponsive worker is
+            // disconnected.
             if let Ok(response) = response.await
                 && let Ok(missing) = protocol::head::<Vec<Missing>>(&response)
             {
@@ -257,7 +265,7 @@ impl Leadership<'_> {
         Err(Vec::new())
     }
 
-    /// Those of `workers` that answer, and the aggregator.
+    /// Returns the `workers` that respond to a probe, plus the aggregator.
     async fn reachable(&self, workers: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let timers = Timers::new(self.aggregator.learning.clone());
         let answers = join_all(workers.into_iter().map(async |worker| {
@@ -277,7 +285,8 @@ mod tests {
         Missing { worker: NodeId(worker), why, reason: "words".into() }
     }
 
-    /// Whose updates do not count, of nodes 1 to 5, if nodes miss these. Nodes up to 3 answer the aggregator.
+    /// Returns which updates of nodes 1 to 5 are excluded, given these reports. The aggregator can reach
+    /// nodes 1 to 3.
     fn out(missed: &[(u64, Vec<Missing>)]) -> Vec<u64> {
         let by_worker = |missing: &Vec<Missing>| {
             missing.iter().map(|missing| (missing.worker, missing.clone())).collect()
@@ -288,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_are_all_parameters_once() {
+    fn slices_cover_every_parameter_exactly_once() {
         for (parameters, workers) in [(1, 3), (7, 2), (62_006, 9), (2_000_000, 9), (2_000_000, 1), (5, 0)] {
             let slices = slices(parameters, workers);
             assert_eq!((slices[0].start, slices.last().unwrap().end), (0, parameters as u64));
@@ -300,13 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn an_update_that_nobody_can_have_does_not_count() {
+    fn an_unavailable_update_is_excluded() {
         assert_eq!(out(&[(1, vec![missing(4, Why::Unreachable)])]), [4]);
         assert_eq!(out(&[(1, vec![missing(2, Why::Refused)]), (2, vec![missing(3, Why::Unusable)])]), [2, 3]);
     }
 
     #[test]
-    fn a_worker_whose_own_links_fail_is_not_believed() {
+    fn reports_from_a_worker_with_a_faulty_link_are_ignored() {
         assert!(out(&[(1, vec![missing(2, Why::Unreachable)])]).is_empty(), "the aggregator reaches it");
         let all_but_itself = (2..=5).map(|worker| missing(worker, Why::Late)).collect();
         assert_eq!(out(&[(1, all_but_itself), (2, vec![missing(5, Why::Late)])]), [5]);

@@ -1,4 +1,4 @@
-//! The built-in data set, with the shape and size of CIFAR-10, for machines that do not have the real one.
+//! The built-in dataset, with the shape and size of CIFAR-10, for machines that do not have the real one.
 //!
 //! Each of the ten classes is a wave in one of five directions and one of two wavelengths, with the colours
 //! and the tint of the class. Every image has its own tint (as large as the class's), phase, contrast,
@@ -49,8 +49,8 @@ pub(super) fn label(index: u32) -> u8 {
     (index % 10) as u8
 }
 
-/// An approximate sine of `phase`, with [`PERIOD`] as one turn, scaled to +-256. It consists of two
-/// parabolas.
+/// Approximates the sine of `phase` with two parabolas. [`PERIOD`] is one full turn, and the result is scaled
+/// to +-256.
 fn wave(phase: i32) -> i32 {
     let phase = phase & (PERIOD - 1);
     let half = phase & (PERIOD / 2 - 1);
@@ -77,7 +77,8 @@ impl Wave {
     }
 }
 
-/// Tint of a class per channel, in grey levels: the corners of a cube and two of its faces.
+/// Returns one channel of a class's tint, in grey levels. The ten tints are the eight corners of an RGB cube
+/// and two further points on its surface.
 fn tint(class: usize, channel: usize) -> i32 {
     let corner = if (class >> channel) & 1 == 1 { TINT } else { -TINT };
     if class >= 8 && channel == 2 { 0 } else { corner }
@@ -109,11 +110,11 @@ pub(super) fn render(seed: u64, split: Split, index: u32, pixels: &mut [u8; PIXE
     }
 }
 
-/// Writes the synthetic set in CIFAR-10's binary layout to `directory/cifar-10-batches-bin` (180 MB), and
-/// returns that folder. Each file gets its name only when it is complete.
+/// Writes the synthetic dataset in CIFAR-10's binary layout to `directory/cifar-10-batches-bin` (180 MB), and
+/// returns that folder. Each file is written under a temporary name and renamed when complete.
 ///
 /// # Errors
-/// [`DataError::Exists`] for the first file that exists, unless `overwrite`; [`DataError::Io`].
+/// Returns [`DataError::Exists`] if a file exists and `overwrite` is not set, or [`DataError::Io`].
 pub fn write_synthetic(directory: &Path, seed: u64, overwrite: bool) -> Result<PathBuf, DataError> {
     let folder = directory.join(FOLDER);
     if !overwrite && let Some(file) = FILES.iter().map(|name| folder.join(name)).find(|file| file.exists()) {
@@ -173,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mean_colour_alone_does_not_give_the_class_away() {
+    fn the_mean_colour_alone_does_not_determine_the_class() {
         let source = Source::Synthetic { seed: 1 };
         let colours = |split, range: std::ops::Range<u32>| -> Vec<(usize, [f64; 3])> {
             let examples = source.read(split, &range.collect::<Vec<_>>()).unwrap();

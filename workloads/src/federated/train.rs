@@ -1,9 +1,8 @@
-//! Local training: the trait of an engine, the order of the batches, and the training loop that all engines
-//! share.
+//! Local training: the engine trait, the batch order, and the training loop that all engines share.
 //!
-//! Engines differ only in how they compute a gradient. Batches, normalisation, sums, cancellation and checks
-//! of the result are here, so that two engines with equal arguments do equal work. This module knows neither
-//! rounds nor other workers nor threads; `trainer` has the thread.
+//! Engines differ only in how they compute a gradient. Batching, normalisation, summation, cancellation and
+//! result checks are implemented here, so that all engines do the same work for the same arguments. The
+//! training thread is in `trainer`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,7 +35,7 @@ pub enum EngineError {
         value: f64,
         rule: &'static str,
     },
-    #[error("there are no examples to work on")]
+    #[error("the shard has no examples")]
     NoExamples,
     #[error("the batch order covers {order} examples, the shard has {examples}")]
     Order {
@@ -46,7 +45,7 @@ pub enum EngineError {
         examples: usize,
     },
     /// The loss is not finite, in training or in an evaluation.
-    #[error("training diverged, as batch {step} shows (loss {loss}): a smaller learning rate may help")]
+    #[error("training diverged at batch {step} (loss {loss}): a smaller learning rate may help")]
     Diverged {
         /// Batch, from 1.
         step: u64,
@@ -57,11 +56,11 @@ pub enum EngineError {
     Library { engine: &'static str, reason: String },
     #[error("the training thread cannot be started at low priority")]
     Thread(#[source] std::io::Error),
-    #[error("the training thread has ended")]
+    #[error("the training thread has exited")]
     Stopped,
 }
 
-/// A request to cancel, which an engine checks before every batch. Clones share one request.
+/// A cancellation token, which an engine checks before every batch. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Cancel {
     requested: Arc<AtomicBool>,
@@ -69,7 +68,7 @@ pub struct Cancel {
 }
 
 impl Cancel {
-    /// Creates a request that is not made yet.
+    /// Creates a token that is not cancelled.
     pub fn new() -> Self {
         Self::default()
     }
@@ -79,19 +78,20 @@ impl Cancel {
         self.requested.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether this token or its parent was cancelled.
     pub fn is_cancelled(&self) -> bool {
         let set = |flag: &Arc<AtomicBool>| flag.load(Ordering::Relaxed);
         set(&self.requested) || self.parent.as_ref().is_some_and(set)
     }
 
-    /// A child request: it is cancelled with this one, or alone.
+    /// Returns a child token. Cancelling this token cancels the child, but not the other way round.
     pub(super) fn child(&self) -> Self {
         Self { requested: Arc::default(), parent: Some(Arc::clone(&self.requested)) }
     }
 }
 
-/// Which examples form which batch. This is decided outside of the engines, so that they agree: every epoch
-/// is a new shuffle of the shard, cut into batches; the last batch of an epoch may be smaller.
+/// Assigns examples to batches, independently of the engine so that all engines see the same batches. Each
+/// training epoch reshuffles the shard and splits it into batches; the last batch may be smaller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchOrder {
     seed: u64,
@@ -103,22 +103,22 @@ pub struct BatchOrder {
 }
 
 impl BatchOrder {
-    /// The order for `node` in `round`, over a shard of `examples` examples. A function of its arguments.
+    /// Creates the deterministic order for `node` in `round`, over a shard of `examples` examples.
     pub fn new(seed: u64, node: u64, round: u64, examples: u32, training: &Training) -> Self {
         Self { seed, node, round, examples, batch_size: training.batch_size, epochs: training.local_epochs }
     }
 
-    /// Examples in each epoch.
+    /// Returns the number of examples per training epoch.
     pub fn examples(&self) -> usize {
         self.examples as usize
     }
 
-    /// Passes over the shard.
+    /// Returns the number of passes over the shard.
     pub fn epochs(&self) -> u32 {
         self.epochs
     }
 
-    /// The indices into the shard for one epoch (from 0), each once, in the order of training.
+    /// Returns the shard's indices in training order for the given epoch (counted from 0).
     pub fn epoch(&self, epoch: u32) -> Vec<u32> {
         let mut indices: Vec<u32> = (0..self.examples).collect();
         let place = [self.node, self.round, u64::from(epoch)];
@@ -127,9 +127,10 @@ impl BatchOrder {
     }
 }
 
+/// The result of [`Engine::fit`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct FitOutcome {
-    /// Trained parameters, finite, [`model::PARAMETERS`] of them.
+    /// The [`model::PARAMETERS`] trained parameters. All are finite.
     pub parameters: Vec<f32>,
     /// Examples trained on, all epochs together.
     pub examples: u64,
@@ -149,7 +150,7 @@ pub struct Evaluation {
 
 /// Computes gradients and losses of the model on the calling thread only.
 pub trait Engine: Send {
-    /// Name and version of the engine, for the results.
+    /// Returns the engine's name and version, which are recorded in the results.
     fn name(&self) -> &str;
 
     /// Trains from `parameters` on the batches of `order`: SGD on the mean cross-entropy of a batch, with
@@ -167,10 +168,10 @@ pub trait Engine: Send {
         cancel: &Cancel,
     ) -> Result<FitOutcome, EngineError>;
 
-    /// Loss and correct answers of `parameters` on `examples`.
+    /// Computes the loss and the number of correct predictions of `parameters` on `examples`.
     ///
     /// # Errors
-    /// As [`Engine::fit`].
+    /// Same as [`Engine::fit`].
     fn evaluate(
         &mut self,
         parameters: &[f32],
@@ -231,7 +232,7 @@ impl Sgd {
         }
     }
 
-    /// One step along the gradient of a batch's mean loss.
+    /// Takes one step against the gradient of a batch's mean loss.
     pub(super) fn step(&mut self, gradient: &[f32]) {
         let state = self.parameters.iter_mut().zip(&mut self.velocity);
         for ((parameter, velocity), gradient) in state.zip(gradient) {
@@ -299,7 +300,7 @@ pub(super) fn run_fit(
     Ok((seen, loss_sum / seen as f64))
 }
 
-/// The outcome of a finished training, or an error if the last step made a parameter infinite or NaN.
+/// Builds the result of a training run. Fails if the last step made a parameter infinite or NaN.
 pub(super) fn outcome(parameters: Vec<f32>, (examples, loss): (u64, f64)) -> Result<FitOutcome, EngineError> {
     model::check(&parameters)?;
     Ok(FitOutcome { parameters, examples, loss })
@@ -335,8 +336,8 @@ pub(super) fn run_evaluate(
 }
 
 impl Evaluation {
-    /// Adds one example, given its logits and its class. Of equal logits the first is the prediction, as in
-    /// PyTorch.
+    /// Adds one example, given its logits and its class. If several logits tie, the first is the prediction,
+    /// as in PyTorch.
     fn add(&mut self, logits: &[f32], label: usize) {
         let mut answer = 0;
         for (class, logit) in logits.iter().enumerate() {
@@ -382,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_request_follows_its_parent_only() {
+    fn cancellation_propagates_only_from_parent_to_child() {
         let parent = Cancel::new();
         let (one, two) = (parent.child(), parent.child());
         one.cancel();
@@ -392,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn momentum_is_pytorchs() {
+    fn momentum_matches_pytorch() {
         let mut sgd = Sgd::new(&[1.0, 1.0], TRAINING);
         sgd.step(&[0.0, 1.0]);
         sgd.step(&[0.0, 1.0]);

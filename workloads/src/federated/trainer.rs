@@ -1,5 +1,5 @@
 //! The training thread. Training runs outside of the async runtime and at the lowest priority, so that it
-//! delays neither consensus nor the network. The thread does one job at a time, and knows nothing of rounds.
+//! does not delay consensus or networking. The thread runs one job at a time.
 
 use std::sync::Arc;
 
@@ -33,8 +33,8 @@ struct Work {
     cancel: Cancel,
 }
 
-/// Runs an engine on a thread of its own. After this is dropped, the thread ends as soon as its jobs are done
-/// or cancelled.
+/// Runs an engine on a dedicated thread. After the trainer is dropped, the thread exits as soon as its jobs
+/// are finished or cancelled.
 #[derive(Debug)]
 pub struct Trainer {
     jobs: mpsc::Sender<Job>,
@@ -42,18 +42,19 @@ pub struct Trainer {
 }
 
 impl Trainer {
-    /// Starts the thread, named `train`, with an engine.
+    /// Starts a thread named `train` that runs the given engine.
     ///
     /// # Errors
-    /// [`EngineError::Unavailable`], or [`EngineError::Thread`] if the thread cannot be had at low priority.
+    /// Returns [`EngineError::Unavailable`] if the engine is not in this build, or [`EngineError::Thread`] if
+    /// the thread cannot be started at low priority.
     pub async fn start(kind: EngineKind) -> Result<Self, EngineError> {
         Self::start_with(move || open_engine(kind)).await
     }
 
-    /// As [`Self::start`], with the engine that `open` creates on the training thread.
+    /// Like [`Self::start`], but creates the engine by calling `open` on the training thread.
     ///
     /// # Errors
-    /// Those of `open`, or [`EngineError::Thread`].
+    /// Returns the error of `open`, or [`EngineError::Thread`].
     pub async fn start_with<F>(open: F) -> Result<Self, EngineError>
     where
         F: FnOnce() -> Result<Box<dyn Engine>, EngineError> + Send + 'static,
@@ -61,10 +62,11 @@ impl Trainer {
         let (jobs, queue) = mpsc::channel(QUEUE);
         let (ready, opened) = oneshot::channel();
         let thread = move || {
-            // Before the engine is created, so that its threads would inherit the priority.
+            // Lower the priority first, so that any threads the engine starts inherit it.
             match lower_priority().map_err(EngineError::Thread).and_then(|()| open()) {
                 Ok(engine) => {
-                    // Fails if the caller has gone; the queue is closed then, too.
+                    // Ignore the error if the caller has stopped waiting. The job queue is then closed too,
+                    // so `run` returns at once.
                     let _ = ready.send(Ok(engine.name().to_owned()));
                     run(engine, queue);
                 }
@@ -80,11 +82,11 @@ impl Trainer {
         &self.engine
     }
 
-    /// Trains as [`Engine::fit`], from encoded parameters. Dropping the future cancels the job, as `cancel`
-    /// does.
+    /// Runs [`Engine::fit`] on encoded parameters. Both `cancel` and dropping the future cancel the job.
     ///
     /// # Errors
-    /// [`EngineError`]; `Stopped` if the thread has ended, which only a panic of the engine causes.
+    /// Returns the engine's error, or [`EngineError::Stopped`] if the thread has exited because the engine
+    /// panicked.
     pub async fn fit(
         &self,
         parameters: Bytes,
@@ -97,10 +99,10 @@ impl Trainer {
             .await
     }
 
-    /// Evaluates as [`Engine::evaluate`], from encoded parameters. Dropping the future cancels the job.
+    /// Runs [`Engine::evaluate`] on encoded parameters. Dropping the future cancels the job.
     ///
     /// # Errors
-    /// As [`Self::fit`].
+    /// Same as [`Self::fit`].
     pub async fn evaluate(
         &self,
         parameters: Bytes,
@@ -134,7 +136,7 @@ impl Drop for CancelOnDrop {
     }
 }
 
-/// The thread's loop, until the [`Trainer`] is dropped. A result whose caller is gone is discarded.
+/// Runs jobs until the [`Trainer`] is dropped. Discards a result if its caller is gone.
 fn run(mut engine: Box<dyn Engine>, mut queue: mpsc::Receiver<Job>) {
     while let Some(job) = queue.blocking_recv() {
         match job {

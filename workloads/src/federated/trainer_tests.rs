@@ -16,14 +16,14 @@ fn start() -> Bytes {
     model::encode(model::initial(1)).unwrap()
 }
 
-/// A job that takes longer than any test.
+/// Returns the settings of a job that runs until it is cancelled.
 fn endless() -> (BatchOrder, Training) {
     let training = Training { local_epochs: u32::MAX, ..TRAINING };
     (BatchOrder::new(1, 1, 1, 64, &training), training)
 }
 
 #[tokio::test]
-async fn results_are_those_of_the_engine() {
+async fn the_trainer_returns_the_same_results_as_its_engine() {
     let trainer = Trainer::start(EngineKind::Builtin).await.unwrap();
     let order = BatchOrder::new(1, 1, 1, 64, &TRAINING);
     let fit = trainer.fit(start(), examples(), order, TRAINING, &Cancel::new()).await.unwrap();
@@ -44,12 +44,12 @@ async fn dropping_the_future_cancels_the_work() {
     let fit = trainer.fit(start(), examples(), order, training, &cancel);
     assert!(tokio::time::timeout(Duration::from_millis(50), fit).await.is_err());
     assert!(!cancel.is_cancelled());
-    // This returns only if the thread is free again.
+    // The evaluation can complete only if the cancelled job has released the training thread.
     trainer.evaluate(start(), examples(), &cancel).await.unwrap();
 }
 
 #[tokio::test]
-async fn cancelling_ends_the_work() {
+async fn cancelling_stops_training() {
     let trainer = Trainer::start(EngineKind::Builtin).await.unwrap();
     let (order, training) = endless();
     let cancel = Cancel::new();
@@ -82,7 +82,7 @@ impl Engine for Probe {
         let outcome = self.0.fit(parameters, examples, order, training, cancel);
         let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
         let name = stat[stat.find('(').unwrap() + 1..stat.rfind(')').unwrap()].to_owned();
-        // Field 19 of proc_pid_stat(5), counted behind the name (field 2).
+        // Field 19 of proc_pid_stat(5), counted from the end of the name (field 2).
         let nice = stat[stat.rfind(')').unwrap() + 2..].split(' ').nth(16).unwrap().parse().unwrap();
         self.1.send((name, nice)).unwrap();
         outcome
@@ -102,13 +102,13 @@ async fn the_thread_has_a_name_and_the_lowest_priority() {
     let training = Training { batch_size: 64, ..TRAINING };
     let order = BatchOrder::new(1, 1, 1, 64, &training);
     trainer.fit(start(), examples(), order, training, &Cancel::new()).await.unwrap();
-    // The numeric library would name its threads like this.
+    // Check that the matrix library started no thread pool. Its threads would be named `rayon-...`.
     for thread in std::fs::read_dir("/proc/self/task").unwrap() {
         let name = std::fs::read_to_string(thread.unwrap().path().join("comm")).unwrap_or_default();
         assert!(!name.starts_with("rayon"), "{name}");
     }
     assert_eq!(reported.recv().unwrap(), ("train".to_owned(), 19));
-    // A panic of the engine is an error for its caller and for later ones.
+    // After the engine panics, the current call and all later calls fail.
     for _ in 0..2 {
         let result = trainer.evaluate(start(), examples(), &Cancel::new()).await;
         assert!(matches!(result, Err(EngineError::Stopped)));

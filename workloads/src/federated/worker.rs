@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use replication::swarm::{Keeper, Swarm};
+use replication::swarm::{BlobSink, Swarm};
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
     AnyStore, Blob, Carrier, Checkpoint, CheckpointId, Digest, Epoch, Metadata, NodeId, Phase, Slot, Timers,
@@ -29,13 +29,14 @@ use super::registrations::{Predecessors, Registrations};
 use super::resume;
 use super::train::Evaluation;
 
-/// Most global parameters that a worker keeps: those it trains from and those it evaluates.
+/// Versions of the global parameters that a worker keeps: one to train from and one to evaluate.
 const KEPT_PARAMETERS: usize = 2;
 
-/// The part of a worker's slot that holds the parameters it trained.
+/// The part number under which a worker checkpoints its own trained parameters in the store.
 const OWN_UPDATE: u16 = 0;
 
-/// Metadata keys of an update: digest of the initial parameters, examples, mean loss.
+/// Metadata keys of a worker's checkpointed update: the digest of the global parameters that it trained from,
+/// the number of examples, and the mean loss.
 const START: &str = "start";
 const EXAMPLES: &str = "examples";
 const LOSS: &str = "train_loss";
@@ -43,10 +44,11 @@ const LOSS: &str = "train_loss";
 /// How long a restarted worker waits for its stored update before it trains again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// First and longest pause between two registrations with the same aggregator.
+/// Initial and maximum backoff between registration attempts.
 const JOIN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// How long an instruction waits until this node's store reports its epoch.
+/// How long a worker holds an instruction from an unknown epoch, waiting for its own store to report that
+/// epoch.
 const EPOCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,9 +56,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
 struct State {
     /// Global parameters, newest last.
     parameters: VecDeque<Blob>,
-    /// The last update, with its round and the digest of its initial parameters.
+    /// The last update that this worker trained, with its round and the digest of the global parameters that
+    /// it was trained from.
     update: Option<(u64, Digest, Arc<FinishedUpdate>)>,
-    /// Whether the store was asked for an update from before a restart.
+    /// Whether this worker has already looked in the store for an update that it wrote before a restart.
     asked_store: bool,
 }
 
@@ -91,7 +94,8 @@ pub(crate) struct Worker {
     node: NodeId,
     learner: Arc<dyn Learner>,
     store: AnyStore,
-    /// The profile by which this worker writes checkpoints; none for a stateless job.
+    /// The checkpoint profile, which decides what this worker writes to the store. `None` for a stateless
+    /// job, which writes nothing.
     writes: Option<Profile>,
     /// Whether received parameters are passed to the store.
     reuse: bool,
@@ -102,12 +106,14 @@ pub(crate) struct Worker {
     /// The newest epoch that this node's store reported.
     epoch: watch::Sender<Epoch>,
     state: Mutex<State>,
-    /// Held during work, so that the next instruction starts after the cancelled one has ended.
+    /// Locked while an instruction runs, so that a new instruction starts only after the cancelled one has
+    /// stopped.
     working: tokio::sync::Mutex<()>,
     instructions: Instructions,
 }
 
-/// Numbers instructions, so that each one cancels those before it.
+/// Gives each instruction an increasing number, so that a new instruction can cancel all earlier
+/// instructions.
 #[derive(Default)]
 struct Instructions(watch::Sender<u64>);
 
@@ -177,7 +183,7 @@ impl Worker {
         Fitness::new(&self.probes.round_trips(), self.score)
     }
 
-    /// Records a newer epoch. Work of older ones is cancelled.
+    /// Records `epoch` if it is newer than the current one, which cancels the work of older epochs.
     pub(crate) fn observe_epoch(&self, epoch: Epoch) {
         self.epoch.send_if_modified(|known| {
             let newer = epoch > *known;
@@ -188,7 +194,7 @@ impl Worker {
         });
     }
 
-    /// Registers with the aggregator of `epoch`, and again whenever the connection was lost and is back.
+    /// Registers with the aggregator of `epoch`, and again after every reconnect.
     pub(crate) async fn join(&self, epoch: Epoch) {
         let learning = self.learning.as_ref();
         let mut pause = JOIN_RETRY.0;
@@ -200,7 +206,7 @@ impl Worker {
             let request =
                 learning.request(epoch.node, Class::LearningControl, protocol::frame(protocol::JOIN, &epoch));
             if let Ok(Ok(_)) = Timers::new(self.learning.clone()).reply(JOIN_TIMEOUT, request).await {
-                // Registered. Do so again when the connection was lost and is back.
+                // Registered. Wait for a disconnect, then register again.
                 if connected.wait_for(|peers| !peers.contains(&epoch.node)).await.is_err() {
                     return;
                 }
@@ -212,7 +218,8 @@ impl Worker {
         }
     }
 
-    /// The parameters of an instruction: those kept, or those sent with it after a check of their digest.
+    /// Returns the parameters of an instruction, either from memory or from `sent` after verifying the
+    /// digest.
     fn parameters(&self, wanted: Digest, sent: Bytes) -> Result<Option<Bytes>, Refusal> {
         if let Some(kept) = self.kept(wanted) {
             return Ok(Some(kept.bytes().clone()));
@@ -225,12 +232,13 @@ impl Worker {
         Ok(Some(sent))
     }
 
-    /// The global parameters with this digest, unless they were replaced.
+    /// Returns the global parameters with this digest, if they are still in memory.
     pub(super) fn kept(&self, digest: Digest) -> Option<Blob> {
         self.state().parameters.iter().find(|kept| kept.digest() == digest).cloned()
     }
 
-    /// Keeps global parameters, and passes them to the store if it reuses them.
+    /// Caches the global parameters in memory. If reuse is enabled, also passes them to the local store,
+    /// which then need not download them again.
     pub(super) fn keep(&self, parameters: Blob) {
         if self.reuse {
             self.store.provide(parameters.clone());
@@ -242,7 +250,7 @@ impl Worker {
         }
     }
 
-    /// Gives up the global parameters before those with this digest.
+    /// Drops the global parameters that are older than the ones with this digest.
     pub(super) fn forget_before(&self, digest: Digest) {
         let mut state = self.state();
         let at = state.parameters.iter().position(|kept| kept.digest() == digest).unwrap_or(0);
@@ -267,7 +275,7 @@ impl Worker {
             tokio::time::timeout(EPOCH_TIMEOUT, known.wait_for(|known| *known >= epoch)).await.is_ok();
         let current = *self.epoch.borrow();
         if !known_here {
-            return Err(Refusal(format!("epoch {epoch} is not known here, the newest is {current}")));
+            return Err(Refusal(format!("unknown epoch {epoch}; this worker's newest is {current}")));
         }
         if current > epoch {
             return Ok(Answer::Stale(current));
@@ -290,7 +298,7 @@ impl Worker {
         Ok(if dropped > epoch {
             Answer::Stale(dropped)
         } else {
-            Answer::Failed("a newer instruction replaced it".into())
+            Answer::Failed("superseded by a newer instruction".into())
         })
     }
 
@@ -314,7 +322,7 @@ impl Worker {
             Some((_, _, finished)) => finished,
             None => {
                 (self.events)(Event::FitStarted { epoch, round });
-                // Nobody asks for that of an earlier round any more.
+                // Free the previous round's update, which is no longer needed.
                 self.state().update = None;
                 let begun = tokio::time::Instant::now();
                 let update = self.learner.fit(round, parameters).await.map_err(|error| error.to_string())?;
@@ -347,7 +355,8 @@ impl Worker {
         CheckpointId { epoch: instruction.epoch, round: instruction.round, phase, slot }
     }
 
-    /// Profile `workers`: writes this worker's update, with what it takes to return it again after a restart.
+    /// Writes this worker's update, with the metadata needed to recover it after a restart (profile
+    /// `workers`).
     async fn write_own(&self, instruction: Instruction, finished: &FinishedUpdate) {
         let id = self.own_slot(instruction, Phase::AggregateFit, OWN_UPDATE);
         let metadata = finished.metadata(instruction.parameters);
@@ -356,7 +365,7 @@ impl Worker {
         let _ = self.writer().put(checkpoint, Carrier::Store).await;
     }
 
-    /// The last update that this worker wrote, also before a restart.
+    /// Reads the last update that this worker wrote to the store, possibly before a restart.
     async fn recover(&self) -> Option<(u64, Digest, Arc<FinishedUpdate>)> {
         let own = Slot::Worker { node: self.node, part: OWN_UPDATE };
         let read = tokio::time::timeout(RECOVERY_TIMEOUT, self.store.newest(own)).await;
@@ -400,26 +409,26 @@ impl Worker {
         self.execute(instruction, sent, evaluate).await
     }
 
-    /// The parameters of the last update, if they have this digest.
+    /// Returns the parameters of the last update if they have this digest.
     pub(crate) fn update(&self, digest: Digest) -> Option<Blob> {
         let state = self.state();
         let (_, _, finished) = state.update.as_ref()?;
         (finished.parameters.digest() == digest).then(|| finished.parameters.clone())
     }
 
-    /// Refuses a range that the global parameters do not have.
+    /// Rejects a range that is empty or exceeds the global parameters.
     fn check_slice(&self, slice: &Range<u64>) -> Result<(), Refusal> {
         let bytes = self.state().parameters.back().map_or(0, |global| global.bytes().len());
         if slice.start < slice.end && slice.end <= (bytes / size_of::<f32>()) as u64 {
             Ok(())
         } else {
-            Err(Refusal(format!("there are no parameters {slice:?}")))
+            Err(Refusal(format!("invalid parameter range {slice:?}")))
         }
     }
 
-    /// A range of the parameters of the last update, encoded.
+    /// Returns a range of the last update's parameters, encoded.
     pub(super) fn update_slice(&self, digest: Digest, slice: &Range<u64>) -> Result<Bytes, String> {
-        let update = self.update(digest).ok_or_else(|| format!("update {digest} is not here"))?;
+        let update = self.update(digest).ok_or_else(|| format!("update {digest} not found"))?;
         let bytes = |parameters: u64| usize::try_from(parameters).ok()?.checked_mul(size_of::<f32>());
         match (bytes(slice.start), bytes(slice.end)) {
             (Some(begin), Some(end)) if begin <= end && end <= update.bytes().len() => {
@@ -430,10 +439,10 @@ impl Worker {
     }
 }
 
-/// Global parameters that arrive through the swarm are kept by the worker.
+/// Passes global parameters received through the swarm to the worker.
 pub(crate) struct FromSwarm(pub(crate) Weak<Worker>);
 
-impl Keeper for FromSwarm {
+impl BlobSink for FromSwarm {
     fn holds(&self, digest: Digest) -> bool {
         self.0.upgrade().is_some_and(|worker| worker.kept(digest).is_some())
     }
@@ -454,7 +463,7 @@ fn check_sender(epoch: Epoch, from: NodeId) -> Result<(), Refusal> {
     }
 }
 
-/// Handles the requests of the learning plane: as a worker, and as the aggregator in epochs of this node.
+/// Handles incoming requests on the learning plane, for both the worker and the aggregator role.
 pub(crate) struct Inbox {
     pub(crate) worker: Arc<Worker>,
     pub(crate) swarm: Arc<Swarm>,
@@ -491,13 +500,17 @@ impl Handler for Inbox {
                 let answer = self.worker.on_evaluate(instruction, request.into_body()).await?;
                 Ok(protocol::frame(protocol::EVALUATE, &answer))
             }
-            protocol::HAND_OVER => {
+            protocol::TRANSFER_LEADERSHIP => {
                 let finished_round: u64 = protocol::head(&request)?;
                 let mut predecessors = self.predecessors.lock().unwrap_or_else(PoisonError::into_inner);
                 predecessors.announce_transfer(from, finished_round);
                 Ok(Frame::default())
             }
             protocol::PROBE => Ok(Frame::default()),
+            protocol::COUNT_PEERS => {
+                let reached = super::probe::count_reachable(&self.worker.learning).await;
+                Ok(protocol::frame(protocol::COUNT_PEERS, &reached))
+            }
             protocol::FETCH_UPDATE => {
                 let (digest, slice): (Digest, Range<u64>) = protocol::head(&request)?;
                 let update = self.worker.update_slice(digest, &slice).map_err(Refusal)?;
@@ -526,9 +539,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_concurrent_instructions_the_later_one_cancels_the_earlier() {
+    fn a_later_instruction_cancels_a_concurrent_earlier_one() {
         let instructions = Instructions::default();
-        // Both start before either waits.
+        // Start both instructions before either one checks whether it was superseded.
         let (earlier, later) = (instructions.start(), instructions.start());
         assert_eq!(instructions.superseded(earlier).now_or_never(), Some(()));
         assert_eq!(instructions.superseded(later).now_or_never(), None);

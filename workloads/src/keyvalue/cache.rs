@@ -8,14 +8,14 @@ use tokio::time::Instant;
 
 use super::client::{Client, ClientError};
 
-/// When a value is read from the cluster again.
+/// Decides when a cached value is read from the cluster again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refresh {
     Always,
-    /// After so many uses.
+    /// Read the value again after it has been used this many times.
     Count(u32),
     Time(Duration),
-    /// When the cache is unlocked. Until then every read returns the first value.
+    /// Read the value again only after `unlock` is called. Until then, every read returns the cached value.
     Lock,
 }
 
@@ -26,7 +26,8 @@ struct Cached {
     used: u32,
 }
 
-/// Cached values with their age and number of uses. Pure: the caller passes the time.
+/// Cached values with their age and use count. The cache does no I/O and takes the current time as an
+/// argument.
 #[derive(Debug, Clone)]
 pub struct Cache {
     policy: Refresh,
@@ -34,13 +35,14 @@ pub struct Cache {
 }
 
 impl Cache {
+    /// Creates an empty cache with the given refresh policy.
     #[must_use]
     pub fn new(policy: Refresh) -> Self {
         Self { policy, cached: BTreeMap::new() }
     }
 
-    /// The cached value of `key`, if the policy allows its use. `Some(None)`: the key is known to have no
-    /// value.
+    /// Returns the cached value of `key` if the policy allows its use. `Some(None)` means that the key is
+    /// known to be absent.
     #[must_use]
     pub fn look_up(&mut self, key: &str, now: Instant) -> Option<Option<Bytes>> {
         let cached = self.cached.get_mut(key)?;
@@ -54,14 +56,14 @@ impl Cache {
         fresh.then(|| cached.value.clone())
     }
 
-    /// Stores a value that was read or written at `now`. That read is its first use.
+    /// Stores a value that was read or written at `now`. That operation counts as its first use.
     pub fn store(&mut self, key: &str, value: Option<Bytes>, now: Instant) {
         if self.policy != Refresh::Always {
             self.cached.insert(key.to_owned(), Cached { value, read_at: now, used: 1 });
         }
     }
 
-    /// Removes `key`, for a write whose outcome is unknown.
+    /// Removes `key`, for example because a write to it has an unknown outcome.
     pub fn remove(&mut self, key: &str) {
         self.cached.remove(key);
     }
@@ -80,15 +82,16 @@ pub struct CachedClient {
 }
 
 impl CachedClient {
+    /// Wraps `client` in a cache with the given refresh policy.
     #[must_use]
     pub fn new(client: Client, policy: Refresh) -> Self {
         Self { client, cache: Cache::new(policy) }
     }
 
-    /// The value of `key`, from the cache if the policy allows.
+    /// Returns the value of `key`, from the cache if the policy allows.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// Same as [`Client::get`].
     pub async fn get(&mut self, key: &str) -> Result<Option<Bytes>, ClientError> {
         if let Some(value) = self.cache.look_up(key, Instant::now()) {
             return Ok(value);
@@ -101,7 +104,7 @@ impl CachedClient {
     /// Sets `key` to `value`; returns whether it existed.
     ///
     /// # Errors
-    /// As [`Client::set`].
+    /// Same as [`Client::set`].
     pub async fn set(&mut self, key: &str, value: Bytes) -> Result<bool, ClientError> {
         self.cache.remove(key);
         let existed = self.client.set(key, value.clone()).await?;
@@ -112,7 +115,7 @@ impl CachedClient {
     /// Deletes `key`; returns whether it existed.
     ///
     /// # Errors
-    /// As [`Client::delete`].
+    /// Same as [`Client::delete`].
     pub async fn delete(&mut self, key: &str) -> Result<bool, ClientError> {
         self.cache.remove(key);
         let existed = self.client.delete(key).await?;
@@ -125,7 +128,7 @@ impl CachedClient {
         self.cache.unlock();
     }
 
-    /// The client, for operations that are not cached.
+    /// Returns the underlying client, for operations that bypass the cache.
     pub fn client(&mut self) -> &mut Client {
         &mut self.client
     }

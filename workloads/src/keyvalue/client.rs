@@ -1,8 +1,8 @@
 //! The client library of the key-value store: get, set, delete, add and iterate.
 //!
-//! A client asks one node at a time. It follows redirects to the leader, and retries on other nodes until it
-//! has a response or the operation times out. A repeated write keeps its serial, so it is applied once
-//! ([`Delivery::ExactlyOnce`]). A client knows no addresses: its transport does.
+//! A client talks to one node at a time. It follows redirects to the leader, and retries on other nodes until
+//! it gets a response or the operation times out. A retried write keeps its serial number, so it is applied
+//! once ([`Delivery::ExactlyOnce`]). Nodes are addressed by ID; the transport resolves their addresses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,10 +26,12 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub enum Delivery {
     /// A write is applied once, however often it is sent: writes are numbered within a session.
     ExactlyOnce,
-    /// A write is applied as often as it arrives.
+    /// A retried write may be applied more than once.
     AtLeastOnce,
 }
 
+/// Timeouts and consistency options of a [`Client`]. The defaults are 2 s per attempt, 10 s per operation,
+/// linearizable reads and exactly-once writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
     /// Timeout of one request, after which it is sent again.
@@ -51,6 +53,8 @@ impl Default for Settings {
     }
 }
 
+/// An error from a [`Client`] operation. A failed write may still have taken effect; check
+/// [`ClientError::maybe`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
     /// The key or the value exceeds its limit. Nothing was sent.
@@ -58,7 +62,7 @@ pub enum ClientError {
     TooLarge(#[from] TooLarge),
     #[error("the write was refused: {0}")]
     Refused(Refused),
-    #[error("no node led within {}{}", round(*.waited), uncertainty(*.maybe))]
+    #[error("no leader found within {}{}", round(*.waited), uncertainty(*.maybe))]
     NoLeader {
         waited: Duration,
         /// Whether the operation may have taken effect.
@@ -80,13 +84,13 @@ pub enum ClientError {
         /// Whether the operation may have taken effect.
         maybe: bool,
     },
-    /// The response is invalid, or the server says that the request is.
+    /// The response is invalid, or the server rejected the request as invalid.
     #[error("{reason}")]
     Protocol { reason: String },
 }
 
 fn uncertainty(maybe: bool) -> &'static str {
-    if maybe { "; it may have taken effect all the same" } else { "" }
+    if maybe { "; the operation may still have taken effect" } else { "" }
 }
 
 /// Rounds down to a millisecond.
@@ -99,13 +103,13 @@ fn list(nodes: &[NodeId]) -> String {
 }
 
 impl ClientError {
-    /// Whether a write that failed with this error may have taken effect, or may still do so.
+    /// Returns whether a write that failed with this error may have taken effect, or may still do so.
     #[must_use]
     pub fn maybe(&self) -> bool {
         match self {
             Self::TooLarge(_) => false,
-            // An earlier attempt may have been applied: before the session was closed, or before a later
-            // write.
+            // After these two refusals, an earlier attempt of the same write may already have been applied:
+            // before the session expired, or before the session's later write.
             Self::Refused(refused) => matches!(refused, Refused::UnknownSession | Refused::Stale),
             Self::NoLeader { maybe, .. }
             | Self::RedirectLoop { maybe, .. }
@@ -115,16 +119,17 @@ impl ClientError {
     }
 }
 
+/// One page of entries, as returned by [`Client::page`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// In key order.
+    /// The entries, sorted by key.
     pub entries: Vec<(String, Bytes)>,
     pub more: bool,
-    /// Commands applied when it was read.
+    /// Number of commands that the server had applied when it read the page.
     pub index: u64,
 }
 
-/// Counters of a client.
+/// Request counters of a [`Client`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Requests sent, retries included.
@@ -132,13 +137,14 @@ pub struct Tally {
     pub redirects: u64,
 }
 
-/// A client, which runs one operation at a time.
+/// A client of the key-value store. It runs one operation at a time.
 #[derive(Debug)]
 pub struct Client {
     transport: Arc<dyn Transport>,
     nodes: Vec<NodeId>,
     settings: Settings,
-    /// The node that is asked next: the last known leader, or the next one in order.
+    /// The node that gets the next request: the last known leader or, after a failure, the next node in
+    /// `nodes`.
     at: NodeId,
     session: Option<SessionId>,
     serial: u64,
@@ -156,9 +162,9 @@ enum Failure {
 /// The next step after an attempt.
 enum Next {
     Done(Response),
-    /// Asks the node of the redirect at once.
+    /// Follow the redirect immediately.
     Follow,
-    /// Retries after a pause.
+    /// Retry after a pause.
     Retry,
 }
 
@@ -167,17 +173,19 @@ struct Operation {
     begun: Instant,
     maybe: bool,
     failure: Failure,
-    /// Nodes that redirected the client since the last pause.
+    /// The nodes that redirected the client in the current chain of redirects. A pause before a retry ends a
+    /// chain.
     redirected: BTreeSet<NodeId>,
-    /// Those between the last two pauses.
+    /// The nodes that redirected the client in the previous chain of redirects.
     redirected_before: BTreeSet<NodeId>,
 }
 
 impl Client {
-    /// A client of `nodes`, which `transport` reaches. It asks the node at index `first` first.
+    /// Creates a client that reaches `nodes` through `transport`. The first request goes to the node at index
+    /// `first`.
     ///
     /// # Panics
-    /// If `nodes` is empty.
+    /// Panics if `nodes` is empty.
     #[must_use]
     pub fn new(transport: Arc<dyn Transport>, nodes: Vec<NodeId>, first: usize, settings: Settings) -> Self {
         let at = nodes[first % nodes.len()];
@@ -194,16 +202,17 @@ impl Client {
         self.settings.timeout
     }
 
-    /// The node that is asked next; after a successful operation, the one that answered.
+    /// Returns the node that gets the next request. After a successful operation, this is the node that
+    /// responded.
     #[must_use]
     pub fn at(&self) -> NodeId {
         self.at
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`, or `None` if it does not exist.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if the key is too long or no node returns a valid response within the timeout.
     pub async fn get(&mut self, key: &str) -> Result<Option<Bytes>, ClientError> {
         check_key(key)?;
         let request = Request::Read { key: key.to_owned(), freshness: self.settings.freshness };
@@ -213,26 +222,27 @@ impl Client {
         }
     }
 
-    /// Sets `key` to `value`; returns whether it existed.
+    /// Sets `key` to `value` and returns whether the key existed.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if the key or value is too large, or the write is refused or not acknowledged within the
+    /// timeout.
     pub async fn set(&mut self, key: &str, value: Bytes) -> Result<bool, ClientError> {
         existed(self.write(Change::Set { key: key.to_owned(), value }).await?)
     }
 
-    /// Deletes `key`; returns whether it existed.
+    /// Deletes `key` and returns whether it existed.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Same as [`Client::set`].
     pub async fn delete(&mut self, key: &str) -> Result<bool, ClientError> {
         existed(self.write(Change::Delete { key: key.to_owned() }).await?)
     }
 
-    /// Adds `by` to the number at `key` (0 if there is none); returns the sum.
+    /// Adds `by` to the number stored at `key` (0 if absent) and returns the sum.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Same as [`Client::set`]. The write is refused if the value is not a number or the sum overflows.
     pub async fn add(&mut self, key: &str, by: i64) -> Result<i64, ClientError> {
         match self.write(Change::Add { key: key.to_owned(), by }).await? {
             Effect::Sum(sum) => Ok(sum),
@@ -240,10 +250,10 @@ impl Client {
         }
     }
 
-    /// The page of entries after the key `after`.
+    /// Returns one page of the entries that follow the key `after`, or the first page if `after` is `None`.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if no node returns a valid response within the timeout.
     pub async fn page(&mut self, after: Option<String>) -> Result<Page, ClientError> {
         let request = Request::Page { after, freshness: self.settings.freshness };
         match self.call(&request, Instant::now()).await? {
@@ -252,10 +262,10 @@ impl Client {
         }
     }
 
-    /// Reads every entry, page by page.
+    /// Reads all entries, page by page.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Same as [`Client::page`].
     pub async fn entries(&mut self) -> Result<Vec<(String, Bytes)>, ClientError> {
         let mut all: Vec<(String, Bytes)> = Vec::new();
         loop {
@@ -286,7 +296,7 @@ impl Client {
                     continue;
                 }
                 Ok(Err(error)) => (error.to_string(), !matches!(error, TransportError::Unreachable { .. })),
-                Err(_) => (format!("node {node} is silent"), true),
+                Err(_) => (format!("node {node} did not respond"), true),
             };
             // Only these two requests have an effect.
             let maybe = maybe && matches!(request, Request::Leave | Request::AddNode);
@@ -294,10 +304,10 @@ impl Client {
         }
     }
 
-    /// The status of `node`.
+    /// Returns the status of `node`.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// Same as [`Client::ask`].
     pub async fn status(&self, node: NodeId) -> Result<Status, ClientError> {
         match self.ask(node, &Request::Status).await? {
             Response::Status(status) => Ok(*status),
@@ -305,10 +315,10 @@ impl Client {
         }
     }
 
-    /// The newest commands that `node` has applied.
+    /// Returns up to `lines` of the commands that `node` applied most recently.
     ///
     /// # Errors
-    /// As [`Client::ask`].
+    /// Same as [`Client::ask`].
     pub async fn log(&self, node: NodeId, lines: u32) -> Result<Vec<LogLine>, ClientError> {
         match self.ask(node, &Request::Log { lines }).await? {
             Response::Log(lines) => Ok(lines),
@@ -316,10 +326,10 @@ impl Client {
         }
     }
 
-    /// The test's configuration, from any node.
+    /// Returns the benchmark configuration, read from any node.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Fails if no node returns a valid response within the timeout.
     pub async fn configuration(&mut self) -> Result<String, ClientError> {
         match self.call(&Request::Configuration, Instant::now()).await? {
             Response::Configuration(text) => Ok(text),
@@ -327,7 +337,7 @@ impl Client {
         }
     }
 
-    /// Writes a change, with a serial if the delivery is exactly once.
+    /// Writes a change, with a serial number if delivery is exactly-once.
     async fn write(&mut self, change: Change) -> Result<Effect, ClientError> {
         change.within_limits()?;
         let begun = Instant::now();
@@ -347,8 +357,8 @@ impl Client {
         }
     }
 
-    /// The next serial. Opens a session if there is none. If the response to that is lost, the session stays
-    /// unused.
+    /// Returns the session and serial number for the next write, opening a session if needed. If the response
+    /// to `OpenSession` is lost, the retry opens another session and the first stays unused.
     async fn origin(&mut self, begun: Instant) -> Result<Origin, ClientError> {
         let session = match self.session {
             Some(session) => session,
@@ -358,7 +368,7 @@ impl Client {
                     session
                 }
                 Ok(other) => return Err(unexpected(&other)),
-                // The write itself was not sent.
+                // Opening the session failed, so the write was never sent and cannot have taken effect.
                 Err(mut error) => {
                     if let ClientError::NoLeader { maybe, .. }
                     | ClientError::RedirectLoop { maybe, .. }
@@ -392,12 +402,12 @@ impl Client {
                 Ok(answer) => self.handle_response(&mut operation, answer)?,
                 Err(_) => {
                     operation.maybe = true;
-                    // An attempt cut short by the operation's timeout says nothing about the node: keep the
-                    // earlier failure.
+                    // The operation's timeout cut this attempt short, so the node is not at fault. Report the
+                    // earlier failure instead.
                     if attempt_until == until && !matches!(operation.failure, Failure::None) {
                         return Err(operation.failed());
                     }
-                    operation.failure = Failure::Other(format!("node {} is silent", self.at));
+                    operation.failure = Failure::Other(format!("node {} did not respond", self.at));
                     self.try_next_node();
                     Next::Retry
                 }
@@ -487,5 +497,6 @@ fn existed(effect: Effect) -> Result<bool, ClientError> {
 }
 
 fn unexpected(answer: &dyn std::fmt::Debug) -> ClientError {
-    ClientError::Protocol { reason: format!("unexpected response: {answer:?}") }
+    tracing::debug!(?answer, "unexpected response");
+    ClientError::Protocol { reason: "the response does not match the request".into() }
 }

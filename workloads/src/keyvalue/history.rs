@@ -1,11 +1,12 @@
-//! The history of a test: every operation of every client, with times and outcome. It is the input of all
-//! checks.
+//! The history of a benchmark: every operation of every client, with its times and outcome. It is the input
+//! to all consistency checks.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+/// The type of a client operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -14,31 +15,31 @@ pub enum Kind {
     Delete,
 }
 
-/// Outcome of an operation, as its client knows it.
+/// The outcome of an operation, as seen by its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ended {
-    /// It was acknowledged.
+    /// The operation was acknowledged.
     Ok,
-    /// It had no effect.
+    /// The operation failed and certainly had no effect.
     Failed,
-    /// It may have taken effect at any time after its start, or may still do so.
+    /// The outcome is unknown: the operation may take effect at any time after its start, or never.
     Unknown,
 }
 
+/// The stage of the benchmark in which an operation ran.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Stage {
-    /// Before the load: every entry is written once.
+    /// Before the measured load starts, the clients write every key once.
     Fill,
     /// The load that is measured.
     Load,
-    /// After all faults have ended: every entry is read once.
+    /// After the load and all injected faults have ended, the clients read every key once.
     Verify,
 }
 
-/// One operation of one client. Every value written is unique in the history: it contains a number of its
-/// own.
+/// One operation of one client. Every written value contains a number that is unique in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub stage: Stage,
@@ -47,35 +48,35 @@ pub struct Operation {
     /// The key's number, from 0.
     pub key: u32,
     pub kind: Kind,
-    /// The number in the value that was read or written; none: there was no value.
+    /// The number in the value that was read or written, or `None` if there was no value.
     pub value: Option<u64>,
-    /// When it was due, in nanoseconds on the client's clock.
+    /// Scheduled start time, in nanoseconds on the client's clock.
     pub intended_ns: u64,
-    /// When it was sent.
+    /// Actual start time, on the same clock.
     pub start_ns: u64,
-    /// When its outcome was known.
+    /// Time at which the outcome was known, on the same clock.
     pub end_ns: u64,
     pub ended: Ended,
-    /// The node that was asked last.
+    /// The id of the last node to which the client sent this operation.
     pub node: u64,
-    /// Requests that were sent for it.
+    /// Number of requests sent, including retries.
     pub attempts: u64,
 }
 
 impl Operation {
-    /// Latency from when it was due until its outcome was known.
+    /// Returns the latency, measured from the scheduled start time.
     #[must_use]
     pub fn latency_ns(&self) -> u64 {
         self.end_ns.saturating_sub(self.intended_ns)
     }
 }
 
-/// A shared log of operations, in the order in which they ended. A check may take what is there at any time.
+/// A shared log of operations in completion order. It can be drained at any time.
 #[derive(Debug, Clone, Default)]
 pub struct Log(Arc<Mutex<Vec<Operation>>>);
 
 impl Log {
-    /// Adds an operation that has ended.
+    /// Adds a completed operation.
     pub fn add(&self, operation: Operation) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
     }
@@ -86,36 +87,38 @@ impl Log {
         std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Starts `operation`. It is added to the log when the returned value is dropped, also if its future is
-    /// cancelled.
+    /// Starts tracking `operation`. It is added to the log when the returned guard is dropped, so cancelled
+    /// operations are logged too.
     #[must_use]
-    pub fn begin(&self, operation: Operation) -> UnderWay<'_> {
-        UnderWay { log: self, operation }
+    pub fn begin(&self, operation: Operation) -> PendingOperation<'_> {
+        PendingOperation { log: self, operation }
     }
 }
 
+/// A guard for an operation in progress. Dropping it adds the operation to its [`Log`].
 #[derive(Debug)]
-pub struct UnderWay<'a> {
+pub struct PendingOperation<'a> {
     log: &'a Log,
-    /// What is known of it so far.
+    /// The record to log. The caller fills in the outcome.
     pub operation: Operation,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for PendingOperation<'_> {
     fn drop(&mut self) {
         self.log.add(self.operation);
     }
 }
 
-/// Bytes of the number in a value, in hexadecimal digits.
+/// Length of the number at the start of each value, in hexadecimal digits.
 pub const NUMBER_BYTES: usize = 16;
 
+/// Returns the name of the key with this number.
 #[must_use]
 pub fn key(number: u32) -> String {
     format!("key-{number:08}")
 }
 
-/// A value of `bytes` bytes (at least [`NUMBER_BYTES`]) that contains `number`.
+/// Returns a value of `bytes` bytes (at least [`NUMBER_BYTES`]) that contains `number`.
 #[must_use]
 pub fn value(number: u64, bytes: usize) -> Bytes {
     let mut value = format!("{number:016x}").into_bytes();
@@ -123,7 +126,7 @@ pub fn value(number: u64, bytes: usize) -> Bytes {
     value.into()
 }
 
-/// The number in a value; `None`: no client of a test wrote it.
+/// Extracts the number from a value. Returns `None` if the value was not written by a benchmark client.
 #[must_use]
 pub fn number(value: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(value.get(..NUMBER_BYTES)?).ok()?;

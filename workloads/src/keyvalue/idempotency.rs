@@ -1,8 +1,8 @@
-//! The idempotency keys of applied changes, with the result of each change. A pure function of the commands
-//! applied, so the same on every node.
+//! Remembers the idempotency keys of applied changes and the result of each. The table depends only on the
+//! applied commands, so it is the same on every node.
 //!
-//! Sessions suit clients that write more than once. An HTTP request has no session: its client gives it a
-//! key, and sends the same key when it repeats the request.
+//! Sessions suit clients that write repeatedly. An HTTP request has no session, so its client attaches a key
+//! and sends the same key with every retry.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::message::{Change, Effect, Refused};
 use replication::transport::head;
 
-/// Most keys that are remembered. Beyond that the oldest is forgotten, and its change would be applied again
-/// if it were repeated.
+/// Maximum number of remembered keys. Beyond that the oldest key is evicted, and a retry of its change would
+/// be applied again.
 pub const MAX_IDEMPOTENCY_KEYS: usize = 16_384;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +36,8 @@ fn digest(change: &Change) -> [u8; 16] {
 }
 
 impl IdempotencyKeys {
-    /// The result of `change` if `key` was used before; a refusal if it was used for another change.
+    /// Returns the recorded result if `key` was already used for `change`, a refusal if it was used for a
+    /// different change, or `None` if it is new.
     #[must_use]
     pub fn look_up(&self, key: &str, change: &Change) -> Option<Effect> {
         let applied = self.applied.get(key)?;

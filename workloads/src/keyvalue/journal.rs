@@ -1,6 +1,5 @@
-//! Batches and snapshots as checkpoints: their names, slots and encoding; and when a snapshot is due.
-//!
-//! This module knows neither how a batch is collected nor how a store replicates it.
+//! Encodes batches and snapshots as checkpoints, assigns their IDs and slots, and decides when a snapshot is
+//! due.
 
 use bytes::Bytes;
 use replication::transport::{Refusal, head};
@@ -12,38 +11,38 @@ use serde::{Deserialize, Serialize};
 use super::machine::Machine;
 use super::message::Command;
 
-/// Number of slots; batches use them in turn.
+/// Number of store slots that hold batches. Batch n is written to slot n mod `SLOTS`.
 pub const SLOTS: u64 = 64;
 /// Batches that a store retains by default.
 const RETAINED_BATCHES: u64 = SLOTS * DEFAULT_RETAINED as u64;
-/// Batches that every node learns of where checkpoints are announced by gossip, which carries the newest ones
-/// only.
+/// Number of recent batches that the gossip backend is sure to announce to every node. Gossip announces only
+/// the newest checkpoints, so a node may never learn of older batches.
 const ANNOUNCED_BATCHES: u64 = 48;
 
-/// Commands that are written as one checkpoint.
+/// A batch of key-value commands, which the leader writes to the store as one checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch {
-    /// The preceding batch; none for the first.
+    /// The preceding batch, or `None` for the first.
     pub previous: Option<CheckpointId>,
     /// The commands, in the order in which they are applied.
     pub commands: Vec<Command>,
 }
 
-/// The whole state.
+/// A snapshot of the state machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The last batch it includes.
+    /// The last batch that was applied to this snapshot's state.
     pub last: Option<CheckpointId>,
     pub machine: Machine,
 }
 
-/// The slot of a batch.
+/// Returns the slot of batch `number`.
 #[must_use]
 pub fn slot_of(number: u64) -> Slot {
     Slot::Part((number % SLOTS) as u16)
 }
 
-/// The number of a batch, from 1; 0 without a batch.
+/// Returns the number of a batch (counted from 1), or 0 for `None`.
 #[must_use]
 pub fn number_of(batch: Option<CheckpointId>) -> u64 {
     batch.map_or(0, |id| id.round)
@@ -54,8 +53,8 @@ fn id(epoch: Epoch, number: u64, slot: Slot) -> CheckpointId {
 }
 
 impl Batch {
-    /// Encodes the batch as a checkpoint. Numbers increase by one, or by more after a later epoch discarded
-    /// batches.
+    /// Encodes the batch as a checkpoint with the sequence number `number`. Batch numbers normally increase
+    /// by one, but skip the numbers of batches that a new leader discarded.
     #[must_use]
     pub fn to_checkpoint(&self, epoch: Epoch, number: u64) -> Checkpoint {
         Checkpoint::new(id(epoch, number, slot_of(number)), head::encode(self), Metadata::new())
@@ -92,30 +91,33 @@ impl Snapshot {
     }
 }
 
-/// When a snapshot is due. Pure.
+/// Decides when the leader writes a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// Batches after the last snapshot at which the next one starts, whatever their size.
+    /// A new snapshot starts after this many batches, regardless of their size.
     pub due: u64,
-    /// Batches after the last acknowledged snapshot at which writes wait for the next one.
+    /// The leader blocks writes once this many batches have been written since the last acknowledged
+    /// snapshot.
     pub limit: u64,
 }
 
-/// Below this size the bytes of the batches never make a snapshot due.
+/// A snapshot is triggered by size only if the batches since the last snapshot total at least this many
+/// bytes.
 const MIN_BYTES: u64 = 1024 * 1024;
 
 impl SnapshotPolicy {
-    /// The policy that keeps all batches after the newest snapshot retained by a store with these guarantees.
+    /// Returns a policy under which a store with these guarantees retains every batch after the newest
+    /// snapshot.
     #[must_use]
     pub fn of(guarantees: Guarantees) -> Self {
         let limit = match guarantees.acknowledged {
-            Guarantee::Holders { .. } => ANNOUNCED_BATCHES,
+            Guarantee::Replicas { .. } => ANNOUNCED_BATCHES,
             _ => RETAINED_BATCHES - SLOTS,
         };
         Self { due: limit / 2, limit }
     }
 
-    /// Whether a snapshot is due after `batches` batches of `bytes` bytes in total, for a state of
+    /// Returns whether a snapshot is due after `batches` batches of `bytes` bytes in total, for a state of
     /// `state_bytes` bytes.
     #[must_use]
     pub fn is_due(self, batches: u64, bytes: u64, state_bytes: u64) -> bool {
@@ -157,7 +159,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken_or_refused(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes: Vec<u8>) {
             let checkpoint = Checkpoint::new(id(EPOCH, 1, Slot::Global), bytes.into(), Metadata::new());
             let _ = Batch::of(&checkpoint);
             let _ = Snapshot::of(&checkpoint);
@@ -172,8 +174,8 @@ mod tests {
             change: Change::Set { key: "k".into(), value: "v".into() },
         });
         let bytes = head::encode(&Snapshot { last: None, machine });
-        // No last batch, one entry: length and bytes of its key, then of its value. The next byte counts
-        // them.
+        // The encoding: no last batch, one entry, the key's length and bytes, the value's length and bytes.
+        // The byte counter follows.
         let at = [0, 1, 1, b'k', 1, b'v'].len();
         assert_eq!(bytes[..=at], [0, 1, 1, b'k', 1, b'v', 2]);
         for wrong in [0, 3] {

@@ -1,7 +1,5 @@
-//! What the leader does during one epoch: it writes queued commands in batches, one in flight at a time;
-//! answers reads after a confirmation by the store; and writes snapshots when they are due.
-//!
-//! This module knows neither how requests arrive nor what follows the epoch.
+//! The leader's work during one epoch. It writes queued commands in batches, with one batch in flight at a
+//! time; answers reads after the store confirms its leadership; and writes snapshots when they are due.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -15,19 +13,20 @@ use tokio::time::{Instant, sleep};
 use super::journal::SnapshotPolicy;
 use super::message::{Change, Command, Effect, Freshness, Response};
 use super::meter::Operation;
-use super::replica::{Since, may_diverge};
+use super::replica::{SinceSnapshot, may_diverge};
 use super::server::{PAUSE, Shared, lock, look_up, unavailable};
 
 pub(super) const MAX_BATCH_COMMANDS: usize = 1024;
 /// Size in bytes at which a batch is full.
 pub(super) const MAX_BATCH_BYTES: usize = 1024 * 1024;
-/// Capacity of each queue. Further requests wait until there is room.
+/// Capacity of the leader's write queue and of its read queue. Further requests wait until there is room.
 const WAITING: usize = 4096;
-/// Smaller batches than this are written at once.
+/// If the leader expects fewer commands than this for the next batch, it writes the batch without waiting for
+/// more.
 const FEW_COMMANDS: usize = 8;
-/// Longest wait for further commands. The wait is half the duration of the last batch, if that is shorter.
+/// Maximum wait for more commands. The actual wait is half the duration of the last batch, up to this limit.
 const MAX_BATCH_WAIT: Duration = Duration::from_millis(10);
-/// Reads that one confirmation answers.
+/// Maximum number of reads served by one leadership confirmation.
 const MAX_READS: usize = 1024;
 
 /// The queues of the leader during one epoch.
@@ -101,14 +100,14 @@ impl Shared {
         }
     }
 
-    /// Starts an epoch with a snapshot, where histories may diverge: it tells every node which history
-    /// continues.
+    /// Writes a snapshot at the start of `epoch`. On backends without a log, the histories of two leaders can
+    /// diverge; this snapshot tells all nodes which history to continue from.
     async fn begin(&self, epoch: Epoch) -> Result<(), Failed> {
-        // An empty batch makes the snapshot newer than every earlier one.
+        // Write an empty batch first, so that this snapshot gets a higher number than every earlier snapshot.
         self.append(epoch, Vec::new()).await?;
         let snapshot = lock(&self.replica).snapshot().to_checkpoint(epoch);
         put(&self.store, snapshot).await?;
-        lock(&self.replica).note_snapshot(Since::default());
+        lock(&self.replica).note_snapshot(SinceSnapshot::default());
         Ok(())
     }
 
@@ -119,8 +118,8 @@ impl Shared {
         let checkpoint = batch.to_checkpoint(epoch, number);
         let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
         let written = put(&self.store, checkpoint).await;
-        let holders = written.as_ref().map_or(0, |receipt| receipt.holders.len());
-        self.measured(Operation::Put { holders }, begun, written.is_ok());
+        let replicas = written.as_ref().map_or(0, |receipt| receipt.replicas.len());
+        self.measured(Operation::Put { replicas }, begun, written.is_ok());
         written?;
         lock(&self.rates).note(Instant::now(), |bucket| bucket.appends += 1);
         let mut replica = lock(&self.replica);
@@ -132,7 +131,8 @@ impl Shared {
         let mut waiting = Vec::new();
         loop {
             if queue.recv_many(&mut waiting, MAX_READS).await == 0 {
-                // `Leadership` holds the sender while this runs.
+                // The queue cannot close here, because `Leadership` holds its sender while this function
+                // runs.
                 std::future::pending::<()>().await;
             }
             let lease = waiting.iter().all(|read| read.freshness == Freshness::Lease);
@@ -169,14 +169,15 @@ pub(super) fn written(effect: Effect, index: u64) -> Response {
 /// about as much as a batch of one, so it pays to wait for clients that are about to write again.
 #[derive(Default)]
 struct BatchWait {
-    /// Expected number of commands: one from each client just answered, and those queued meanwhile.
+    /// Expected number of commands in the next batch: one from each client that the last batch answered, plus
+    /// the commands already queued.
     expected: usize,
     timeout: Duration,
 }
 
 impl BatchWait {
-    /// The wait after a batch that answered `answered` commands in `took`, while `waiting` others were
-    /// queued.
+    /// Returns the wait to use after a batch of `answered` commands that took `took`, with `waiting` more
+    /// commands queued.
     fn after(answered: usize, waiting: usize, took: Duration) -> Self {
         let expected = (answered + waiting).min(MAX_BATCH_COMMANDS);
         let timeout = if expected < FEW_COMMANDS { Duration::ZERO } else { (took / 2).min(MAX_BATCH_WAIT) };
@@ -214,7 +215,7 @@ fn bytes(waiting: &VecDeque<Write>) -> usize {
 async fn next(queue: &mut mpsc::Receiver<Write>) -> Write {
     match queue.recv().await {
         Some(write) => write,
-        // `Leadership` holds the sender while this runs.
+        // The queue cannot close here, because `Leadership` holds its sender while this function runs.
         None => std::future::pending().await,
     }
 }
@@ -234,11 +235,11 @@ fn take(waiting: &mut VecDeque<Write>) -> (Vec<Command>, Vec<oneshot::Sender<Res
 
 struct Failed {
     error: StoreError,
-    /// Whether the checkpoint may have been written all the same.
+    /// Whether the checkpoint may have been written despite the error.
     maybe: bool,
 }
 
-/// Repeats a put until its outcome is known. A put is idempotent.
+/// Retries a put until its outcome is known. This is safe because puts are idempotent.
 async fn put(store: &AnyStore, checkpoint: Checkpoint) -> Result<Receipt, Failed> {
     let mut maybe = false;
     loop {
@@ -256,13 +257,13 @@ async fn put(store: &AnyStore, checkpoint: Checkpoint) -> Result<Receipt, Failed
 #[derive(Default)]
 struct SnapshotWriter {
     running: JoinSet<Result<(), StoreError>>,
-    /// Batches since the previous snapshot when this one was taken.
-    taken: Since,
+    /// The number and size of the batches that the snapshot in flight covers beyond the previous snapshot.
+    taken: SinceSnapshot,
 }
 
 impl SnapshotWriter {
-    /// Starts a snapshot when one is due. Waits for it if the batches after the last one would exceed what
-    /// the store retains.
+    /// Starts a snapshot when one is due. Waits for it to finish if the store could otherwise not retain all
+    /// batches since the previous snapshot.
     async fn keep_up(
         &mut self,
         shared: &Shared,
@@ -301,7 +302,8 @@ impl SnapshotWriter {
         ended.map_err(|error| StoreError::Closed { reason: error.to_string() })??;
         let mut replica = lock(&shared.replica);
         let now = replica.since_snapshot();
-        let since = Since { batches: now.batches - self.taken.batches, bytes: now.bytes - self.taken.bytes };
+        let since =
+            SinceSnapshot { batches: now.batches - self.taken.batches, bytes: now.bytes - self.taken.bytes };
         replica.note_snapshot(since);
         Ok(())
     }

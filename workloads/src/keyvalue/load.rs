@@ -1,10 +1,10 @@
-//! The load of a test: which operations clients run and when, as a function of settings and a seed; and the
-//! clients that run them.
+//! The load generator. It derives each client's operations and their schedule from the settings and a seed,
+//! and runs them.
 //!
-//! With a rate the load is an open loop: operations are due at fixed times, whatever became of earlier ones,
-//! and latency counts from the due time. So a stalled server is charged for the operations that were due
-//! meanwhile. Operations that a client could not start before the end are counted. Without a rate it is a
-//! closed loop: a client's next operation starts when the last one has ended.
+//! With a rate, the load is open-loop: operations are scheduled at fixed times regardless of earlier ones,
+//! and latency is measured from the scheduled time. This avoids coordinated omission when a server stalls.
+//! Operations that a client could not start before the end are counted separately. Without a rate, the load
+//! is closed-loop: a client starts its next operation when the previous one has finished.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,12 @@ use super::client::{Client, ClientError, Delivery, Settings};
 use super::history::{Ended, Kind, Log, NUMBER_BYTES, Operation, Stage, key, number, value};
 use super::message::{Freshness, MAX_VALUE_BYTES};
 
+/// Maximum value of [`Load::clients`].
 pub const MAX_CLIENTS: u32 = 1024;
+/// Maximum value of [`Load::entries`].
 pub const MAX_ENTRIES: u32 = 1_000_000;
-/// How long after the end due operations may still start: a short stall just before the end does not count as
-/// a missed rate.
+/// How long after the end of the load a client may still start overdue operations. Without this, a short
+/// stall just before the end would count as a failure to reach the target rate.
 const GRACE: Duration = Duration::from_millis(500);
 
 /// Distribution of keys.
@@ -34,10 +36,10 @@ pub enum Keys {
     Zipf { exponent: f64 },
 }
 
-/// A test's settings, the same for every client.
+/// The settings of a key-value benchmark, shared by all clients. Fields ending in `_ns` are in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// Clients, each with a connection of its own; 0: there is no load.
+    /// Number of clients, each with its own connection. 0 disables the load.
     pub clients: u32,
     pub entries: u32,
     pub value_bytes: u32,
@@ -46,17 +48,18 @@ pub struct Load {
     /// Share of operations that delete.
     pub delete_ratio: f64,
     pub keys: Keys,
-    /// Operations per second of all clients together; none: closed loop.
+    /// Total operations per second over all clients, or `None` for a closed loop.
     pub rate: Option<f64>,
     pub duration_ns: u64,
     #[serde(alias = "patience_ns")]
     pub operation_timeout_ns: u64,
     pub freshness: Freshness,
-    /// Whether a repeated write is applied once.
+    /// Whether a retried write is applied only once.
     pub exactly_once: bool,
     pub seed: u64,
 }
 
+/// A [`Load`] setting is outside its valid range.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{what} must be {range}, not {given}")]
 pub struct OutOfRange {
@@ -66,10 +69,10 @@ pub struct OutOfRange {
 }
 
 impl Load {
-    /// Checks every setting.
+    /// Validates all settings.
     ///
     /// # Errors
-    /// The first setting that is out of its range.
+    /// Returns the first setting that is out of range.
     pub fn validate(&self) -> Result<(), OutOfRange> {
         let between = |what, given: u64, least: u64, most: u64| {
             let wrong =
@@ -98,26 +101,27 @@ impl Load {
         Ok(())
     }
 
-    /// Settings of a client of the test.
+    /// Returns the client settings for this load.
     #[must_use]
     pub fn settings(&self) -> Settings {
         let timeout = Duration::from_nanos(self.operation_timeout_ns);
         let delivery = if self.exactly_once { Delivery::ExactlyOnce } else { Delivery::AtLeastOnce };
-        // Leaves time for another node when one does not respond.
+        // Limit one attempt to a fifth of the timeout, so that the client has time to try other nodes if a
+        // node does not respond.
         Settings { attempt_timeout: timeout / 5, timeout, freshness: self.freshness, delivery }
     }
 
-    /// When the `nth` operation of a client is due, after the start; none: as soon as the previous one has
-    /// ended.
+    /// Returns the scheduled time of a client's `nth` operation, relative to the start, or `None` in a closed
+    /// loop.
     fn due(&self, client: u32, nth: u64) -> Option<Duration> {
         let place = nth as f64 * f64::from(self.clients) + f64::from(client);
         self.rate.map(|rate| Duration::from_secs_f64(place / rate))
     }
 
-    /// Number of operations of a client that are due before the end.
+    /// Returns the number of a client's operations that are scheduled before the end.
     fn all_due(&self, client: u32) -> u64 {
         let places = self.rate.unwrap_or(0.0) * self.duration_ns as f64 / 1e9;
-        // The conversion saturates, also at 0.
+        // The cast saturates, so a negative value becomes 0.
         ((places - f64::from(client)) / f64::from(self.clients.max(1))).ceil() as u64
     }
 }
@@ -127,11 +131,11 @@ impl Load {
 struct Generator {
     load: Load,
     rng: ChaCha8Rng,
-    /// With Zipf: the cumulative weights of the keys.
+    /// The cumulative weights of the keys for a Zipf distribution. Empty for a uniform distribution.
     cumulative: Arc<[f64]>,
 }
 
-/// The cumulative weights of the keys; empty for a uniform distribution. Clients share them.
+/// Returns the cumulative key weights that all clients share. Empty for a uniform distribution.
 fn cumulative(load: &Load) -> Arc<[f64]> {
     let Keys::Zipf { exponent } = load.keys else { return Arc::from([]) };
     let mut sum = 0.0;
@@ -166,16 +170,17 @@ impl Generator {
     }
 }
 
-/// The clock of a history, in nanoseconds.
+/// Returns the current time in nanoseconds, for the timestamps of a history.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A key-value store under load, as one client sees it: this project's, or another one's.
+/// One client's connection to the store under test, which may be this project's store or an external one.
 pub trait KeyValueStore {
-    /// An error says whether the operation may have taken effect.
+    /// Reads `key`. As with `set` and `delete`, an error indicates whether the operation may have taken
+    /// effect.
     fn get(&mut self, key: &str) -> impl Future<Output = Result<Option<bytes::Bytes>, Ended>> + Send;
     fn set(&mut self, key: &str, value: bytes::Bytes) -> impl Future<Output = Result<(), Ended>> + Send;
     fn delete(&mut self, key: &str) -> impl Future<Output = Result<(), Ended>> + Send;
-    /// The node asked last, and the number of requests sent so far.
+    /// Returns the node contacted last and the number of requests sent so far.
     fn trace(&self) -> (u64, u64);
 }
 
@@ -202,7 +207,7 @@ fn ended(error: &ClientError) -> Ended {
     if error.maybe() { Ended::Unknown } else { Ended::Failed }
 }
 
-/// One client of a test.
+/// Runs one client's share of the load against a [`KeyValueStore`].
 pub struct Runner<D> {
     load: Load,
     client: u32,
@@ -220,7 +225,7 @@ impl<D> std::fmt::Debug for Runner<D> {
     }
 }
 
-/// The clients of a test, one for each of `stores`. Every operation is in `log` as soon as it ends.
+/// Creates one runner for each of `stores`. Each operation is added to `log` as soon as it finishes.
 #[must_use]
 pub fn runners<D: KeyValueStore>(load: Load, stores: Vec<D>, clock: &Clock, log: &Log) -> Vec<Runner<D>> {
     let cumulative = cumulative(&load);
@@ -238,7 +243,7 @@ pub fn runners<D: KeyValueStore>(load: Load, stores: Vec<D>, clock: &Clock, log:
 }
 
 impl<D: KeyValueStore> Runner<D> {
-    /// Writes this client's share of the entries.
+    /// Writes each of the keys that are assigned to this client once, before the load starts.
     pub async fn fill(&mut self) {
         for key in (self.client..self.load.entries).step_by(self.load.clients as usize) {
             self.operate(Stage::Fill, Kind::Set, key, None).await;
@@ -267,14 +272,14 @@ impl<D: KeyValueStore> Runner<D> {
         }
     }
 
-    /// Reads this client's share of the entries.
+    /// Reads each of the keys that are assigned to this client once, after the load has ended.
     pub async fn verify(&mut self) {
         for key in (self.client..self.load.entries).step_by(self.load.clients as usize) {
             self.operate(Stage::Verify, Kind::Get, key, None).await;
         }
     }
 
-    /// Operations that were due but could not start in time, because earlier ones took too long.
+    /// Returns the number of scheduled operations that never started because earlier ones took too long.
     #[must_use]
     pub fn not_begun(&self) -> u64 {
         self.not_begun
@@ -302,7 +307,7 @@ impl<D: KeyValueStore> Runner<D> {
         let operation = &mut under_way.operation;
         let ended = match kind {
             Kind::Get => self.store.get(&name).await.map(|found| {
-                // A value that no client of the test wrote has no number of its own.
+                // `u64::MAX` marks a value that no benchmark client wrote.
                 operation.value = found.map(|found| number(&found).unwrap_or(u64::MAX));
             }),
             Kind::Set => self.store.set(&name, value(written, self.load.value_bytes as usize)).await,
@@ -342,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_repeats_its_operations_and_shares_are_kept() {
+    fn operations_are_deterministic_and_match_the_ratios() {
         let operations = drawn(load(), 10_000);
         assert_eq!(operations, drawn(load(), 10_000));
         let share = |kind| operations.iter().filter(|(drawn, _)| *drawn == kind).count() as f64 / 10_000.0;
@@ -360,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_says_when_each_operation_is_due() {
+    fn the_rate_determines_the_schedule() {
         let open = Load { rate: Some(1000.0), ..load() };
         assert_eq!(open.due(0, 0), Some(Duration::ZERO));
         assert_eq!(open.due(3, 2), Some(Duration::from_millis(11)));
@@ -394,7 +399,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_load_that_misses_its_rate_ends_in_time_and_counts_what_did_not_start() {
+    async fn an_overloaded_run_stops_on_time_and_counts_skipped_operations() {
         let load = Load { rate: Some(1000.0), ..load() };
         let log = Log::default();
         let (clock, begin): (Clock, _) = (Arc::new(|| 0), Instant::now());

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::idempotency::IdempotencyKeys;
 use super::message::{Change, Command, Effect, Origin, Refused, SessionId};
 
-/// Most open sessions. Beyond that the least recently used session is closed. A write of a closed session is
-/// refused, because it could otherwise be applied twice.
+/// Maximum number of open client sessions. Opening another session closes the least recently used session.
+/// Writes in a closed session are refused, because a retry could otherwise be applied twice.
 pub const MAX_SESSIONS: usize = 4096;
 
 /// The last write of a session, and its result.
@@ -21,7 +21,7 @@ struct Session {
     used_at: u64,
 }
 
-/// The state after a sequence of commands.
+/// The replicated state machine of the key-value store: entries, sessions and idempotency keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     entries: BTreeMap<String, Bytes>,
@@ -32,13 +32,13 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Commands applied.
+    /// Returns the number of commands applied.
     #[must_use]
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of all keys and values in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -54,26 +54,29 @@ impl Machine {
         self.entries.is_empty()
     }
 
+    /// Returns the value of `key`, if it exists.
     #[must_use]
     pub fn get(&self, key: &str) -> Option<&Bytes> {
         self.entries.get(key)
     }
 
-    /// Whether the counters match the entries and leave room to count on. For a decoded state, which may be
-    /// damaged.
+    /// Returns whether the byte counter matches the entries and the index is far from overflowing. Use it to
+    /// validate a decoded state, which may be corrupt.
     #[must_use]
     pub fn adds_up(&self) -> bool {
         let bytes: u64 = self.entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
         self.bytes == bytes && self.index <= u64::MAX / 2
     }
 
-    /// Entries after the key `after`, in key order.
+    /// Iterates over the entries that follow the key `after`, in key order.
     pub fn entries_after<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = (&'a String, &'a Bytes)> {
         use std::ops::Bound;
         let from = after.map_or(Bound::Unbounded, |after| Bound::Excluded(after.to_owned()));
         self.entries.range((from, Bound::Unbounded))
     }
 
+    /// Applies a command and returns its result. A duplicate with the same serial number or idempotency key
+    /// returns the original result and changes no entry.
     pub fn apply(&mut self, command: &Command) -> Effect {
         self.index += 1;
         match command {
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_write_is_applied_once_and_answered_alike() {
+    fn a_retried_write_is_applied_once_and_returns_the_same_result() {
         let mut machine = Machine::default();
         let session = opened(&mut machine);
         let origin = |serial| Some(Origin { session, serial });
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_session_is_refused() {
+    fn a_write_of_an_evicted_session_is_refused() {
         let mut machine = Machine::default();
         let (unused, used) = (opened(&mut machine), opened(&mut machine));
         assert_eq!(machine.apply(&add(Some(Origin { session: used, serial: 1 }), 1)), Effect::Sum(1));

@@ -1,7 +1,8 @@
-//! The protocol between clients and servers: postcard in the body of one frame each way. docs/KEYVALUE.md
-//! describes it.
+//! The protocol between key-value clients and servers. Each request and each response is one frame whose body
+//! is encoded with postcard. See docs/KEYVALUE.md.
 //!
-//! Decoding never panics. Clients check the limits before they send, and servers before they act.
+//! Decoding never panics. Clients check the size limits before they send a request, and servers check them
+//! again before they execute it.
 
 use bytes::Bytes;
 use replication::transport::{Frame, Refusal, head};
@@ -11,12 +12,13 @@ use serde::{Deserialize, Serialize};
 
 /// Longest key, in bytes of UTF-8.
 pub const MAX_KEY_BYTES: usize = 1024;
+/// Maximum size of a value in bytes.
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
-/// Longest message: a page of entries and its envelope.
+/// Maximum size of a message in bytes. It has room for a full page of entries plus the rest of the response.
 pub const MAX_MESSAGE_BYTES: u64 = 256 * 1024;
 /// Size in bytes at which a page of entries ends.
 pub const PAGE_BYTES: usize = 128 * 1024;
-/// Most lines of the log in one answer.
+/// Maximum number of log lines in one response.
 pub const MAX_LOG_LINES: u32 = 256;
 /// Tag of the frames. A new version of the protocol has a new tag.
 pub const TAG: u8 = 0x61;
@@ -26,7 +28,7 @@ pub const TAG: u8 = 0x61;
 #[serde(transparent)]
 pub struct SessionId(pub u64);
 
-/// Identifies a write, so that a repetition is recognised.
+/// Identifies a write, so that a retry can be recognised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     pub session: SessionId,
@@ -34,6 +36,7 @@ pub struct Origin {
     pub serial: u64,
 }
 
+/// A modification of one entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     Set {
@@ -43,8 +46,8 @@ pub enum Change {
     Delete {
         key: String,
     },
-    /// Adds to the entry, which is a decimal number (0 if there is none). This is not idempotent, so it
-    /// reveals a write that was applied twice.
+    /// Adds `by` to the entry's value, a decimal number (0 if the entry does not exist). Addition is not
+    /// idempotent, so tests can use it to detect a write that was applied twice.
     Add {
         key: String,
         by: i64,
@@ -59,16 +62,16 @@ impl Change {
         }
     }
 
-    /// Bytes of key and value.
+    /// Returns the size of the key and value in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key().len() + if let Self::Set { value, .. } = self { value.len() } else { 0 }
     }
 
-    /// Checks the limits.
+    /// Checks the size limits.
     ///
     /// # Errors
-    /// [`TooLarge`].
+    /// Fails if the key or the value is too large.
     pub fn within_limits(&self) -> Result<(), TooLarge> {
         let value = if let Self::Set { value, .. } = self { value.len() } else { 0 };
         check_key(self.key())?;
@@ -79,7 +82,7 @@ impl Change {
 /// Checks a key's length.
 ///
 /// # Errors
-/// [`TooLarge`].
+/// Fails if the key is longer than [`MAX_KEY_BYTES`].
 pub fn check_key(key: &str) -> Result<(), TooLarge> {
     within("key", key.len(), MAX_KEY_BYTES)
 }
@@ -92,7 +95,7 @@ fn within(what: &'static str, bytes: usize, limit: usize) -> Result<(), TooLarge
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the {what} has {bytes} bytes, the limit is {limit}")]
 pub struct TooLarge {
-    /// Key or value.
+    /// Either `"key"` or `"value"`.
     pub what: &'static str,
     pub bytes: usize,
     pub limit: usize,
@@ -103,7 +106,8 @@ pub struct TooLarge {
 pub enum Command {
     /// Opens a session, in which a client numbers its writes.
     OpenSession,
-    /// A change. Without an origin it is applied as often as it arrives.
+    /// Modifies one entry. With an `origin`, retries are recognised and applied once; without, every retry is
+    /// applied again.
     Change { origin: Option<Origin>, change: Change },
     /// A change that is applied once for its idempotency key, whichever client sends it.
     Once {
@@ -122,10 +126,10 @@ impl Command {
         }
     }
 
-    /// Checks the limits.
+    /// Checks the size limits.
     ///
     /// # Errors
-    /// [`TooLarge`].
+    /// Fails if the key, the value or the idempotency key is too large.
     pub fn within_limits(&self) -> Result<(), TooLarge> {
         if let Self::Once { key, .. } = self {
             check_key(key)?;
@@ -149,13 +153,13 @@ pub enum Effect {
     Refused(Refused),
 }
 
-/// Why a command changed nothing: the same reason on every node.
+/// Why the state machine refused a command. All nodes reach the same decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Refused {
-    /// The session was never opened, or closed because too many others were used since.
-    #[error("the session is unknown: it was closed because it was idle for long")]
+    /// The session was never opened, or it was evicted in favour of more recently used sessions.
+    #[error("the session is unknown: it expired after being idle for too long")]
     UnknownSession,
-    #[error("a later write of the same session was applied before")]
+    #[error("a later write of the same session was already applied")]
     Stale,
     #[error("the value is not a number")]
     NotANumber,
@@ -169,14 +173,16 @@ pub enum Refused {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Freshness {
-    /// Linearizable: the leader asks a majority first (read index).
+    /// Linearizable: before it answers, the leader confirms its leadership with a majority (Raft's
+    /// ReadIndex).
     Index,
-    /// Linearizable by the leader's lease.
+    /// Linearizable: the leader relies on its leader lease instead of contacting a majority for each read.
     Lease,
-    /// From the replica of the node that is asked; may be stale.
+    /// The node that receives the request answers from its own replica. The result may be stale.
     Local,
 }
 
+/// A request from a client to a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     Write(Command),
@@ -186,24 +192,25 @@ pub enum Request {
     },
     /// Reads a page of entries in key order.
     Page {
-        /// Reads entries after this key; none: from the first.
+        /// Start after this key, or at the first entry if `None`.
         after: Option<String>,
         freshness: Freshness,
     },
     Status,
     /// Reads the newest commands that the node has applied.
     Log {
-        /// At most so many.
+        /// Maximum number of commands to return.
         lines: u32,
     },
-    /// Reads the configuration of the test that the node was given.
+    /// Reads the benchmark configuration that the node was started with.
     Configuration,
-    /// The node leaves the cluster for good, and ends.
+    /// Asks the node to leave the cluster permanently and exit.
     Leave,
     /// Starts another node, which joins the cluster.
     AddNode,
 }
 
+/// A server's response to a [`Request`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Response {
     /// The write is acknowledged.
@@ -214,31 +221,31 @@ pub enum Response {
     },
     Value {
         value: Option<Bytes>,
-        /// Commands applied when it was read.
+        /// Number of commands applied at the time of the read.
         index: u64,
     },
-    /// Entries. Each page is consistent; successive pages need not be of the same state.
+    /// A page of entries. Each page is consistent, but writes may happen between successive pages.
     Page {
-        /// In key order.
+        /// The entries, sorted by key.
         entries: Vec<(String, Bytes)>,
         more: bool,
-        /// Commands applied when it was read.
+        /// Number of commands applied at the time of the read.
         index: u64,
     },
     Status(Box<Status>),
     /// The newest commands, oldest first.
     Log(Vec<LogLine>),
-    /// The configuration of the test.
+    /// The benchmark configuration.
     Configuration(String),
     Left,
-    /// This node does not lead, and did nothing. The client asks the leader.
+    /// This node is not the leader and did not execute the request. The client should retry at the leader.
     Redirect {
         /// The leader, if this node knows one.
         leader: Option<NodeId>,
     },
     /// The request was not acknowledged.
     Unavailable {
-        /// Whether it may have taken effect all the same.
+        /// Whether the request may still have taken effect.
         maybe: bool,
         reason: String,
     },
@@ -249,23 +256,24 @@ pub enum Response {
     /// Another node is being started.
     Added {
         node: NodeId,
-        /// Where clients will reach it.
+        /// The new node's client address.
         address: String,
     },
 }
 
+/// A node's role, progress and recent request counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub node: NodeId,
     pub leads: bool,
     /// The current epoch, if it knows one.
     pub epoch: Option<Epoch>,
-    /// Commands applied here.
+    /// Number of commands applied on this node.
     pub index: u64,
-    /// Batches applied here.
+    /// Number of batches applied on this node.
     pub batches: u64,
     pub entries: u64,
-    /// Bytes of their keys and values.
+    /// Total size of all keys and values in bytes.
     pub bytes: u64,
     pub members: Vec<NodeId>,
     /// Reads answered in the last 10 seconds.
@@ -276,6 +284,7 @@ pub struct Status {
     pub appends: u64,
 }
 
+/// One applied command, as returned for [`Request::Log`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLine {
     /// The number of the command, from 1.
@@ -306,15 +315,16 @@ impl std::fmt::Display for Change {
     }
 }
 
+/// Encodes a request or response as a frame.
 #[must_use]
 pub fn encode<T: Serialize>(message: &T) -> Frame {
     Frame::new(TAG, Bytes::new()).with_segment(head::encode(message))
 }
 
-/// Decodes the message of a frame.
+/// Decodes a request or response from a frame.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the frame has the wrong tag or a malformed body.
 pub fn decode<T: DeserializeOwned>(frame: Frame) -> Result<T, Refusal> {
     if frame.tag != TAG || !frame.head.is_empty() {
         return Err(Refusal("not a message of this version of the key-value protocol".into()));

@@ -1,27 +1,27 @@
-//! An observer of operations on a server's node, for metrics. Nothing depends on it.
-//!
-//! This module knows no clock and no format of metrics.
+//! A hook for collecting latency metrics from a server. It is optional and does not affect the server's
+//! behaviour.
 
 use std::time::Duration;
 
+/// The type of a measured operation, which defines the interval that is timed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     /// A read, from its arrival at this node to its response.
     Read,
     /// A write, from its arrival at this node to its response.
     Write,
-    /// A vote of a leaderboard, from its arrival at this node to its response. The node may forward it to the
-    /// leader.
+    /// A leaderboard vote, timed from its arrival at this node to its response. This includes any time spent
+    /// forwarding it to the leader.
     Vote,
     /// A batch, from its creation to its acknowledgement by the store.
     Put {
-        /// Nodes known to hold it.
-        holders: usize,
+        /// Number of nodes known to have a replica of the batch.
+        replicas: usize,
     },
 }
 
 /// Observes operations, from any thread. Must not block.
 pub trait Meter: Send + Sync + 'static {
-    /// An operation ended after `took`; `done` is whether it succeeded.
+    /// Records an operation that took `took`. `done` is true if it succeeded.
     fn measured(&self, operation: Operation, took: Duration, done: bool);
 }

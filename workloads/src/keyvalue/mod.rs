@@ -1,5 +1,5 @@
-//! A key-value store, replicated over any checkpoint store: many small operations, where the federated job has few large
-//! checkpoints. The aggregator of the checkpoint store is the leader here.
+//! A key-value store replicated over any checkpoint store. It exercises a backend with many small writes,
+//! whereas federated learning writes a few large checkpoints. The store's aggregator acts as the leader.
 //!
 //! ```text
 //!   client  -- request -->  server (any node)  -- redirect -->  server on the leader
@@ -12,17 +12,19 @@
 //! ```
 //!
 //! # Writes
-//! The leader collects queued writes into a [`journal::Batch`], puts it as a checkpoint, applies it once it is acknowledged, and
-//! answers the clients. The next batch fills while one is in flight: a group commit without a timer. Only one batch is in flight
-//! at a time, so the sequence has no gaps, and each batch names its predecessor. Batch n goes into slot `Part(n mod 64)`, so a
-//! store that retains 8 checkpoints per slot retains 512 batches. From time to time a snapshot of the whole state goes into
-//! `Slot::Global`. A new leader loads the newest snapshot and replays the batches after it. By the contract of the checkpoint
-//! store it then has everything that was acknowledged before, with the guarantees of the backend.
+//! The leader collects queued writes into a [`journal::Batch`], puts it as a checkpoint, applies it once it
+//! is acknowledged, and responds to the clients. The next batch fills while one is in flight (group commit).
+//! Only one batch is in flight at a time, so the sequence has no gaps, and each batch names its predecessor.
+//!
+//! Batch n goes into slot `Part(n mod 64)`, so a store that retains 8 checkpoints per slot retains 512
+//! batches. The leader periodically writes a snapshot of the whole state to `Slot::Global`. A new leader
+//! loads the newest snapshot and replays the batches after it, which restores every acknowledged write,
+//! subject to the guarantees of the backend.
 //!
 //! # Exactly once
-//! A client opens a session, which is itself a replicated command, and numbers its writes. The state machine remembers the result
-//! of each session's last write and returns it again for the same number. A client without a session sends an idempotency key
-//! ([`idempotency`]).
+//! A client opens a session, which is itself a replicated command, and numbers its writes. The state machine
+//! remembers the result of each session's last write and returns it again for the same number. A client
+//! without a session sends an idempotency key instead ([`idempotency`]).
 //!
 //! # Reads
 //! The leader answers linearizable reads after [`CheckpointStore::confirm`](replication::CheckpointStore::confirm). Any node
@@ -33,16 +35,21 @@
 //!   replica    a node's copy of the state         server    requests of one node         leadership  queues, batches, snapshots
 //!   client     redirects, retries, sessions       cache     values kept by a client      idempotency keys of applied writes
 //!   load       the operations of a benchmark      history   what clients observed        check       linearizability, staleness
-//!   meter      reports latencies                  flood     flooding consensus, for tests to compare with
+//!   meter      reports latencies
 //! ```
 //!
-//! This module knows no backend, socket or process.
+//! # Modules
+//! | Role | Modules |
+//! |---|---|
+//! | Server | [`server`], [`replica`], [`journal`], [`machine`], [`idempotency`], [`meter`] |
+//! | Client | [`client`], [`cache`] |
+//! | Wire protocol | [`message`] |
+//! | Benchmark | [`load`], [`history`], [`check`] |
+//! | Baseline for tests | `flood` (flooding consensus, feature `fuzz`) |
 
 pub mod cache;
 pub mod check;
 pub mod client;
-#[cfg(feature = "fuzz")]
-pub mod flood;
 pub mod history;
 pub mod idempotency;
 pub mod journal;

@@ -1,10 +1,10 @@
-//! Operations of a server in the last ten seconds. Pure: the caller passes the time.
+//! Counts a server's operations over the last ten seconds. The caller passes in the current time.
 
 use std::collections::VecDeque;
 
 use tokio::time::Instant;
 
-/// Operations of one second.
+/// Operation counts for one second.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bucket {
     pub(super) reads: u64,
@@ -12,7 +12,7 @@ pub(super) struct Bucket {
     pub(super) appends: u64,
 }
 
-/// Operations of each of the last seconds.
+/// A sliding window of per-second operation counts.
 #[derive(Debug)]
 pub(super) struct Rates {
     begun: Instant,

@@ -1,11 +1,10 @@
-//! A node's replica of the state, loaded from its checkpoint store: the newest snapshot, and the batches
-//! after it.
+//! A node's replica of the key-value state, loaded from the newest snapshot in its checkpoint store and the
+//! batches after that snapshot.
 //!
-//! Where a backend acknowledges writes by their holders, without a log, the histories of two leaders may
-//! diverge: some nodes have the last batches of the old leader, and the new one may not know them. There an
-//! epoch starts with a snapshot, and batches of earlier epochs that are not in it are discarded.
-//!
-//! This module knows neither clients nor when a node catches up.
+//! Some backends have no log and acknowledge a write once enough replicas have it. With these backends, the
+//! histories of two leaders can diverge: some nodes have the old leader's last batches, which the new leader
+//! may never have seen. Each new leader therefore starts its epoch by writing a snapshot. All nodes discard
+//! the batches of earlier epochs that this snapshot does not include.
 
 use std::collections::VecDeque;
 
@@ -16,43 +15,44 @@ use super::journal::{Batch, SLOTS, Snapshot, number_of, slot_of};
 use super::machine::Machine;
 use super::message::{Command, Effect, LogLine, MAX_LOG_LINES};
 
+/// An error while loading or updating a [`Replica`].
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ReplicaError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("the store's {what} is not of a key-value workload: {reason}")]
+    #[error("checkpoint {what} was not written by the key-value workload: {reason}")]
     Foreign { what: CheckpointId, reason: String },
-    /// A batch between the snapshot and the newest batch is not retained any more. Another node is ahead, and
-    /// loading again helps.
-    #[error("batch {number} is not retained any more")]
+    /// The store no longer retains a batch between the loaded snapshot and the newest batch, because the
+    /// leader has moved on. The caller should retry the load.
+    #[error("batch {number} is no longer retained")]
     Behind {
-        /// The batch.
+        /// The number of the missing batch.
         number: u64,
     },
 }
 
-/// The state, and its position in the sequence of batches.
+/// A copy of the state machine, and its position in the sequence of batches.
 #[derive(Debug, Clone, Default)]
 pub struct Replica {
     machine: Machine,
     last: Option<CheckpointId>,
-    /// The highest batch number seen. It is above the last applied one's only after a batch was discarded.
+    /// The highest batch number seen. It exceeds the last applied number only after a batch was discarded.
     highest: u64,
     incomplete: bool,
     log: VecDeque<LogLine>,
-    since_snapshot: Since,
+    since_snapshot: SinceSnapshot,
 }
 
-/// Batches applied since a snapshot: how many, and their size.
+/// The number and total size of the batches applied since a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Since {
+pub struct SinceSnapshot {
     pub batches: u64,
     pub bytes: u64,
 }
 
-/// Whether the histories of two leaders may diverge on `store`.
+/// Returns whether the histories of two leaders can diverge on `store`.
 pub(super) fn may_diverge(store: &dyn CheckpointStore) -> bool {
-    matches!(store.guarantees().acknowledged, Guarantee::Holders { .. })
+    matches!(store.guarantees().acknowledged, Guarantee::Replicas { .. })
 }
 
 impl Replica {
@@ -61,45 +61,46 @@ impl Replica {
         &self.machine
     }
 
-    /// Whether a batch after the snapshot could not be read from any node. Either it was never acknowledged
-    /// and its writer died, or its holders are unreachable for a moment, or more nodes failed than the store
-    /// tolerates.
+    /// Returns whether a batch after the snapshot could not be read from any node. This happens if its writer
+    /// crashed before it was acknowledged, its replicas are temporarily unreachable, or more nodes failed
+    /// than the store tolerates.
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
         self.incomplete
     }
 
-    /// The last batch applied.
+    /// Returns the ID of the last applied batch.
     #[must_use]
     pub fn last(&self) -> Option<CheckpointId> {
         self.last
     }
 
-    /// The newest commands, oldest first.
+    /// Returns up to `lines` of the most recently applied commands, oldest first.
     #[must_use]
     pub fn log(&self, lines: u32) -> Vec<LogLine> {
         let lines = lines.min(MAX_LOG_LINES) as usize;
         self.log.iter().skip(self.log.len().saturating_sub(lines)).cloned().collect()
     }
 
-    /// Makes `commands` the next batch; returns it with its number.
+    /// Builds the next batch from `commands` and returns it with its number.
     #[must_use]
     pub fn next(&self, commands: Vec<Command>) -> (Batch, u64) {
         (Batch { previous: self.last, commands }, self.highest + 1)
     }
 
     #[must_use]
-    pub fn since_snapshot(&self) -> Since {
+    pub fn since_snapshot(&self) -> SinceSnapshot {
         self.since_snapshot
     }
 
+    /// Returns a snapshot of the current state.
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         Snapshot { last: self.last, machine: self.machine.clone() }
     }
 
-    /// Records that a snapshot was acknowledged, and that `since` was applied after it.
-    pub fn note_snapshot(&mut self, since: Since) {
+    /// Records that a snapshot was acknowledged. `since` counts the batches applied after it was taken.
+    pub fn note_snapshot(&mut self, since: SinceSnapshot) {
         self.since_snapshot = since;
     }
 
@@ -130,10 +131,10 @@ impl Replica {
         Ok(())
     }
 
-    /// Loads the state. On the aggregator of the current epoch it includes everything acknowledged before.
+    /// Loads the state from `store`. On the current aggregator, the result includes all acknowledged writes.
     ///
     /// # Errors
-    /// [`ReplicaError`]; retry unless the store is closed.
+    /// Fails if the store cannot be read or holds invalid data. Retry unless the store is closed.
     pub async fn load(store: &dyn CheckpointStore) -> Result<Self, ReplicaError> {
         let mut incomplete = false;
         let mut heads = Vec::new();
@@ -153,8 +154,8 @@ impl Replica {
                 Ok(batches) => {
                     batches.iter().try_for_each(|checkpoint| replica.apply_checkpoint(checkpoint))?
                 }
-                // Two aggregators wrote during a partition, or the holders of a batch are gone: only the
-                // snapshot is left.
+                // Two aggregators wrote during a partition, or all replicas of a batch are gone. Fall back to
+                // the snapshot.
                 Err(ReplicaError::Behind { number }) if !store.guarantees().linear => {
                     tracing::warn!(
                         number,
@@ -168,10 +169,11 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Whether the store has the first snapshot of `epoch`, if this store needs one.
+    /// Returns whether the store has the first snapshot of `epoch`. Always true for a store that needs no
+    /// such snapshot.
     ///
     /// # Errors
-    /// As [`Replica::load`].
+    /// Same as [`Replica::load`].
     pub async fn has_begun(store: &dyn CheckpointStore, epoch: Epoch) -> Result<bool, ReplicaError> {
         Ok(!may_diverge(store) || store.latest().await?.is_some_and(|latest| latest.id().epoch >= epoch))
     }
@@ -183,7 +185,7 @@ impl Replica {
         Ok(Self { machine, last, highest: number_of(last), ..Self::default() })
     }
 
-    /// The batches after the last applied one up to `head`, in order.
+    /// Returns the batches after the last applied one, up to `head`, in order.
     async fn batches_up_to(
         &self,
         store: &dyn CheckpointStore,
@@ -206,13 +208,13 @@ impl Replica {
         }
     }
 
-    /// The last applied batch.
+    /// Returns the position after the last applied batch.
     #[must_use]
     pub fn position(&self) -> Position {
         Position { last: self.last }
     }
 
-    /// Applies a step that was found from the current position.
+    /// Applies a step returned by [`Position::next_step`] for the current position.
     pub fn take(&mut self, step: Step) {
         match step {
             Step::Batch { id, bytes, batch } => drop(self.apply(id, bytes, &batch)),
@@ -227,7 +229,7 @@ pub struct Position {
     last: Option<CheckpointId>,
 }
 
-/// What a replica applies to catch up.
+/// An update that a follower applies to catch up.
 #[derive(Debug)]
 pub enum Step {
     /// The next batch.
@@ -237,10 +239,10 @@ pub enum Step {
 }
 
 impl Position {
-    /// Reads the next step from the store; `None` if the replica is up to date.
+    /// Reads the next step from the store. Returns `None` if the replica is up to date.
     ///
     /// # Errors
-    /// As [`Replica::load`].
+    /// Same as [`Replica::load`].
     pub async fn next_step(self, store: &dyn CheckpointStore) -> Result<Option<Step>, ReplicaError> {
         let next = number_of(self.last) + 1;
         let newest = store.newest(slot_of(next)).await?;
@@ -254,8 +256,8 @@ impl Position {
     }
 }
 
-/// The answer of the store. Where writes are acknowledged by their holders, a checkpoint that no node serves
-/// is `None`, and `incomplete` is set.
+/// Returns the store's `answer`, with one exception. On a backend without a log, if no node can serve the
+/// checkpoint, returns `None` instead of the error and sets `incomplete`.
 fn served(
     store: &dyn CheckpointStore,
     answer: Result<Option<Checkpoint>, StoreError>,
@@ -263,7 +265,7 @@ fn served(
 ) -> Result<Option<Checkpoint>, StoreError> {
     match answer {
         Err(StoreError::Missing { digest }) if may_diverge(store) => {
-            tracing::info!(%digest, "no node serves the bytes of a batch");
+            tracing::info!(%digest, "a batch is not available on any node");
             *incomplete = true;
             Ok(None)
         }

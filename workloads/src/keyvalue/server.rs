@@ -1,14 +1,14 @@
-//! One node's server: it answers clients, leads in the epochs of this node, and follows in all others.
+//! The key-value server of one node. It handles client requests, and acts as the leader while its node is the
+//! store's aggregator and as a follower otherwise.
 //!
 //! ```text
-//!   handle   concurrent requests          -> queues of the leader, or a response from this node's replica
-//!   lead     one epoch (`leadership`)        writes: batch, put, apply, respond    reads: confirm, respond
-//!   follow   reads batches from the store, for local reads and a quick fail-over
+//!   handle   passes each request to the leader's queues, or answers it from this node's replica
+//!   lead     writes: batch, put, apply, respond; reads: confirm, respond (see `leadership`)
+//!   follow   reads batches from the store, for local reads and fast failover
 //! ```
 //!
-//! When leadership ends, queued requests get a response with an unknown outcome, and clients repeat them at
-//! the new leader under the same serial. This module knows neither how requests arrive nor which backend
-//! replicates.
+//! When the leader steps down, its queued requests fail with an unknown outcome, and clients retry them at
+//! the new leader with the same serial number. The server is independent of the transport and the backend.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -32,21 +32,24 @@ pub const REFRESH: Duration = Duration::from_millis(20);
 /// Pause before a retry.
 pub(super) const PAUSE: Duration = Duration::from_millis(20);
 
-/// How long a new leader waits for a batch that no node serves, before it continues without it.
+/// How long a new leader waits for an unavailable batch before it continues without it.
 const MISSING_BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Receives the response to a request for another node.
+/// The channel on which to respond to a [`Request::AddNode`].
 pub type Admission = oneshot::Sender<Response>;
 
+/// The key-value server of one node. Clones share the same server.
+///
+/// Register it as the [`Handler`] of a transport to accept requests, and keep [`Server::run`] running.
 #[derive(Clone)]
 pub struct Server(Arc<Shared>);
 
 pub(super) struct Shared {
     node: NodeId,
     pub(super) store: AnyStore,
-    /// What [`Request::Configuration`] is answered with.
+    /// The response to [`Request::Configuration`].
     configuration: String,
-    /// Requests for another node go here.
+    /// Receives [`Request::AddNode`] requests.
     admissions: Option<mpsc::Sender<Admission>>,
     meter: Option<Arc<dyn Meter>>,
     pub(super) replica: Mutex<Replica>,
@@ -57,13 +60,13 @@ pub(super) struct Shared {
 
 /// Optional parts of a server.
 #[derive(Default)]
-pub struct Extras {
-    /// Receives requests for another node. Without it they are refused.
+pub struct ServerOptions {
+    /// Receives [`Request::AddNode`] requests. If `None`, they are refused.
     pub admissions: Option<mpsc::Sender<Admission>>,
     pub meter: Option<Arc<dyn Meter>>,
 }
 
-impl std::fmt::Debug for Extras {
+impl std::fmt::Debug for ServerOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Extras").finish_non_exhaustive()
     }
@@ -76,16 +79,17 @@ impl std::fmt::Debug for Server {
 }
 
 impl Server {
-    /// The server of `node` on its store. Clients may read `configuration`, that of the test.
+    /// Creates the server of `node` on top of `store`. `configuration` is the benchmark configuration, which
+    /// clients can read.
     #[must_use]
     pub fn new(node: NodeId, store: AnyStore, configuration: String) -> Self {
-        Self::with(node, store, configuration, Extras::default())
+        Self::with(node, store, configuration, ServerOptions::default())
     }
 
-    /// As [`Server::new`], with `extras`.
+    /// Like [`Server::new`], with the optional parts in `extras`.
     #[must_use]
-    pub fn with(node: NodeId, store: AnyStore, configuration: String, extras: Extras) -> Self {
-        let Extras { admissions, meter } = extras;
+    pub fn with(node: NodeId, store: AnyStore, configuration: String, extras: ServerOptions) -> Self {
+        let ServerOptions { admissions, meter } = extras;
         Self(Arc::new(Shared {
             node,
             store,
@@ -119,11 +123,13 @@ impl Server {
         }
     }
 
+    /// Returns whether this node has left the cluster after a [`Request::Leave`].
     #[must_use]
     pub fn has_left(&self) -> bool {
         *self.0.left.borrow()
     }
 
+    /// Returns this node's role, progress and recent request counts.
     #[must_use]
     pub fn status(&self) -> Status {
         self.0.status()
@@ -139,11 +145,12 @@ impl Server {
         self.0.measured(operation, begun, done);
     }
 
-    /// Reads from this node's replica.
+    /// Calls `read` with this node's state machine, which may be stale. Writes are blocked meanwhile.
     pub fn read_replica<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
         read(lock(&self.0.replica).machine())
     }
 
+    /// Returns a copy of this node's replica.
     #[must_use]
     pub fn copy(&self) -> Replica {
         lock(&self.0.replica).clone()
@@ -187,7 +194,7 @@ impl Shared {
 
     async fn admit(&self) -> Response {
         let refuse = |reason: &str| Response::Unavailable { maybe: false, reason: reason.into() };
-        let Some(admissions) = &self.admissions else { return refuse("this node cannot start another one") };
+        let Some(admissions) = &self.admissions else { return refuse("this node cannot add nodes") };
         let (reply, answer) = oneshot::channel();
         match admissions.try_send(reply) {
             Ok(()) => answer.await.unwrap_or(Response::Unavailable {
@@ -231,7 +238,7 @@ impl Shared {
         }
     }
 
-    /// A redirected operation counts on the leader only.
+    /// Reports an operation to the meter. Redirected operations are skipped, since the leader reports them.
     fn answered(&self, operation: Operation, begun: Instant, response: &Response) {
         if !matches!(response, Response::Redirect { .. }) {
             self.measured(operation, begun, !matches!(response, Response::Unavailable { .. }));
@@ -253,7 +260,7 @@ impl Shared {
         answer.await.unwrap_or_else(|_| lost())
     }
 
-    /// Redirects to the leader. A node that has yet to load the state does not name itself.
+    /// Redirects to the leader. A new leader that is still loading its state reports no leader.
     fn redirect(&self) -> Response {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
         Response::Redirect { leader: leader.filter(|leader| *leader != self.node) }
@@ -286,7 +293,8 @@ impl Shared {
     async fn serve(&self, epoch: Option<Epoch>) {
         let begun = Instant::now();
         let leads = epoch.filter(|epoch| epoch.node == self.node);
-        // Only the leader waits for missing batches: it decides how history continues.
+        // Only the leader waits for missing batches, because the state that it loads becomes the state of all
+        // nodes.
         let must_wait = |replica: &Replica| {
             leads.is_some() && replica.is_incomplete() && begun.elapsed() < MISSING_BATCH_TIMEOUT
         };
@@ -306,7 +314,8 @@ impl Shared {
         }
     }
 
-    /// Loads the state. `None` while `epoch` is that of another node and has not written its first snapshot.
+    /// Loads the key-value state from the store. On a follower, returns `None` if the backend needs a
+    /// snapshot at the start of each epoch and the leader of `epoch` has not written it yet.
     async fn load(&self, epoch: Option<Epoch>) -> Result<Option<Replica>, ReplicaError> {
         let store = self.store.as_ref();
         if let Some(epoch) = epoch.filter(|epoch| epoch.node != self.node)

@@ -1,4 +1,4 @@
-//! The board: valid names and keys, votes as commands, and the ranking. Pure.
+//! The leaderboard's logic: validates votes, converts them to commands, and computes the ranking.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 use crate::keyvalue::machine::Machine;
 use crate::keyvalue::message::{Change, Command};
 
-/// Longest name of a player, in characters, as JSON Schema counts.
+/// Maximum length of a player's name, in Unicode code points as in JSON Schema.
 pub const MAX_NAME_CHARS: usize = 64;
 /// Longest idempotency key, in bytes.
 pub const MAX_KEY_BYTES: usize = 128;
-/// Most players of a board. Every request for the ranking sorts all of them.
+/// Maximum number of players. It is limited because every ranking request sorts all of them.
 pub const MAX_PLAYERS: usize = 10_000;
 
+/// One row of the ranking.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankingEntry {
     /// Rank, from 1. Players with equal votes share a rank, and the ranks after it are skipped.
@@ -30,14 +31,14 @@ pub enum Invalid {
     LongName(usize),
     #[error("the player's name has a control character")]
     ControlCharacter,
-    #[error("an Idempotency-Key has 1 to {MAX_KEY_BYTES} visible ASCII characters")]
+    #[error("an Idempotency-Key must have 1 to {MAX_KEY_BYTES} visible ASCII characters")]
     Key,
 }
 
-/// The command that counts one vote for `player`, once for `key`.
+/// Returns the command that adds one vote for `player`, with `key` as its idempotency key.
 ///
 /// # Errors
-/// [`Invalid`].
+/// Fails if the name or the key is invalid.
 pub fn vote(player: &str, key: &str) -> Result<Command, Invalid> {
     if player.trim().is_empty() {
         return Err(Invalid::EmptyName);
@@ -55,20 +56,20 @@ pub fn vote(player: &str, key: &str) -> Result<Command, Invalid> {
     Ok(Command::Once { key: key.to_owned(), change: Change::Add { key: player.to_owned(), by: 1 } })
 }
 
-/// Whether the board is full and `player` is not on it.
+/// Returns whether the board is full and `player` is not on it.
 #[must_use]
 pub fn is_full_for(machine: &Machine, player: &str) -> bool {
     machine.len() >= MAX_PLAYERS && machine.get(player).is_none()
 }
 
-/// Every player with the value of its entry, in the order of names. The caller holds a lock that writes need,
-/// so parsing and sorting are left to [`ranking`].
+/// Copies all players and their raw values, sorted by name. The caller holds a lock that blocks writes, so
+/// parsing and sorting by votes are left to [`ranking`].
 #[must_use]
 pub fn players(machine: &Machine) -> Vec<(String, Bytes)> {
     machine.entries_after(None).map(|(player, value)| (player.clone(), value.clone())).collect()
 }
 
-/// The ranking of `players`: by votes, then by name.
+/// Ranks `players` by descending votes, then by name.
 #[must_use]
 pub fn ranking(players: Vec<(String, Bytes)>) -> Vec<RankingEntry> {
     let votes = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();

@@ -1,20 +1,20 @@
-//! Whether every acknowledged vote was counted exactly once. Pure.
+//! Checks that every acknowledged vote was counted exactly once.
 
 use std::collections::BTreeMap;
 
 use super::board::RankingEntry;
 
-/// Votes for one player, as the voters know them.
+/// The votes cast for one player, as observed by the voters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Cast {
+pub struct VotesCast {
     pub acknowledged: u64,
     /// Votes of unknown outcome.
     pub unknown: u64,
 }
 
-/// How a ranking contradicts the votes.
+/// A mismatch between the ranking and the votes cast.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Wrong {
+pub enum RankingMismatch {
     #[error(
         "{lost} acknowledged votes for {player} are lost: {acknowledged} were acknowledged, the board has {votes}"
     )]
@@ -25,9 +25,7 @@ pub enum Wrong {
         /// Votes in the ranking.
         votes: u64,
     },
-    #[error(
-        "{more} votes for {player} were counted that nobody cast: {cast} were cast, the board has {votes}"
-    )]
+    #[error("{more} votes for {player} were counted but never cast: {cast} were cast, the board has {votes}")]
     Doubled {
         player: String,
         /// Number of surplus votes.
@@ -38,24 +36,29 @@ pub enum Wrong {
     },
 }
 
-/// Compares the ranking with the votes cast. Where no outcome is unknown, the numbers must be equal.
+/// Compares the ranking with the votes cast. Votes with an unknown outcome may or may not be counted.
 ///
 /// # Errors
-/// The first player whose votes are wrong.
-pub fn check(ranking: &[RankingEntry], cast: &BTreeMap<String, Cast>) -> Result<(), Wrong> {
+/// Returns the first player whose count is too low or too high.
+pub fn check(ranking: &[RankingEntry], cast: &BTreeMap<String, VotesCast>) -> Result<(), RankingMismatch> {
     let counted: BTreeMap<&str, u64> =
         ranking.iter().map(|entry| (entry.player.as_str(), entry.votes)).collect();
     let players = cast.keys().map(String::as_str).chain(counted.keys().copied());
     for player in players {
         let votes = counted.get(player).copied().unwrap_or(0);
-        let Cast { acknowledged, unknown } = cast.get(player).copied().unwrap_or_default();
+        let VotesCast { acknowledged, unknown } = cast.get(player).copied().unwrap_or_default();
         if votes < acknowledged {
             let lost = acknowledged - votes;
-            return Err(Wrong::Lost { player: player.to_owned(), lost, acknowledged, votes });
+            return Err(RankingMismatch::Lost { player: player.to_owned(), lost, acknowledged, votes });
         }
         let cast = acknowledged + unknown;
         if votes > cast {
-            return Err(Wrong::Doubled { player: player.to_owned(), more: votes - cast, cast, votes });
+            return Err(RankingMismatch::Doubled {
+                player: player.to_owned(),
+                more: votes - cast,
+                cast,
+                votes,
+            });
         }
     }
     Ok(())
@@ -67,9 +70,9 @@ mod tests {
 
     #[test]
     fn lost_doubled_and_invented_votes_are_found() {
-        let cast: BTreeMap<String, Cast> = [
-            ("ada".to_owned(), Cast { acknowledged: 3, unknown: 1 }),
-            ("bob".to_owned(), Cast { acknowledged: 1, unknown: 0 }),
+        let cast: BTreeMap<String, VotesCast> = [
+            ("ada".to_owned(), VotesCast { acknowledged: 3, unknown: 1 }),
+            ("bob".to_owned(), VotesCast { acknowledged: 1, unknown: 0 }),
         ]
         .into();
         let board = |ada, bob, more: Option<&str>| {
@@ -81,7 +84,7 @@ mod tests {
         assert_eq!((board(3, 1, None), board(4, 1, None)), (Ok(()), Ok(())));
         assert!(board(2, 1, None).unwrap_err().starts_with("1 acknowledged votes for ada are lost"));
         assert!(board(3, 0, None).unwrap_err().starts_with("1 acknowledged votes for bob are lost"));
-        assert!(board(5, 1, None).unwrap_err().starts_with("1 votes for ada were counted that nobody cast"));
+        assert!(board(5, 1, None).unwrap_err().starts_with("1 votes for ada were counted but never cast"));
         assert!(board(3, 1, Some("eve")).unwrap_err().contains("for eve"));
     }
 }

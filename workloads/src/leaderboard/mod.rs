@@ -1,22 +1,17 @@
-//! A leaderboard on the replicated key-value store: players and their votes, as a web service on every node.
+//! A leaderboard web service on top of the replicated key-value store. Every node serves the HTTP API.
 //!
 //! ```text
-//!   browser, load balancer  -- HTTP -->  rest (any node)  -->  service  -- to the leader -->  keyvalue::Server
+//!   browser, load balancer  -- HTTP -->  rest (any node)  -->  service  -- to leader -->  keyvalue::Server
 //!                                          |
 //!                                          +--> ranking, from this node's replica
 //! ```
 //!
-//! A vote is one command of the key-value store: add 1 to the player's entry, once for the vote's idempotency key
-//! ([`keyvalue::idempotency`](crate::keyvalue::idempotency)). So an acknowledged vote is as durable as the store, and a repeated
-//! vote counts once, whichever node receives it. The ranking is read from the replica of the node that is asked: it may be stale,
-//! and it is available without a leader.
+//! A vote is one key-value command that adds 1 to the player's entry under an idempotency key
+//! ([`keyvalue::idempotency`](crate::keyvalue::idempotency)). An acknowledged vote is therefore as durable as
+//! the store, and a retried vote counts once, whichever node receives it. The ranking is read from the local
+//! replica, so it may be stale but is available without a leader.
 //!
-//! ```text
-//!   board   names, votes as commands, the ranking (pure)       service  forwards a vote until it is acknowledged or times out
-//!   rest    the web service: routes, limits, refusals          check    whether each vote was counted once (pure)
-//! ```
-//!
-//! This module knows no backend, socket or process.
+//! Create a [`VoteService`] on each node and serve its [`router`].
 
 pub mod board;
 pub mod check;

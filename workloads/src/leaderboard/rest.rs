@@ -1,7 +1,7 @@
-//! The web service: routes, limits, and a reason with every refusal. `openapi.json` describes it, and the
-//! tests compare the two.
+//! The HTTP API: routes, request limits and error responses. `openapi.json` documents it, and the tests check
+//! that the two agree.
 //!
-//! This module knows no socket: the caller serves [`router`].
+//! This module opens no socket; the caller serves [`router`].
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use super::service::{Counted, VoteError, VoteService};
 
 /// Longest body of a request.
 pub const MAX_BODY_BYTES: usize = 4096;
-/// Most ranking entries that one request may ask for.
+/// Maximum number of ranking entries that one request may ask for.
 pub const MAX_TOP: i64 = 1000;
-/// Ranking entries in a response if the request names no number.
+/// Number of ranking entries returned if the request does not set `n`.
 const DEFAULT_TOP: i64 = 10;
 /// The header with a vote's idempotency key.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
@@ -32,6 +32,7 @@ const RETRY_AFTER_S: u16 = 1;
 const OPENAPI: &str = include_str!("openapi.json");
 const PAGE: &str = include_str!("page.html");
 
+/// Returns the routes of the HTTP API and the web page, backed by `service`.
 pub fn router(service: Arc<VoteService>) -> Router {
     Router::new()
         .route("/add_vote", post(add_vote))
@@ -40,15 +41,15 @@ pub fn router(service: Arc<VoteService>) -> Router {
         .route("/healthz", get(healthz))
         .route("/openapi.json", get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI) }))
         .route("/", get(page))
-        .fallback(|| async { refuse(StatusCode::NOT_FOUND, "there is nothing here; see /openapi.json") })
+        .fallback(|| async { refuse(StatusCode::NOT_FOUND, "not found; see /openapi.json") })
         .method_not_allowed_fallback(|| async {
-            refuse(StatusCode::METHOD_NOT_ALLOWED, "not with this method; see /openapi.json")
+            refuse(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; see /openapi.json")
         })
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(service)
 }
 
-/// The page runs its inline script and sends requests to this service only.
+/// Serves the web page. Its content security policy allows only inline code and requests to this service.
 async fn page() -> Response {
     let policy =
         "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'";

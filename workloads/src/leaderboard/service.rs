@@ -1,7 +1,6 @@
 //! Accepts votes on any node, and forwards each to the leader until it is acknowledged or times out.
 //!
-//! A vote keeps its idempotency key when it is repeated, so it counts once. This module knows neither HTTP
-//! nor which backend replicates.
+//! A vote keeps its idempotency key across retries, so it counts once. The HTTP layer is in `rest`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,13 +19,14 @@ use crate::keyvalue::meter::Operation;
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of one request to the leader, after which this node looks for the current leader again.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// First and longest pause between attempts; it doubles each time. Hundreds of votes may wait for an
-/// election, and must not slow it down.
+/// Initial and maximum pause between attempts to forward a vote. The pause grows exponentially, so that the
+/// retries of hundreds of waiting votes do not slow down a leader election.
 const PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_millis(400);
-/// Most concurrent votes. Beyond that the voter is asked to retry.
+/// Maximum number of concurrent votes. Beyond that the voter is asked to retry.
 pub const MAX_CONCURRENT_VOTES: usize = 1024;
 
+/// An acknowledged vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Counted {
     /// The player's votes, this one included.
@@ -35,6 +35,7 @@ pub struct Counted {
     pub key: String,
 }
 
+/// Why a vote was rejected or not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VoteError {
     #[error(transparent)]
@@ -43,12 +44,12 @@ pub enum VoteError {
     KeyReused,
     #[error("the vote cannot be counted: {0}")]
     Uncountable(Refused),
-    #[error("the board is full: it has {MAX_PLAYERS} players, and takes votes for these only")]
+    #[error("the board is full: it has {MAX_PLAYERS} players, and accepts no new ones")]
     BoardFull,
     #[error("too many votes at once; this one was not counted")]
     Busy,
     /// The vote was not acknowledged before the timeout.
-    #[error("no node led within {waited:?}{}", if *.maybe { "; the vote may have been counted: repeat it with the same Idempotency-Key" } else { "" })]
+    #[error("no leader found within {waited:?}{}", if *.maybe { "; the vote may have been counted: repeat it with the same Idempotency-Key" } else { "" })]
     NoLeader {
         /// Time since the vote arrived.
         waited: Duration,
@@ -59,19 +60,22 @@ pub enum VoteError {
     },
 }
 
+/// The leaderboard service of one node. It forwards votes to the leader and reads the ranking from the local
+/// replica.
 #[derive(Debug)]
 pub struct VoteService {
     server: Server,
     transport: Arc<dyn Transport>,
     concurrent: Semaphore,
-    /// Distinguishes keys issued here from those of other nodes and earlier processes.
+    /// A random number in every idempotency key that this service generates. It keeps these keys distinct
+    /// from the keys of other nodes and of earlier runs of this node.
     nonce: u64,
     keys_issued: AtomicU64,
 }
 
 impl VoteService {
-    /// The service on the node of `server`. `transport` reaches the other nodes' servers, and `nonce` is a
-    /// new random number for each process.
+    /// Creates the service on the node of `server`. `transport` must reach the other nodes' servers, and
+    /// `nonce` must be a fresh random number for each process.
     #[must_use]
     pub fn new(server: Server, transport: Arc<dyn Transport>, nonce: u64) -> Self {
         Self {
@@ -83,17 +87,18 @@ impl VoteService {
         }
     }
 
-    /// Counts a vote for `player`, once for `key`. A vote without a key is given one.
+    /// Counts a vote for `player`, at most once per `key`. Generates a key if none is given.
     ///
-    /// The check for a full board reads this node's replica, so concurrent votes may add a few players more.
-    /// The limit keeps the service responsive; it is not exact.
+    /// The check for a full board reads this node's replica, so concurrent votes may exceed the limit by a
+    /// few players. The limit only serves to keep the service responsive.
     ///
     /// # Errors
-    /// [`VoteError`].
+    /// Fails if the vote is invalid, the board is full, the node is overloaded, or no leader acknowledges the
+    /// vote within [`VOTE_TIMEOUT`].
     pub async fn vote(&self, player: &str, key: Option<String>) -> Result<Counted, VoteError> {
         let begun = Instant::now();
         let outcome = self.cast(player, key, begun).await;
-        // A vote that is refused for its content is not measured.
+        // Votes rejected for their content are left out of the metrics.
         if let Ok(_) | Err(VoteError::Busy | VoteError::NoLeader { .. }) = &outcome {
             self.server.measured(Operation::Vote, begun, outcome.is_ok());
         }
@@ -144,16 +149,17 @@ impl VoteService {
             Ok(Err(error)) => {
                 unavailable(matches!(error, TransportError::Interrupted { .. }), error.to_string())
             }
-            Err(_) => unavailable(true, format!("node {leader} is silent")),
+            Err(_) => unavailable(true, format!("node {leader} did not respond")),
         }
     }
 
-    /// The ranking, from this node's replica.
+    /// Returns the ranking from this node's replica, which may be stale.
     #[must_use]
     pub fn ranking(&self) -> Vec<RankingEntry> {
         board::ranking(self.server.read_replica(board::players))
     }
 
+    /// Returns the status of this node's key-value server.
     #[must_use]
     pub fn status(&self) -> Status {
         self.server.status()
@@ -165,7 +171,7 @@ fn counted(effect: Effect, key: String) -> Result<Counted, VoteError> {
         Effect::Sum(votes) => Ok(Counted { votes: votes.unsigned_abs(), key }),
         Effect::Refused(Refused::KeyReused) => Err(VoteError::KeyReused),
         Effect::Refused(refused) => Err(VoteError::Uncountable(refused)),
-        // These are not results of an addition.
+        // A vote is an `Add` command, which never has these results.
         Effect::Opened(_) | Effect::Done { .. } => Err(VoteError::Uncountable(Refused::NotANumber)),
     }
 }

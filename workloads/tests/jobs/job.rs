@@ -9,8 +9,8 @@ use bytes::Bytes;
 use replication::transport::Transport;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::{
-    AnyStore, Digest, Exchange, NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage,
-    StoreConfig, Window,
+    AnyStore, Digest, ElectionTimeout, Exchange, NodeId, Payload, Phase, Scheme, Settings, Silent, Site,
+    Slot, Storage, StoreConfig,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -66,6 +66,7 @@ pub(crate) fn config(nodes: u64, rounds: u64, profile: Profile) -> Config {
         seed: 5,
         profile,
         min_fit_clients: (nodes / 2) as u32,
+        fraction_train: 1.0,
         round_deadline_ms: 20_000,
         aggregator_trains: false,
         resend: false,
@@ -78,7 +79,7 @@ pub(crate) fn config(nodes: u64, rounds: u64, profile: Profile) -> Config {
     }
 }
 
-/// Bytes of which it can be seen whether somebody has them.
+/// Bytes with a reference count, so that a test can see whether they are still in memory.
 struct Watched {
     bytes: Bytes,
     _there: Arc<()>,
@@ -91,7 +92,7 @@ impl AsRef<[u8]> for Watched {
 }
 
 pub(crate) struct Node {
-    /// Alive as long as the node has the initial parameters that it was given.
+    /// Can be upgraded as long as the node keeps its initial parameters in memory.
     pub(crate) initial: Weak<()>,
     pub(crate) store: AnyStore,
     pub(crate) learning: Arc<dyn Transport>,
@@ -107,12 +108,12 @@ pub(crate) fn raft(count: u64, payload: Payload) -> StoreConfig {
 pub(crate) fn raft_among(scheme: Scheme, count: u64, payload: Payload) -> StoreConfig {
     let settings = Settings::new(scheme)
         .with_payload(payload)
-        .with_window(Window { from_ms: 300, to_ms: 600 })
+        .with_election_timeout(ElectionTimeout { from_ms: 300, to_ms: 600 })
         .with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 5000, seed: 3, ..StoreConfig::new(settings, (1..=count).map(NodeId)) }
 }
 
-/// A job with all events that its nodes have reported.
+/// A running job and all events that its nodes have reported.
 pub(crate) struct Job {
     config: Config,
     backend: StoreConfig,
@@ -149,7 +150,7 @@ impl Job {
         Self::start_by(Exchange::Star, backend, disks, config, count, worker).await
     }
 
-    /// Starts a job whose updates are random, and of any size.
+    /// Starts a job with random updates of the configured size.
     pub(crate) async fn start_sized(exchange: Exchange, config: Config, count: u64) -> Self {
         Self::start_by(exchange, raft(count, Payload::Digest), None, config, count, |_| trains_for(1)).await
     }
@@ -233,7 +234,7 @@ impl Job {
         self.nodes.insert(node, Node { initial, store, learning, replication, job });
     }
 
-    /// Removes a node from the cluster in order, and stops it.
+    /// Removes a node from the cluster gracefully, and stops it.
     pub(crate) async fn leave(&mut self, node: NodeId) {
         let leaves = self.nodes.remove(&node).unwrap();
         leaves.store.leave().await.unwrap();
@@ -305,7 +306,8 @@ impl Job {
     }
 }
 
-/// The parameters after `rounds` rounds: training adds a constant, and so does the average of equal updates.
+/// Returns the expected parameters after `rounds` rounds. Every worker adds `STEP` to each parameter, so the
+/// average also grows by `STEP` per round.
 fn expected(seed: u64, rounds: u64) -> Vec<f32> {
     model::initial(seed).iter().map(|parameter| parameter + STEP * rounds as f32).collect()
 }

@@ -30,7 +30,7 @@ fn finished(job: &Job) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_0_the_job_ends_with_its_aggregator() {
+async fn at_level_0_an_aggregator_crash_stops_the_job() {
     let mut job = Job::start_on(local(4), false, config(4, 5, Profile::Once), 4, |_| trains_for(1)).await;
     assert_eq!(job.fit_started(3).await, NodeId(1));
     job.crash(NodeId(1)).await;
@@ -47,17 +47,17 @@ async fn a_worker_dies(on_disk: bool) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_0_a_worker_that_dies_stops_nothing() {
+async fn at_level_0_the_job_survives_a_worker_crash() {
     a_worker_dies(false).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_1_a_worker_that_dies_stops_nothing() {
+async fn at_level_1_the_job_survives_a_worker_crash() {
     a_worker_dies(true).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_2_a_worker_that_dies_stops_nothing() {
+async fn at_level_2_the_job_survives_a_worker_crash() {
     let config = Config { stateless: true, ..config(5, 4, Profile::Once) };
     let mut job = Job::start(config, 5, Payload::Digest, |_| trains_for(1)).await;
     let aggregator = job.fit_started(2).await;
@@ -68,14 +68,14 @@ async fn at_level_2_a_worker_that_dies_stops_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_2_the_job_starts_again_after_each_of_two_aggregators() {
+async fn at_level_2_the_job_restarts_after_each_of_two_failovers() {
     let config = Config { stateless: true, ..config(7, 3, Profile::Once) };
     let mut job = Job::start(config, 7, Payload::Digest, |_| trains_for(1)).await;
     let first = job.fit_started(2).await;
     job.crash(first).await;
     let started_by_another =
         move |_, event: &Event| matches!(event, Event::FitStarted { epoch, round: 2 } if epoch.node != first);
-    let (_, event) = job.wait_for_event("the second round of another", started_by_another).await;
+    let (_, event) = job.wait_for_event("round 2 under another aggregator", started_by_another).await;
     let Event::FitStarted { epoch, .. } = event else { unreachable!() };
     job.crash(epoch.node).await;
     job.wait_for_event("completion", |_, event| is_completed(event)).await;
@@ -83,7 +83,7 @@ async fn at_level_2_the_job_starts_again_after_each_of_two_aggregators() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_1_the_same_aggregator_goes_on_from_its_disk() {
+async fn at_level_1_the_same_aggregator_resumes_from_its_disk() {
     let mut job = Job::start_on(local(4), true, config(4, 5, Profile::Once), 4, |_| trains_for(2)).await;
     for round in [2, 4] {
         job.fit_started(round).await;
@@ -100,7 +100,7 @@ async fn at_level_1_the_same_aggregator_goes_on_from_its_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_2_another_aggregator_starts_the_job_again() {
+async fn at_level_2_a_new_aggregator_restarts_the_job() {
     let config = Config { stateless: true, ..config(5, 5, Profile::Once) };
     let mut job = Job::start(config, 5, Payload::Digest, |_| trains_for(1)).await;
     let first = job.fit_started(3).await;
@@ -121,8 +121,8 @@ fn majority(job: &Job, aggregator: NodeId) -> Vec<NodeId> {
     std::iter::once(aggregator).chain(others).take(3).collect()
 }
 
-/// A majority of five nodes, including the aggregator, crashes in round 3. The others wait until it has
-/// restarted.
+/// Crashes three of five nodes, including the aggregator, in round 3. Checks that the job stalls, then
+/// restarts them.
 async fn a_majority_dies_and_comes_back(backend: StoreConfig, config: Config) -> Job {
     let mut job = Job::start_on(backend, true, config, 5, |_| trains_for(2)).await;
     let first = job.fit_started(3).await;
@@ -138,19 +138,19 @@ async fn a_majority_dies_and_comes_back(backend: StoreConfig, config: Config) ->
     job
 }
 
-async fn goes_on_when_the_majority_is_back(backend: StoreConfig, profile: Profile) {
+async fn resumes_when_the_majority_is_back(backend: StoreConfig, profile: Profile) {
     let job = a_majority_dies_and_comes_back(backend, config(5, 4, profile)).await;
     assert_final_parameters(&job, 4).await;
     assert_eq!(job.trained_after_acknowledged(), Vec::<u64>::new());
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_1_a_majority_that_dies_stops_the_job_until_the_aggregator_is_back() {
-    goes_on_when_the_majority_is_back(local(5), Profile::Once).await;
+async fn at_level_1_a_majority_crash_stalls_the_job_until_the_aggregator_restarts() {
+    resumes_when_the_majority_is_back(local(5), Profile::Once).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_2_a_majority_that_dies_stops_the_job_and_it_starts_again() {
+async fn at_level_2_the_job_restarts_after_a_majority_crash() {
     let stateless = Config { stateless: true, ..config(5, 4, Profile::Once) };
     let job = a_majority_dies_and_comes_back(raft(5, Payload::Digest), stateless).await;
     job.wait_for_event("completion", |_, event| is_completed(event)).await;
@@ -158,13 +158,13 @@ async fn at_level_2_a_majority_that_dies_stops_the_job_and_it_starts_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_3_a_majority_that_dies_stops_the_job_until_it_is_back() {
-    goes_on_when_the_majority_is_back(raft(5, Payload::Digest), Profile::Once).await;
+async fn at_level_3_a_majority_crash_stalls_the_job_until_the_nodes_restart() {
+    resumes_when_the_majority_is_back(raft(5, Payload::Digest), Profile::Once).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_4_a_majority_that_dies_stops_the_job_until_it_is_back() {
-    goes_on_when_the_majority_is_back(raft(5, Payload::Digest), Profile::Workers).await;
+async fn at_level_4_a_majority_crash_stalls_the_job_until_the_nodes_restart() {
+    resumes_when_the_majority_is_back(raft(5, Payload::Digest), Profile::Workers).await;
 }
 
 /// Crashes and restarts all nodes in each of these rounds.
@@ -181,7 +181,7 @@ async fn restart_all(job: &mut Job, rounds: &[u64]) {
     }
 }
 
-async fn goes_on_after_a_restart_of_all_nodes(backend: StoreConfig, profile: Profile) {
+async fn resumes_after_a_restart_of_all_nodes(backend: StoreConfig, profile: Profile) {
     let mut job = Job::start_on(backend, true, config(5, 5, profile), 5, |_| trains_for(2)).await;
     restart_all(&mut job, &[2, 4]).await;
     assert_final_parameters(&job, 5).await;
@@ -189,7 +189,7 @@ async fn goes_on_after_a_restart_of_all_nodes(backend: StoreConfig, profile: Pro
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_0_after_a_restart_of_all_nodes_the_job_begins_anew() {
+async fn at_level_0_after_a_restart_of_all_nodes_the_job_starts_again() {
     let mut job = Job::start_on(local(4), false, config(4, 4, Profile::Once), 4, |_| trains_for(2)).await;
     restart_all(&mut job, &[3]).await;
     assert_final_parameters(&job, 4).await;
@@ -198,7 +198,7 @@ async fn at_level_0_after_a_restart_of_all_nodes_the_job_begins_anew() {
 
 #[tokio::test(start_paused = true)]
 async fn at_level_1_a_restart_of_all_nodes_loses_nothing() {
-    goes_on_after_a_restart_of_all_nodes(local(5), Profile::Once).await;
+    resumes_after_a_restart_of_all_nodes(local(5), Profile::Once).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -213,16 +213,16 @@ async fn at_level_2_after_a_restart_of_all_nodes_the_job_starts_again() {
 
 #[tokio::test(start_paused = true)]
 async fn at_level_3_a_restart_of_all_nodes_loses_nothing_on_raft() {
-    goes_on_after_a_restart_of_all_nodes(raft(5, Payload::Digest), Profile::Once).await;
+    resumes_after_a_restart_of_all_nodes(raft(5, Payload::Digest), Profile::Once).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn at_level_4_a_restart_of_all_nodes_loses_nothing_on_raft() {
-    goes_on_after_a_restart_of_all_nodes(raft(5, Payload::Digest), Profile::Workers).await;
+    resumes_after_a_restart_of_all_nodes(raft(5, Payload::Digest), Profile::Workers).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_level_4_a_worker_does_not_train_again_what_it_had_written() {
+async fn at_level_4_a_restarted_worker_reuses_its_stored_update() {
     let config = Config { min_fit_clients: 4, ..config(5, 3, Profile::Workers) };
     // At least one of the two fast nodes is not the aggregator.
     let quick = [NodeId(3), NodeId(4)];
@@ -239,7 +239,7 @@ async fn at_level_4_a_worker_does_not_train_again_what_it_had_written() {
     job.open(victim).await;
     let recovered =
         move |node, event: &Event| node == victim && matches!(event, Event::UpdateRecovered { round: 2, .. });
-    job.wait_for_event("its own parameters", recovered).await;
+    job.wait_for_event("recovered update", recovered).await;
     assert_final_parameters(&job, 3).await;
     let events = job.events.borrow();
     let trained = events

@@ -70,7 +70,7 @@ async fn nodes_join_and_leave_under_training_by_digest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_join_and_leave_under_training_among_the_most_suitable() {
+async fn nodes_join_and_leave_under_training_with_a_voter_subset() {
     for payload in [Payload::Inline, Payload::Digest] {
         let scheme = Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 5_000_000_000 });
         five_become_seven_and_then_four(scheme, payload).await;
@@ -78,7 +78,7 @@ async fn nodes_join_and_leave_under_training_among_the_most_suitable() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_worker_that_was_cut_off_rejoins_by_itself() {
+async fn a_partitioned_worker_rejoins_automatically() {
     let job = Job::start(config(5, 8, Profile::Once), 5, Payload::Inline, |_| trains_for(2)).await;
     let aggregator = round_started(&job, 2).await;
     let worker = *job.nodes.keys().find(|node| **node != aggregator).unwrap();

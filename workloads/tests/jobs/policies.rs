@@ -29,13 +29,13 @@ async fn with_rotation_every_node_gets_its_turn() {
     assert_eq!(rounds, (1..=15).collect::<Vec<_>>(), "each round is finished once");
     let nodes: BTreeSet<NodeId> = finishers.iter().map(|(_, node)| *node).collect();
     assert_eq!(nodes.len(), 5, "{finishers:?}");
-    // A former aggregator continues as a worker, so no round lacks one.
+    // A former aggregator continues as a worker, so every round has updates from all four workers.
     let all = |event: &Event| matches!(event, Event::RoundFinished { fit_workers: 4, .. });
     assert_eq!(job.count(all), 15);
 }
 
 #[tokio::test(start_paused = true)]
-async fn by_latency_the_aggregator_leaves_a_node_that_is_far_away_and_stays() {
+async fn the_latency_policy_moves_leadership_off_a_distant_node_once() {
     let config = Config { policy: Policy::Latency, ..config(5, 12, Profile::Once) };
     let job = Job::start(config, 5, Payload::Digest, |_| trains_for(1)).await;
     let first = job.fit_started(1).await;
@@ -44,7 +44,7 @@ async fn by_latency_the_aggregator_leaves_a_node_that_is_far_away_and_stays() {
     let finishers = finishers(&job);
     let moves = finishers.windows(2).filter(|pair| pair[0].1 != pair[1].1).count();
     assert_eq!(moves, 1, "{finishers:?}");
-    // A round takes one second, and eight probes take two: after the first round there are too few samples,
-    // and the next two select a successor.
+    // The first aggregator finishes rounds 1 to 3. A round takes one second and the eight latency probes take
+    // two, so there are too few samples after round 1. The checks after rounds 2 and 3 select the successor.
     assert!(finishers.iter().all(|(round, node)| (*node == first) == (*round <= 3)), "{finishers:?}");
 }

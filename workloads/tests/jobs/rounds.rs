@@ -50,12 +50,13 @@ async fn every_profile_completes_by_digest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_job_outlives_two_aggregators_whatever_the_profile() {
+async fn the_job_survives_two_aggregator_crashes_with_every_profile() {
     for profile in [Profile::Once, Profile::Paper, Profile::Prototype, Profile::Workers] {
         let mut job = Job::start(config(7, 5, profile), 7, Payload::Digest, |_| trains_for(2)).await;
         for round in [2, 4] {
             let aggregator = job.fit_started(round).await;
-            // The newest epoch that trains this round may not be the first.
+            // `fit_started` may return the aggregator of an earlier epoch, so check that the node is still
+            // running.
             assert!(job.nodes.contains_key(&aggregator), "{profile:?}");
             job.crash(aggregator).await;
         }
@@ -114,15 +115,15 @@ async fn a_stale_aggregator_is_refused_and_its_work_dropped() {
     let dropped =
         |_, event: &Event| matches!(event, Event::WorkDropped { epoch, round: 2 } if epoch.node == old);
     job.wait_for_event("dropped work", dropped).await;
-    let taken_over = |node, event: &Event| {
+    let failed_over = |node, event: &Event| {
         node != old && matches!(event, Event::Restored { epoch, .. } if epoch.node == node)
     };
-    let (_, restored) = job.wait_for_event("take-over", taken_over).await;
+    let (_, restored) = job.wait_for_event("failover", failed_over).await;
     assert!(matches!(restored, Event::Restored { from: Some(id), .. } if id.round == 1), "{restored:?}");
     job.replication.repair();
     job.wait_for_event("deposed", deposed).await;
     job.completed().await;
-    let refused = |event: &Event| matches!(event, Event::WorkerFailed { epoch, reason, .. } if epoch.node == old && reason.contains("follows epoch"));
+    let refused = |event: &Event| matches!(event, Event::WorkerFailed { epoch, reason, .. } if epoch.node == old && reason.contains("is in epoch"));
     assert!(job.count(refused) >= 1);
     assert_final_parameters(&job, 3).await;
 }
@@ -148,7 +149,7 @@ async fn an_aggregator_that_dies_in_the_last_evaluation_loses_nothing() {
                 if (id.round, id.phase, id.slot) == (2, Phase::AggregateFit, Slot::Global))
         };
         let (aggregator, _) = job.wait_for_event("last average", last).await;
-        // Long enough for every node to learn of it.
+        // Wait until every node has learned of the last round's checkpoint.
         tokio::time::sleep(Duration::from_secs(1)).await;
         job.crash(aggregator).await;
         let (_, completed) =
@@ -161,7 +162,7 @@ async fn an_aggregator_that_dies_in_the_last_evaluation_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_aggregator_that_dies_between_the_parts_of_a_write_stops_nothing() {
+async fn the_job_survives_an_aggregator_crash_between_the_parts_of_a_write() {
     for phase in [Phase::ConfigureFit, Phase::AggregateFit, Phase::ConfigureEvaluate] {
         let mut job =
             Job::start(config(5, 3, Profile::Prototype), 5, Payload::Inline, |_| trains_for(1)).await;
@@ -170,7 +171,7 @@ async fn an_aggregator_that_dies_between_the_parts_of_a_write_stops_nothing() {
         job.crash(aggregator).await;
         job.completed().await;
         let restored = job.count(|event| matches!(event, Event::Restored { .. }));
-        assert!(restored <= 4, "{phase:?}: {restored} attempts to take over");
+        assert!(restored <= 4, "{phase:?}: {restored} failover attempts");
     }
 }
 
@@ -187,7 +188,7 @@ async fn evaluation_does_not_wait_for_workers_that_are_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn workers_that_cannot_train_end_the_job_with_their_reason() {
+async fn the_job_fails_with_the_error_of_workers_that_cannot_train() {
     let worker = |_| FakeLearner { diverges: true, ..trains_for(1) };
     let job = Job::start(config(3, 1, Profile::Once), 3, Payload::Inline, worker).await;
     let failed = |event: &Event| matches!(event, Event::JobFailed { .. });
@@ -195,7 +196,7 @@ async fn workers_that_cannot_train_end_the_job_with_their_reason() {
     let Event::JobFailed { reason, .. } = event else { unreachable!() };
     assert_eq!(
         reason.replace("worker 3", "worker 2"),
-        "round 1: 2 of 2 workers cannot train, 1 have to; the last one said: worker 2: training diverged"
+        "round 1: 2 of 2 workers cannot train, 1 required; last error: worker 2: training diverged"
     );
     // Long enough for another node to take over, if the aggregator had stopped.
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -204,7 +205,7 @@ async fn workers_that_cannot_train_end_the_job_with_their_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_the_store_says_who_aggregates() {
+async fn workers_reject_an_epoch_that_the_store_has_not_reported() {
     let job = Job::start(config(3, 1, Profile::Once), 3, Payload::Inline, |_| trains_for(10)).await;
     let aggregator = job.fit_started(1).await;
     let impostor = *job.nodes.keys().find(|node| **node != aggregator).unwrap();
@@ -219,7 +220,7 @@ async fn only_the_store_says_who_aggregates() {
         instruction,
     );
     let refusal = response.await.unwrap_err().to_string();
-    assert!(refusal.contains("is not known here"), "{refusal}");
+    assert!(refusal.contains("unknown epoch"), "{refusal}");
     job.completed().await;
     assert_eq!(job.count(|event| matches!(event, Event::WorkDropped { .. })), 0);
 }

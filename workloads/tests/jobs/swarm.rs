@@ -1,4 +1,5 @@
-//! Rounds with large parameters, averaged in slices and spread through a swarm: with the same result as by a star.
+//! Tests that, for large parameters, the swarm exchange (nodes forward pieces and each averages one slice)
+//! gives the same result as the star exchange (the aggregator sends and averages everything).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::job::{Job, config};
 const NODES: u64 = 6;
 const ROUNDS: u64 = 3;
 const SIZE: u64 = 2_000_000;
-/// Of training.
+/// Simulated training time per round, in milliseconds.
 const FIT_MS: u64 = 1000;
 
 fn sized() -> Config {
@@ -35,7 +36,7 @@ fn rounds(job: &Job) -> BTreeMap<u64, (Digest, u32)> {
     finished.collect()
 }
 
-/// Runs a job in which a worker dies so long after the second round's begin.
+/// Runs a job. If `after` is set, crashes a worker that long after training starts in round 2.
 async fn with_death(exchange: Exchange, after: Option<Duration>) -> BTreeMap<u64, (Digest, u32)> {
     let mut job = Job::start_sized(exchange, sized(), NODES).await;
     if let Some(after) = after {
@@ -49,17 +50,17 @@ async fn with_death(exchange: Exchange, after: Option<Duration>) -> BTreeMap<u64
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_average_has_the_same_bits_as_by_a_star() {
+async fn swarm_and_star_give_bit_identical_averages() {
     let star = with_death(Exchange::Star, None).await;
     assert_eq!(star.values().map(|(_, workers)| *workers).collect::<Vec<_>>(), [5, 5, 5]);
     assert_eq!(with_death(Exchange::Swarm, None).await, star);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_dies_halfway_is_left_out_exactly() {
+async fn a_worker_that_crashes_mid_round_is_excluded_from_every_slice() {
     let star = with_death(Exchange::Star, Some(Duration::from_millis(FIT_MS / 2))).await;
     assert_eq!(star.values().map(|(_, workers)| *workers).collect::<Vec<_>>(), [5, 4, 4]);
-    // While it trains; while slices of its update travel and it averages others'.
+    // Crash the worker during training, then at several points during sliced averaging.
     for after in [FIT_MS / 2, FIT_MS + 20, FIT_MS + 60, FIT_MS + 100] {
         assert_eq!(with_death(Exchange::Swarm, Some(Duration::from_millis(after))).await, star, "{after} ms");
     }
@@ -68,7 +69,7 @@ async fn who_dies_halfway_is_left_out_exactly() {
 #[tokio::test(start_paused = true)]
 async fn no_node_keeps_the_initial_parameters_when_there_are_newer_ones() {
     let job = Job::start_sized(Exchange::Swarm, sized(), NODES).await;
-    assert!(job.nodes.values().all(|entry| entry.initial.strong_count() == 1), "they are watched");
+    assert!(job.nodes.values().all(|entry| entry.initial.strong_count() == 1), "initially in memory");
     job.completed().await;
     let keeping = job.nodes.iter().filter(|(_, entry)| entry.initial.strong_count() > 0);
     let keeping: Vec<NodeId> = keeping.map(|(node, _)| *node).collect();
@@ -89,6 +90,6 @@ async fn no_node_sends_much_more_than_it_receives() {
     println!("copies sent by each node in a round: {copies:.2?}");
     let all: f64 = copies.values().sum();
     let workers = (NODES - 1) as f64;
-    assert!((2.0 * workers..2.15 * workers).contains(&all), "{all} S a round");
+    assert!((2.0 * workers..2.15 * workers).contains(&all), "{all} copies per round");
     assert!(copies.values().all(|copies| *copies < 2.5), "{copies:?}");
 }

@@ -25,10 +25,10 @@ async fn sent_per_round(resend: bool) -> f64 {
 async fn parameters_are_sent_to_a_worker_once() {
     // A worker sends its update and receives the average, from which the next round starts.
     let once = sent_per_round(false).await;
-    assert!((2.0..2.01).contains(&once), "{once} W S a round");
+    assert!((2.0..2.01).contains(&once), "{once} copies per worker and round");
     // As in Flower, parameters are sent with the fit instruction, its result and the evaluate instruction.
     let resent = sent_per_round(true).await;
-    assert!((3.0..3.01).contains(&resent), "{resent} W S a round");
+    assert!((3.0..3.01).contains(&resent), "{resent} copies per worker and round");
 }
 
 /// Bytes of writes on the replication plane per round, in units of followers times model size.
@@ -55,7 +55,7 @@ async fn replicated_per_round(profile: Profile, reuse: bool) -> f64 {
 async fn the_store_does_not_send_what_the_learning_plane_carries() {
     for profile in [Profile::Once, Profile::Paper] {
         let reused = replicated_per_round(profile, true).await;
-        assert!(reused < 0.05, "{profile:?}: {reused} W S a round");
+        assert!(reused < 0.05, "{profile:?}: {reused} copies per worker and round");
     }
 }
 
@@ -66,6 +66,6 @@ async fn without_reuse_the_same_bytes_cross_the_replication_plane_once() {
     let profiles = [(Profile::Once, 5.0), (Profile::Paper, 6.0), (Profile::Prototype, 6.0)];
     for (profile, checkpoints) in profiles {
         let sent = replicated_per_round(profile, false).await * 5.0;
-        assert!((checkpoints..checkpoints * 1.05).contains(&sent), "{profile:?}: {sent} W S in all");
+        assert!((checkpoints..checkpoints * 1.05).contains(&sent), "{profile:?}: {sent} copies per worker");
     }
 }

@@ -1,30 +1,30 @@
-//! Horizontal bars of parts, one after the other, with a legend of the parts: drawn for recoveries and for bytes alike.
+//! Stacked horizontal bars with a legend, used for recovery stages and byte counts.
 
 use maud::{Markup, html};
 
 use crate::draw::{Area, Key, Scale, WIDTH, bar, legend, text, x_axis};
 
-/// From a bar to the one below.
+/// Vertical distance between bars.
 const ROW: f64 = 30.0;
-/// Space for the names of bars.
+/// Width reserved for the labels to the left of the bars.
 const NAMES: f64 = 170.0;
 
 #[derive(Debug)]
 pub(super) struct Part {
-    /// Its colour.
+    /// CSS class that sets the colour of this part of the bar.
     pub class: String,
-    /// What it says when it is pointed at.
+    /// Tooltip text.
     pub hint: String,
-    /// In the axis's unit.
+    /// Length of this part of the bar, in the unit of the axis.
     pub length: f64,
 }
 
 #[derive(Debug)]
 pub(super) struct Bar {
     pub label: String,
-    /// Its parts, from the left.
+    /// The bar's parts, from left to right.
     pub parts: Vec<Part>,
-    /// What is said at its end.
+    /// Label at the end of the bar.
     pub end: String,
 }
 
@@ -34,7 +34,7 @@ impl Bar {
     }
 }
 
-/// Draws `bars` over an axis called `name`, and says how high that is.
+/// Draws `bars` over an axis called `name`. Returns the drawing and its height.
 pub(super) fn stacked(bars: &[Bar], keys: &[(Key, String)], name: &str) -> (Markup, f64) {
     let (legend, top) = legend(keys, 0.0);
     let area = Area { x: NAMES, y: top + 6.0, w: WIDTH - NAMES - 70.0, h: ROW * bars.len() as f64 };

@@ -1,4 +1,4 @@
-//! Bytes by class: what the messages of a round were for, as the transports counted them.
+//! Bytes per round by message class, as counted by the transports.
 
 use maud::Markup;
 use schema::stats::median;
@@ -12,10 +12,10 @@ use crate::draw::{Figure, Key};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// Classes as traffic.csv names them, in words, with their colours; replication first.
+/// Each class's name in traffic.csv, label and colour. Replication classes come first.
 const CLASSES: [(&str, &str, &str); 8] = [
     ("election", "election", "f-step1"),
-    ("lifeline", "lifeline", "f-step6"),
+    ("lifeline", "liveness", "f-step6"),
     ("heartbeat", "heartbeat", "f-step2"),
     ("log", "log", "f-step3"),
     ("digest", "digest", "f-step4"),
@@ -24,7 +24,7 @@ const CLASSES: [(&str, &str, &str); 8] = [
     ("learning_bulk", "learning, parameters", "f-quiet1"),
 ];
 
-/// How many of them are the replication plane's.
+/// Number of classes that belong to the replication plane.
 const REPLICATION: usize = 6;
 
 /// Median bytes per round by class, in the order of [`CLASSES`].
@@ -49,8 +49,8 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
         Content {
             says: says(&rows),
             how: format!(
-                "Frames as encoded, sent by all nodes in the job (the start-up left out), divided by the rounds; without QUIC, TLS, \
-                 UDP and IP. A response counts in the class of its request. Medians over {} trials per bar.",
+                "Encoded frames sent by all nodes per round, excluding start-up and QUIC, TLS, UDP and IP \
+                 overhead. A response counts in the class of its request. Medians over {} trials per bar.",
                 count_words(rows.iter().map(|row| row.n))
             ),
             drawn: body(&rows),
@@ -75,7 +75,7 @@ fn row_of(series: &Series<'_>) -> Row {
 fn says(rows: &[Row]) -> String {
     let replication: Vec<(&str, u64)> =
         rows.iter().map(|row| (row.label.as_str(), row.bytes[..REPLICATION].iter().sum())).collect();
-    format!("Replication sends {} in a round.", range_words(&replication, show_bytes))
+    format!("Replication sends {} per round.", range_words(&replication, show_bytes))
 }
 
 fn body(rows: &[Row]) -> (Markup, f64) {

@@ -1,4 +1,4 @@
-//! What a node pays: processor time per round, memory, and the time spent encoding and hashing, where it was measured.
+//! Resource usage per node: CPU time per round, memory, and encoding and hashing time if measured.
 
 use maud::{Markup, html};
 use schema::rows::Node;
@@ -15,7 +15,8 @@ use crate::study::{Experiment, Trial};
 const ROW: f64 = 26.0;
 const NAMES: f64 = 170.0;
 
-/// A quantity: its name with the unit, its unit in raw integers, whether it is per round, and where it is found.
+/// A plotted quantity: its label, the raw value of one display unit, whether it is per round, and its
+/// accessor.
 struct Quantity {
     name: &'static str,
     unit: f64,
@@ -25,7 +26,7 @@ struct Quantity {
 
 const QUANTITIES: [Quantity; 4] = [
     Quantity {
-        name: "CPU, s a round",
+        name: "CPU, s/round",
         unit: 1e9,
         per_round: true,
         pick: |node| node.job_cpu_ns.filter(|ns| *ns > 0),
@@ -37,12 +38,12 @@ const QUANTITIES: [Quantity; 4] = [
         pick: |node| node.rss_peak_bytes.filter(|bytes| *bytes > 0),
     },
     Quantity {
-        name: "(de)coding, ms a round",
+        name: "(de)coding, ms/round",
         unit: 1e6,
         per_round: true,
         pick: |node| node.encode_ns.zip(node.decode_ns).map(|(encode, decode)| encode + decode),
     },
-    Quantity { name: "hashing, ms a round", unit: 1e6, per_round: true, pick: |node| node.hash_ns },
+    Quantity { name: "hashing, ms/round", unit: 1e6, per_round: true, pick: |node| node.hash_ns },
 ];
 
 struct Row {
@@ -62,14 +63,15 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
                 && trial.nodes.iter().any(|node| node.job_cpu_ns > Some(0))
         })
         .collect();
-    largest::figures(experiment, ("cost", "Cost of a node"), &trials, |series| {
+    largest::figures(experiment, ("cost", "Resource usage per node"), &trials, |series| {
         let rows: Vec<Row> = series.iter().map(row_of).collect();
         Content {
             says: says(&rows),
             how: format!(
-                "As the kernel counts for each node's process, training included, until its last status: processor time from when its part of \
-                 the job began, memory from its start; nodes that were \
-                 gone before the end are left out. Medians over nodes and trials with 95 % bootstrap intervals; {} nodes per bar.",
+                "Kernel counters of each node's process up to its last status report, including training. \
+                 CPU time counts from the start of the job, memory from the start of the process. Nodes \
+                 that did not survive the run are excluded. Medians over nodes and trials with 95 % \
+                 bootstrap intervals; {} nodes per bar.",
                 count_words(rows.iter().map(|row| row.n))
             ),
             drawn: body(&rows),
@@ -102,7 +104,7 @@ fn says(rows: &[Row]) -> String {
         range_words(&medians, show)
     };
     format!(
-        "The median node takes {} of processor time in a round, and {} of memory at most.",
+        "The median node uses {} of CPU time per round, and its memory peaks at {}.",
         range(0, show_ns),
         range(1, show_bytes)
     )

@@ -1,4 +1,5 @@
-//! Panels side by side, each with a line per series over the same axis: samples as dots, medians joined, and their intervals.
+//! Side-by-side line charts with one line per series: samples as dots, connected medians, and their
+//! intervals.
 
 use maud::{Markup, html};
 use schema::stats::{Estimate, estimate, median};
@@ -9,24 +10,24 @@ use crate::draw::{Area, Key, Scale, legend, line, n, path, series, text, y_axis}
 /// Height of a panel.
 const HEIGHT: f64 = 230.0;
 
-/// What a panel shows, and how its samples are said.
+/// A panel's title, axis and value format.
 pub(super) struct Panel {
     pub(super) title: &'static str,
-    /// What the vertical axis counts.
+    /// Label of the vertical axis.
     pub(super) counts: &'static str,
-    /// One of that, in the samples' unit.
+    /// Size of one axis unit, in the samples' unit.
     pub(super) unit: f64,
     pub(super) show: fn(u64) -> String,
-    /// Whether each doubling has the same length.
+    /// Whether the vertical axis is logarithmic.
     pub(super) doubles: bool,
-    /// A horizontal line at this value, in the axis's unit, and what it says.
+    /// A horizontal reference line: its value in the axis's unit, and its label.
     pub(super) mark: Option<(f64, &'static str)>,
 }
 
-/// A series: per number on the axis, the samples of each panel.
+/// A series: the samples of each panel at each x value.
 pub(super) struct Curve {
     pub(super) label: (Key, String),
-    /// Classes of the line and of the dots.
+    /// CSS classes for the line and for the dots.
     pub(super) classes: (String, String),
     pub(super) points: Vec<(f64, Vec<Vec<u64>>)>,
 }
@@ -37,12 +38,12 @@ impl Curve {
     }
 }
 
-/// The greatest number on the axis that a curve reaches.
+/// Returns the largest x value of any curve.
 pub(super) fn greatest(curves: &[Curve]) -> f64 {
     curves.iter().filter_map(|curve| curve.points.last()).map(|(number, _)| *number).fold(0.0, f64::max)
 }
 
-/// The medians of a panel there, in words.
+/// Describes a panel's medians at the largest x value.
 pub(super) fn at_greatest(curves: &[Curve], panel: usize, show: fn(u64) -> String) -> String {
     let greatest = greatest(curves);
     let at_greatest = |curve: &Curve| {
@@ -54,12 +55,12 @@ pub(super) fn at_greatest(curves: &[Curve], panel: usize, show: fn(u64) -> Strin
     range_words(&medians, show)
 }
 
-/// The panels with a legend above them, and their height. Up to three are side by side.
+/// Draws up to three panels side by side below a legend. Returns the drawing and its height.
 pub(super) fn body(curves: &[Curve], panels: &[&Panel], factor: &str) -> (Markup, f64) {
     let keys: Vec<(Key, String)> = curves.iter().map(|curve| curve.label.clone()).collect();
     let (legend, top) = legend(&keys, 0.0);
     let (lo, hi) = extent(curves);
-    // Sizes and the like go over decades.
+    // Use a logarithmic axis for values that span orders of magnitude, such as sizes.
     let wide = lo > 0.0 && hi / lo > 30.0;
     let drawn = panels.iter().enumerate().map(|(index, panel)| {
         let area = Area { x: 30.0 + 255.0 * index as f64, y: top + 42.0, w: 205.0, h: HEIGHT };
@@ -83,7 +84,7 @@ fn height_scale(curves: &[Curve], (index, panel): (usize, &Panel), area: Area) -
     if !panel.doubles || lowest <= 0.0 {
         return Scale::from_zero(highest, area.bottom(), area.y);
     }
-    // A little room above the highest.
+    // Leave some room above the highest value.
     Scale::logarithmic(10_f64.powf(lowest.log10().floor()), highest * 1.2, area.bottom(), area.y)
 }
 
@@ -99,7 +100,7 @@ fn draw(curves: &[Curve], place: (usize, &Panel), area: Area, x: Scale, factor: 
             (line((area.x, y.at(at)), (area.right(), y.at(at)), "mark"))
         }
         @for (index, curve) in curves.iter().enumerate() {
-            // Side by side, so that equal values do not hide each other.
+            // Offset the series, so that equal values do not hide each other.
             @let aside = (index as f64 - (curves.len() as f64 - 1.0) / 2.0) * 2.2;
             (series(&curve.label.1, &marks(curve, place, aside, &x, &y)))
         }

@@ -1,4 +1,4 @@
-//! How election times are distributed, with the floor that no election could have beaten.
+//! Distribution of election times, with their theoretical lower bound (the floor).
 
 use maud::{Markup, html};
 use schema::rows::Election;
@@ -9,9 +9,10 @@ use super::{CONFIDENCE, count_words, line_classes};
 use crate::draw::{Area, Figure, Key, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
 use crate::study::Elections;
 
-/// Times that are marked, in ms: shares below them are stated.
+/// Election times, in ms, that the figure marks. The caption gives the share of elections that were faster
+/// than each mark.
 const MARKS_MS: [u64; 4] = [80, 100, 150, 300];
-/// Points of a curve: more would not be seen.
+/// Maximum points per curve; more would not be visible.
 const POINTS: usize = 400;
 
 struct Curve {
@@ -32,12 +33,12 @@ pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
     let (body, height) = body(&curves, last as f64 / 1e6);
     Some(Figure {
         id: "elections".into(),
-        title: "How long an election takes".into(),
+        title: "Distribution of election times".into(),
         says: says(&curves),
         how: format!(
-            "Share of elections in which all survivors agreed within a time after the fault; {} elections per curve. \
-             Thin: the floor of each election, the earliest moment at which its timers and eligible survivors let anybody \
-             suspect. The axis ends at the 99.5th percentile.",
+            "Share of elections in which all survivors agreed within a given time after the fault; {} \
+             elections per curve. Thin lines show the lower bound: the earliest time at which an eligible \
+             survivor's timer could expire. The axis ends at the 99.5th percentile.",
             count_words(curves.iter().map(|curve| curve.agreed.len()))
         ),
         command: first.command.clone(),
@@ -46,7 +47,7 @@ pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
     })
 }
 
-/// Elections of a folder by setting, in the order in which settings occur.
+/// Groups a folder's elections by setting, in order of first occurrence.
 pub fn settings_of(elections: &Elections) -> Vec<(String, Vec<&Election>)> {
     let mut settings: Vec<(String, Vec<&Election>)> = Vec::new();
     for row in &elections.rows {
@@ -99,16 +100,18 @@ fn says(curves: &[Curve]) -> String {
         let agreed = estimate(&curve.agreed, CONFIDENCE)?;
         let shares = MARKS_MS.into_iter().filter_map(|ms| {
             let below = curve.agreed.partition_point(|ns| *ns < ms * 1_000_000);
-            // That none or all were is seen from the rest.
+            // Skip 0 % and 100 %, which add no information.
             (1..curve.agreed.len())
                 .contains(&below)
                 .then(|| format!("; {:.1} % below {ms} ms", 100.0 * below as f64 / curve.agreed.len() as f64))
         });
         let shares: String = shares.collect();
-        // With lifelines the floor is 0.
+        // Omit the ratio to the theoretical lower bound if that bound is 0, as it is with liveness
+        // connections.
         let floor = estimate(&curve.floor, CONFIDENCE).filter(|floor| floor.median > 0);
-        let floor = floor
-            .map(|floor| format!(", {:.2} times the floor's", agreed.median as f64 / floor.median as f64));
+        let floor = floor.map(|floor| {
+            format!(", {:.2} times the lower bound", agreed.median as f64 / floor.median as f64)
+        });
         Some(format!(
             "{}: median {} ({} to {}){}, 99th percentile {}{shares}",
             curve.label,
@@ -128,7 +131,7 @@ fn body(curves: &[Curve], last_ms: f64) -> (Markup, f64) {
         .map(|curve| (Key::Line(curve.classes.0.clone(), curve.classes.1.clone()), curve.label.clone()))
         .collect();
     if curves.iter().any(|curve| !curve.floor.is_empty()) {
-        keys.push((Key::Line("thin s-prototype".into(), "none".into()), "thin: floor".into()));
+        keys.push((Key::Line("thin s-prototype".into(), "none".into()), "thin: lower bound".into()));
     }
     let (legend, top) = legend(&keys, 0.0);
     let area = Area { x: 36.0, y: top + 28.0, w: WIDTH - 50.0, h: 260.0 };
@@ -154,7 +157,7 @@ fn body(curves: &[Curve], last_ms: f64) -> (Markup, f64) {
     (drawn, area.bottom() + 40.0)
 }
 
-/// The curve of sorted values, thinned to what can be seen, cut at the axis's end.
+/// Returns the points of the cumulative distribution, downsampled and clipped to the axis.
 fn steps(sorted: &[u64], x: &Scale, y: &Scale, area: Area) -> Vec<(f64, f64)> {
     let every = sorted.len().div_ceil(POINTS).max(1);
     let last = sorted.len().saturating_sub(1);

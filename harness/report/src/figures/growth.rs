@@ -1,4 +1,5 @@
-//! How a store grows from ten nodes to hundreds: what a node sends for it in a round, its memory, and how long a death goes unnoticed.
+//! Scaling from ten nodes to hundreds: replication traffic per node and round, memory, and failure detection
+//! time.
 
 use schema::stats::median;
 use schema::units::{show_bytes, show_ns};
@@ -10,16 +11,16 @@ use crate::draw::Figure;
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// Fewest workers of the largest cluster.
+/// The figure is drawn only if the largest cluster has at least this many workers.
 const LEAST: f64 = 50.0;
 
-/// A panel, and its samples in a trial.
+/// A panel, and a function that extracts its samples from a trial.
 type Quantity = (Panel, fn(&Trial) -> Vec<u64>);
 
 static QUANTITIES: [Quantity; 3] = [
     (
         Panel {
-            title: "replication, per node and round",
+            title: "replication per node and round",
             counts: "kB sent",
             unit: 1e3,
             show: show_bytes,
@@ -48,14 +49,14 @@ static QUANTITIES: [Quantity; 3] = [
     ),
     (
         Panel {
-            title: "until somebody suspects the dead",
+            title: "failure detection time",
             counts: "seconds after the fault",
             unit: 1e9,
             show: show_ns,
             doubles: false,
             mark: None,
         },
-        |trial| trial.take_overs().filter_map(|row| row.suspected_ns).collect(),
+        |trial| trial.aggregator_failovers().filter_map(|row| row.suspected_ns).collect(),
     ),
 ];
 
@@ -82,7 +83,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
         let counts = facet.series.iter().flat_map(|series| by_number(&series.trials, "workers"));
         Figure {
             id: id(experiment, "growth", index, found.len()),
-            title: titled("From ten nodes to hundreds", &[&facet.label]),
+            title: titled("Scaling with cluster size", &[&facet.label]),
             says: says(&curves, &panels),
             how: format!(
                 "Dots are trials, lines join medians; {} trials per point.",
@@ -144,6 +145,6 @@ mod tests {
         assert!(drawn(vec![trial("raft", 2), trial("raft", 10)]).is_empty());
         let figures = drawn(vec![trial("raft", 9), trial("raft", 99), trial("gossip", 9)]);
         assert_eq!(figures.iter().map(|figure| figure.id.as_str()).collect::<Vec<_>>(), ["scale-growth"]);
-        assert_eq!(figures[0].says, "With 99 workers, replication, per node and round: 1.0 kB (raft).");
+        assert_eq!(figures[0].says, "With 99 workers, replication per node and round: 1.0 kB (raft).");
     }
 }

@@ -1,4 +1,5 @@
-//! Figures of the place where differences are largest: at the greatest number of what trials vary, say of workers.
+//! Helpers for figures that compare the stores at a single value of the factor that an experiment varies,
+//! such as the number of workers. The largest value is used, because the stores differ most at that value.
 
 use maud::Markup;
 
@@ -7,28 +8,29 @@ use crate::cell::{Facet, Series, facets, say, swept};
 use crate::draw::Figure;
 use crate::study::{Cell, Experiment, Trial};
 
-/// The series of a facet at the greatest number of what is swept that they share, and both in words.
+/// One facet (a group of series that are drawn together), restricted to a single value of the varied factor:
+/// the largest value that all of the facet's series reach.
 #[derive(Debug)]
 pub struct Largest<'a> {
-    /// What the facet's trials have in common; empty if there is but one facet.
+    /// Label of the facet; empty if there is only one.
     pub facet: String,
-    /// What they are at; empty if nothing is swept.
+    /// Label of the selected value, such as `10 workers`. Empty if the experiment varies no numeric factor.
     pub at: String,
-    /// The series, each with its trials there.
+    /// The facet's series, each with only its trials at the selected value.
     pub series: Vec<Series<'a>>,
 }
 
-/// What is peculiar to a figure.
+/// The parts of a figure that depend on its kind.
 pub(super) struct Content {
-    /// What it shows, in a sentence.
+    /// One sentence that states the figure's main result.
     pub says: String,
-    /// How it was measured.
+    /// Explains how the figure's data was measured.
     pub how: String,
     /// The drawing and its height.
     pub drawn: (Markup, f64),
 }
 
-/// A figure of each facet of `trials`, with what `content` makes of its series.
+/// Builds one figure per facet of `trials`, using `content` to draw its series.
 pub(super) fn figures(
     experiment: &Experiment,
     (kind, title): (&str, &str),
@@ -52,8 +54,9 @@ pub(super) fn figures(
     figures.collect()
 }
 
-/// The facets of `trials`, each at its greatest. If some facets vary the swept factor, the others are left out: they would show
-/// the same once more for each of their own numbers.
+/// Groups `trials` into facets, and restricts each facet to the largest value of the factor that the
+/// experiment varies. If some facets have several values of that factor, facets with only one value are
+/// dropped as redundant.
 #[must_use]
 pub fn largest<'a>(trials: &[&'a Trial]) -> Vec<Largest<'a>> {
     let factor = sweep(trials);
@@ -77,7 +80,8 @@ fn at_greatest<'a>(facet: Facet<'a>, factor: &str) -> Largest<'a> {
     let mut series = facet.series;
     let link =
         series.first().and_then(|series| series.trials.first()).map_or("", |trial| trial.cell.get("link"));
-    // The slower the links, the more stores differ.
+    // If the link rate is varied, select the lowest value instead of the largest, because stores differ most
+    // on the slowest link.
     let sign = if factor == "link_value" && link == "rate_mbit_per_s" { -1.0 } else { 1.0 };
     let greatest = |series: &Series<'_>| {
         let numbers = series.trials.iter().filter_map(|trial| trial.cell.number(factor));
@@ -91,7 +95,7 @@ fn at_greatest<'a>(facet: Facet<'a>, factor: &str) -> Largest<'a> {
     }
     series.retain(|series| !series.trials.is_empty());
     let cell = Cell([(factor.to_owned(), shared.to_string()), ("link".to_owned(), link.to_owned())].into());
-    // The number says which setting of the network it is.
+    // The value's label already names the link setting.
     let said = factor == "link_value" && facet.label == say(&cell, &[&"link".to_owned()]);
     let label = if said { String::new() } else { facet.label };
     Largest { facet: label, at: say(&cell, &[&factor.to_owned()]), series }

@@ -1,6 +1,6 @@
-//! Test loss and accuracy by round, with the rounds in which an aggregator failed.
+//! Test loss and accuracy over time, with the times at which an aggregator failed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use schema::rows::Round;
@@ -12,13 +12,20 @@ use crate::draw::{Area, Figure, Key, Scale, legend, line, n, path, series, text,
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// Lower medians by round.
+/// One round's point on a curve. Its time and value are lower medians over the trials that finished the
+/// round.
+struct Point {
+    round: u64,
+    time_s: f64,
+    value: f64,
+}
+
 struct Line {
     label: (Key, String),
     classes: (String, String),
-    loss: Vec<(u64, f64)>,
-    accuracy: Vec<(u64, f64)>,
-    faulty: BTreeSet<u64>,
+    loss: Vec<Point>,
+    accuracy: Vec<Point>,
+    faults_s: Vec<f64>,
     n: usize,
 }
 
@@ -28,14 +35,14 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
         .iter()
         .filter(|trial| trial.rounds_finished() > 1 && trial.rounds.iter().any(|row| row.loss.is_some()))
         .collect();
-    largest::figures(experiment, ("learning", "Loss and accuracy by round"), &trials, |series| {
+    largest::figures(experiment, ("learning", "Loss and accuracy over time"), &trials, |series| {
         let lines: Vec<Line> = series.iter().map(line_of).collect();
         Content {
             says: says(&lines),
             how: format!(
-                "Means over the workers' test examples, weighted by example; medians over {} trials per line. A round that was \
-                 evaluated again after a take-over counts by its last row. Dashed lines: rounds in which an aggregator \
-                 failed.",
+                "Means over all of the workers' test examples; medians over {} trials per line. If a round \
+                 was evaluated again after a failover, the last evaluation is used. Dashed lines mark \
+                 the times at which an aggregator failed in the first trial.",
                 count_words(lines.iter().map(|line| line.n))
             ),
             drawn: body(&lines),
@@ -49,101 +56,84 @@ fn line_of(series: &Series<'_>) -> Line {
         classes: line_classes(&series.backend, series.digest),
         loss: medians(series, |row| row.loss),
         accuracy: medians(series, |row| row.accuracy.map(|share| share * 100.0)),
-        faulty: series.trials.iter().flat_map(|trial| faulty_rounds(trial)).collect(),
+        faults_s: series
+            .trials
+            .iter()
+            .take(1)
+            .flat_map(|trial| trial.aggregator_failovers().map(|fault| seconds(trial, fault.injected_at_ns)))
+            .collect(),
         n: series.trials.len(),
     }
 }
 
-/// The rounds that were under way when an aggregator failed.
-fn faulty_rounds(trial: &Trial) -> impl Iterator<Item = u64> {
-    trial.take_overs().map(|fault| {
-        let before = trial.rounds.iter().filter(|row| row.at_ns < fault.injected_at_ns);
-        before.map(|row| row.round).max().unwrap_or(0) + 1
-    })
+/// Converts a timestamp to seconds since the first round began.
+fn seconds(trial: &Trial, at_ns: u64) -> f64 {
+    let start_ns = trial.rounds.iter().map(|row| row.at_ns.saturating_sub(row.round_ns)).min().unwrap_or(0);
+    at_ns.saturating_sub(start_ns) as f64 / 1e9
 }
 
-fn medians(series: &Series<'_>, pick: fn(&Round) -> Option<f64>) -> Vec<(u64, f64)> {
-    let mut by_round: BTreeMap<u64, Vec<f64>> = BTreeMap::new();
+fn medians(series: &Series<'_>, pick: fn(&Round) -> Option<f64>) -> Vec<Point> {
+    let mut by_round: BTreeMap<u64, Vec<(f64, f64)>> = BTreeMap::new();
     for trial in &series.trials {
         let last: BTreeMap<u64, &Round> = trial.rounds.iter().map(|row| (row.round, row)).collect();
         for (round, row) in last {
-            by_round.entry(round).or_default().extend(pick(row).filter(|value| value.is_finite()));
+            if let Some(value) = pick(row).filter(|value| value.is_finite()) {
+                by_round.entry(round).or_default().push((seconds(trial, row.at_ns), value));
+            }
         }
     }
-    let medians = by_round.into_iter().filter_map(|(round, mut values)| {
-        values.sort_by(f64::total_cmp);
-        Some((round, *values.get(values.len().checked_sub(1)? / 2)?))
-    });
-    medians.collect()
+    let point = |(round, samples): (u64, Vec<(f64, f64)>)| {
+        let [time_s, value] =
+            <[Vec<f64>; 2]>::from(samples.into_iter().unzip::<_, _, Vec<_>, Vec<_>>()).map(|mut values| {
+                values.sort_by(f64::total_cmp);
+                values[(values.len() - 1) / 2]
+            });
+        Point { round, time_s, value }
+    };
+    by_round.into_iter().map(point).collect()
 }
 
 fn says(lines: &[Line]) -> String {
-    let last: Vec<(u64, f64, f64)> = lines
-        .iter()
-        .filter_map(|line| {
-            let (round, loss) = *line.loss.last()?;
-            Some((round, loss, line.accuracy.last().map_or(f64::NAN, |(_, accuracy)| *accuracy)))
-        })
-        .collect();
-    let least = last.iter().min_by(|a, b| a.1.total_cmp(&b.1));
-    let greatest = last.iter().max_by(|a, b| a.1.total_cmp(&b.1));
-    least.zip(greatest).map_or(String::new(), |(least, greatest)| {
-        format!(
-            "After round {} the median loss is {:.4} to {:.4}, the accuracy {:.1} % to {:.1} %.",
-            least.0.max(greatest.0),
-            least.1,
-            greatest.1,
-            greatest.2,
-            least.2
-        )
-    })
+    let ends = lines.iter().filter_map(|line| {
+        let Point { round, time_s, value } = line.accuracy.last()?;
+        Some(format!("{} {value:.1} % (round {round}, {time_s:.1} s)", line.label.1))
+    });
+    format!("Final accuracy: {}.", ends.collect::<Vec<_>>().join(", "))
 }
 
 fn body(lines: &[Line]) -> (Markup, f64) {
     let keys: Vec<(Key, String)> = lines.iter().map(|line| line.label.clone()).collect();
     let (legend, top) = legend(&keys, 0.0);
-    let last = lines.iter().flat_map(|line| line.loss.last()).map(|(round, _)| *round).max().unwrap_or(1);
-    let faulty: BTreeSet<u64> = lines.iter().flat_map(|line| line.faulty.iter().copied()).collect();
     let left = Area { x: 36.0, y: top + 28.0, w: 320.0, h: 210.0 };
     let right = Area { x: 430.0, ..left };
     let drawn = html! {
         (legend)
-        (panel(lines, |line| &line.loss, "test loss", left, last, &faulty))
-        (panel(lines, |line| &line.accuracy, "accuracy, %", right, last, &faulty))
+        (panel(lines, |line| &line.loss, "test loss", left))
+        (panel(lines, |line| &line.accuracy, "accuracy, %", right))
     };
     (drawn, left.bottom() + 40.0)
 }
 
-fn panel(
-    lines: &[Line],
-    pick: fn(&Line) -> &Vec<(u64, f64)>,
-    name: &str,
-    area: Area,
-    last: u64,
-    faulty: &BTreeSet<u64>,
-) -> Markup {
-    let values = || lines.iter().flat_map(pick).map(|(_, value)| *value);
+fn panel(lines: &[Line], pick: fn(&Line) -> &Vec<Point>, name: &str, area: Area) -> Markup {
+    let values = || lines.iter().flat_map(pick).map(|point| point.value);
     let (lo, hi) = (values().fold(f64::INFINITY, f64::min), values().fold(f64::NEG_INFINITY, f64::max));
     let margin = ((hi - lo) * 0.1).max(hi.abs() * 1e-3);
     let y = Scale::between((lo - margin).max(0.0), hi + margin, area.bottom(), area.y);
-    let x = Scale::between(1.0, last as f64, area.x + 10.0, area.right() - 10.0);
-    let rounds = x.ticks().into_iter().filter(|tick| tick.fract() == 0.0);
+    let faults_s = || lines.iter().flat_map(|line| line.faults_s.iter().copied());
+    let end_s = lines.iter().flat_map(pick).map(|point| point.time_s).chain(faults_s()).fold(0.0, f64::max);
+    let x = Scale::between(0.0, end_s, area.x + 10.0, area.right() - 10.0);
     html! {
         (y_axis(area, &y, name))
-        @for tick in rounds { (text(x.at(tick), area.bottom() + 16.0, "middle", "tick", &n(tick))) }
-        (text(area.right(), area.bottom() + 32.0, "end", "name", "round"))
-        @for round in faulty {
-            @let at = x.at(*round as f64 - 0.5).max(area.x);
-            (line((at, area.y), (at, area.bottom()), "mark"))
-            (text(at + 3.0, area.y + 10.0, "start", "small", "fault"))
-        }
+        @for tick in x.ticks() { (text(x.at(tick), area.bottom() + 16.0, "middle", "tick", &n(tick))) }
+        (text(area.right(), area.bottom() + 32.0, "end", "name", "time, s"))
+        @for at in faults_s().map(|time_s| x.at(time_s)) { (line((at, area.y), (at, area.bottom()), "mark")) }
         @for drawn in lines {
-            @let points: Vec<(f64, f64)> = pick(drawn).iter().map(|(round, value)| (x.at(*round as f64), y.at(*value))).collect();
+            @let points: Vec<(f64, f64)> = pick(drawn).iter().map(|point| (x.at(point.time_s), y.at(point.value))).collect();
             @let marks = html! {
                 (path(&points, &drawn.classes.0))
-                @for ((round, value), (at, height)) in pick(drawn).iter().zip(&points) {
+                @for (point, (at, height)) in pick(drawn).iter().zip(&points) {
                     circle class=(drawn.classes.1) cx=(n(*at)) cy=(n(*height)) r="2.6" {
-                        title { (drawn.label.1) ", round " (round) ": " (format!("{value:.4}")) }
+                        title { (drawn.label.1) ", round " (point.round) ": " (format!("{:.4}", point.value)) }
                     }
                 }
             };

@@ -1,4 +1,5 @@
-//! Figures: one file per kind, each a pure function from recorded trials to a drawing, or nothing if there is no data for it.
+//! Figures, one kind per file. Each is a pure function of the recorded trials, and draws nothing if there is
+//! no data for it.
 
 mod bars;
 mod classes;
@@ -23,7 +24,7 @@ pub const CONFIDENCE: f64 = 0.95;
 /// Factors that may be the horizontal axis of a figure, in order of preference.
 const SWEEPS: [&str; 5] = ["workers", "parameter_bytes", "rounds_planned", "link_value", "voters"];
 
-/// What a report has to show, and what it has no data for.
+/// The figures that were drawn for a report, and the kinds of figures that were skipped for lack of data.
 #[derive(Debug, Default)]
 pub struct Drawn {
     /// Figures by section: the experiment's name, or `elections`.
@@ -32,7 +33,9 @@ pub struct Drawn {
     pub missing: Vec<(String, String)>,
 }
 
-/// A kind of figure: its name, what it needs (empty: nobody misses it), and how it is drawn.
+/// A kind of figure: its name, a description of the data that it needs, and the function that draws it. If
+/// the data is missing, the user is shown the description. With an empty description, the figure is skipped
+/// silently.
 type Kind = (&'static str, &'static str, fn(&Experiment, &Reference) -> Vec<Figure>);
 
 const KINDS: [Kind; 7] = [
@@ -41,11 +44,15 @@ const KINDS: [Kind; 7] = [
         "trials with two or more numbers of workers (or another swept factor) and a fault of the aggregator",
         reelection::draw,
     ),
-    // Few experiments are about that.
+    // Few experiments have data for this figure, so it is skipped without a message.
     ("growth", "", growth::draw),
     ("traffic per port", "completed trials with capture_totals.csv", traffic::draw),
     ("stages of recovery", "trials with a fault of the aggregator", stages::draw),
-    ("loss and accuracy by round", "trials of two or more rounds in which workers evaluated", learning::draw),
+    (
+        "loss and accuracy over time",
+        "trials of two or more rounds in which workers evaluated",
+        learning::draw,
+    ),
     ("bytes by class", "completed trials with traffic.csv", classes::draw),
     ("cost per node", "completed trials with nodes.csv", cost::draw),
 ];
@@ -74,7 +81,7 @@ pub fn draw(study: &Study, reference: &Reference) -> Drawn {
     drawn
 }
 
-/// Where a figure's data come from, in one line.
+/// Returns the command that produced an experiment's data, on one line.
 pub(super) fn command(experiment: &Experiment) -> String {
     match experiment.provenance.as_slice() {
         [only] => only.command.clone(),
@@ -85,7 +92,7 @@ pub(super) fn command(experiment: &Experiment) -> String {
     }
 }
 
-/// A name for files: the experiment, the kind, and which of several.
+/// Returns a figure's file name stem: the experiment, the kind, and an index if there are several.
 pub(super) fn id(experiment: &Experiment, kind: &str, index: usize, of: usize) -> String {
     let name: String = experiment
         .name
@@ -95,13 +102,13 @@ pub(super) fn id(experiment: &Experiment, kind: &str, index: usize, of: usize) -
     if of > 1 { format!("{name}-{kind}-{}", index + 1) } else { format!("{name}-{kind}") }
 }
 
-/// A title with what its figure is of, as far as that has to be said.
+/// Appends the non-empty `settings` to `title`.
 pub(super) fn titled(title: &str, settings: &[&str]) -> String {
     let settings: Vec<&str> = settings.iter().copied().filter(|words| !words.is_empty()).collect();
     if settings.is_empty() { title.to_owned() } else { format!("{title}: {}", settings.join(", ")) }
 }
 
-/// The least and the greatest of some series' values, in words: `984 ms (gossip) to 1.36 s (raft)`.
+/// Formats the range of `values` with their labels: `984 ms (gossip) to 1.36 s (raft)`.
 fn range_words(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
     let least = values.iter().min_by_key(|(_, value)| *value);
     let greatest = values.iter().max_by_key(|(_, value)| *value);
@@ -114,7 +121,7 @@ fn range_words(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
     }
 }
 
-/// The factor that trials vary numerically.
+/// Returns the numeric factor that the trials vary.
 fn sweep(trials: &[&Trial]) -> Option<String> {
     swept(trials, &SWEEPS)
 }
@@ -122,7 +129,7 @@ fn sweep(trials: &[&Trial]) -> Option<String> {
 pub(super) fn by_number<'a>(trials: &[&'a Trial], factor: &str) -> Vec<(f64, Vec<&'a Trial>)> {
     let mut groups: BTreeMap<u64, Vec<&Trial>> = BTreeMap::new();
     for trial in trials {
-        // Factors are not negative, so that the order of their bits is theirs.
+        // Factors are non-negative, so their bit patterns sort in numeric order.
         groups.entry(trial.cell.number(factor).unwrap_or(0.0).to_bits()).or_default().push(trial);
     }
     groups.into_iter().map(|(bits, trials)| (f64::from_bits(bits), trials)).collect()
@@ -135,13 +142,13 @@ pub use largest::{Largest, largest};
 fn axis_name(factor: &str) -> &str {
     match factor {
         "workers" => "workers",
-        "parameter_bytes" => "S, MB",
+        "parameter_bytes" => "MB of parameters",
         "rounds_planned" => "rounds",
         other => other,
     }
 }
 
-/// The axis of a factor: one setting of the network has its own name.
+/// Returns the axis label for a factor. A link setting is labelled with its unit.
 fn axis_of(factor: &str, facet: &Facet<'_>) -> String {
     let cell = facet.series.first().and_then(|series| series.trials.first()).map(|trial| &trial.cell);
     match cell.filter(|_| factor == "link_value") {
@@ -150,13 +157,13 @@ fn axis_of(factor: &str, facet: &Facet<'_>) -> String {
     }
 }
 
-/// How a series' entry in a legend looks.
+/// Returns the legend entry of a series.
 fn line_key(series: &Series<'_>) -> (Key, String) {
     let (stroke, dot) = line_classes(&series.backend, series.digest);
     (Key::Line(stroke, dot), series.label.clone())
 }
 
-/// Classes of the line and the dot of a series.
+/// Returns the CSS classes for the line and for the dots of a series.
 pub(super) fn line_classes(backend: &str, digest: bool) -> (String, String) {
     if digest {
         (format!("line dashed s-{backend}"), format!("hollow s-{backend}"))
@@ -165,7 +172,7 @@ pub(super) fn line_classes(backend: &str, digest: bool) -> (String, String) {
     }
 }
 
-/// How many trials each of these has, in words: `n = 5`, `n = 3 to 5`.
+/// Formats sample counts: `n = 5`, `n = 3 to 5`.
 pub(super) fn count_words(counts: impl Iterator<Item = usize> + Clone) -> String {
     let (fewest, most) = (counts.clone().min().unwrap_or(0), counts.max().unwrap_or(0));
     if fewest == most { format!("n = {most}") } else { format!("n = {fewest} to {most}") }

@@ -1,5 +1,7 @@
-//! Re-election time against workers (or another swept factor): until all survivors agree, until the new aggregator serves, and
-//! until its first checkpoint is acknowledged; the paper's line and the re-measured prototype beside them.
+//! Plots the recovery time after an aggregator failure against the number of workers (or another factor that
+//! the experiment varies). The three panels show the time until all surviving nodes agree on a new
+//! aggregator, until that aggregator accepts a worker, and until its first checkpoint is acknowledged. The
+//! figure also shows the bound that the paper reports and our measurements of the paper's prototype.
 
 use schema::rows::Failover;
 use schema::units::show_ns;
@@ -11,10 +13,10 @@ use crate::draw::{Figure, Key, n};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// What the paper says of its re-election, in seconds.
+/// The re-election time that the paper reports, in seconds.
 const PAPER: (f64, &str) = (4.0, "paper: within 4 s");
 
-/// A panel's title, and the stage of our fail-overs that it shows.
+/// A panel's title, and the failover stage that it shows.
 type Stage = (&'static str, fn(&Failover) -> Option<u64>);
 
 const STAGES: [Stage; 3] = [
@@ -25,7 +27,7 @@ const STAGES: [Stage; 3] = [
 
 pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure> {
     let trials: Vec<&Trial> =
-        experiment.trials.iter().filter(|trial| trial.take_overs().next().is_some()).collect();
+        experiment.trials.iter().filter(|trial| trial.aggregator_failovers().next().is_some()).collect();
     let Some(factor) = sweep(&trials) else { return Vec::new() };
     let facets = facets(&trials, &factor);
     let figures = facets.iter().enumerate().map(|(index, facet)| {
@@ -48,7 +50,7 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
         let (body, height) = body(&curves, &panels.iter().collect::<Vec<_>>(), &axis);
         Figure {
             id: id(experiment, "reelection", index, facets.len()),
-            title: titled("Time to recover from the aggregator's death", &[&facet.label]),
+            title: titled("Recovery time after an aggregator failure", &[&facet.label]),
             says,
             how: how(&curves[..facet.series.len()], &factor),
             command: command(experiment),
@@ -62,7 +64,11 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
 fn measured(series: &Series<'_>, factor: &str) -> Curve {
     let points = by_number(&series.trials, factor).into_iter().map(|(number, trials)| {
         let samples = STAGES.map(|(_, stage)| {
-            trials.iter().flat_map(|trial| trial.take_overs()).filter_map(stage).collect::<Vec<u64>>()
+            trials
+                .iter()
+                .flat_map(|trial| trial.aggregator_failovers())
+                .filter_map(stage)
+                .collect::<Vec<u64>>()
         });
         (if factor == "parameter_bytes" { number / 1e6 } else { number }, samples.into())
     });
@@ -86,7 +92,7 @@ fn prototype(reference: &Reference) -> Curve {
 fn says(curves: &[Curve], factor: &str) -> String {
     let at = format!("{} {}", n(greatest(curves)), axis_name(factor));
     format!(
-        "At {at} survivors agree after {}, and the first worker is accepted after {}.",
+        "With {at}, survivors agree after {}, and the first worker is accepted after {}.",
         at_greatest(curves, 0, show_ns),
         at_greatest(curves, 1, show_ns)
     )
@@ -95,14 +101,16 @@ fn says(curves: &[Curve], factor: &str) -> String {
 fn how(curves: &[Curve], factor: &str) -> String {
     let counts = curves.iter().flat_map(|curve| curve.points.iter().map(|(_, samples)| samples[0].len()));
     let reference = if factor == "workers" {
-        " The paper states re-election within 4 s. The prototype's published code was measured again on one host (7 kills per size, \
-         results/reference/); its third panel is the end of the next round, ours the first acknowledged checkpoint."
+        " The paper reports re-election within 4 s. The published prototype was re-measured on one host (7 \
+         kills per size, results/reference/). The third panel shows the end of the next round for the \
+         prototype, and the first acknowledged checkpoint for the other series."
     } else {
         ""
     };
     format!(
-        "Time from the fault to each stage, by the nodes' own clocks; only faults of the aggregator. Dots are samples, \
-         lines join medians, whiskers are 95 % bootstrap intervals; {} fail-overs per point.{reference}",
+        "Time from an aggregator fault to each stage, measured with the nodes' own clocks. Dots are \
+         samples, lines join medians, whiskers are 95 % bootstrap intervals; {} failovers per \
+         point.{reference}",
         count_words(counts)
     )
 }

@@ -1,4 +1,4 @@
-//! Where the time of a recovery goes: medians of its stages, one after the other.
+//! Breakdown of the recovery time into the medians of its stages.
 
 use maud::Markup;
 use schema::rows::STAGES;
@@ -13,7 +13,8 @@ use crate::draw::{Figure, Key};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// Medians since the fault, in the order of [`STAGES`].
+/// The data of one bar: the median time from the fault to the end of each recovery stage, in the order of
+/// [`STAGES`].
 struct Row {
     label: String,
     medians: [Option<u64>; STAGES.len()],
@@ -22,16 +23,17 @@ struct Row {
 
 pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
     let trials: Vec<&Trial> =
-        experiment.trials.iter().filter(|trial| trial.take_overs().next().is_some()).collect();
+        experiment.trials.iter().filter(|trial| trial.aggregator_failovers().next().is_some()).collect();
     largest::figures(experiment, ("stages", "Stages of recovery"), &trials, |series| {
         let rows: Vec<Row> = series.iter().map(row_of).collect();
         Content {
             says: says(&rows),
             how: format!(
-                "Each boundary is the median of the time from the fault to that stage: suspected by the first survivor, known to the \
-                 new aggregator, agreed by all survivors, parameters restored, first worker accepted, first checkpoint \
-                 acknowledged. The new aggregator may go on before all survivors know, so agreed may come after restored; such a stage has no width. {} fail-overs per \
-                 bar, all of them faults of the aggregator.",
+                "Each boundary is the median time from the fault to a stage: the first survivor suspects \
+                 the aggregator, a new aggregator is elected, all survivors agree, the parameters are \
+                 restored, the first worker is accepted, the first checkpoint is acknowledged. The new \
+                 aggregator may restore the parameters before all survivors agree; a stage that ends before \
+                 the previous one has no width. {} aggregator failovers per bar.",
                 count_words(rows.iter().map(|row| row.n))
             ),
             drawn: body(&rows),
@@ -40,7 +42,7 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
 }
 
 fn row_of(series: &Series<'_>) -> Row {
-    let rows: Vec<_> = series.trials.iter().flat_map(|trial| trial.take_overs()).collect();
+    let rows: Vec<_> = series.trials.iter().flat_map(|trial| trial.aggregator_failovers()).collect();
     let mut medians = [None; STAGES.len()];
     for (stage, slot) in medians.iter_mut().enumerate() {
         let values: Vec<u64> = rows.iter().filter_map(|row| row.stages_ns()[stage]).collect();
@@ -76,7 +78,7 @@ fn colour(stage: usize) -> String {
     format!("f-step{}", stage + 1)
 }
 
-/// A part for each stage that comes after those before it.
+/// Builds a bar with one part for each stage that ends later than the previous ones.
 fn bar(row: &Row) -> Bar {
     let (mut reached_ns, mut parts) = (0, Vec::new());
     for (stage, median) in row.medians.iter().enumerate() {

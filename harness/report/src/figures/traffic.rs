@@ -1,4 +1,6 @@
-//! Bytes per port against workers or rounds: a panel per backend, the factor of added traffic above each bar, and the floor.
+//! Plots the bytes sent on the learning port and on the replication port against the number of workers or
+//! rounds, with one panel per backend. Each bar also shows the ratio of replication to learning traffic, and
+//! the minimum traffic needed to send the parameters to the workers.
 
 use maud::{Markup, html};
 use schema::rows::Source;
@@ -11,19 +13,19 @@ use crate::draw::{Area, Figure, Key, Scale, bar, legend, line, n, text, tick_lab
 use crate::reference::{PARAMETER_BYTES, Reference};
 use crate::study::{Experiment, Trial};
 
-/// Panels beside each other.
+/// Panels per row.
 const COLUMNS: usize = 3;
 const PANEL: Area = Area { x: 32.0, y: 48.0, w: 205.0, h: 130.0 };
-/// From a panel's top to that of the one below.
+/// Vertical distance between rows of panels.
 const ROW: f64 = 228.0;
 
-/// A bar: medians of both planes at one number on the axis.
+/// One bar: the median learning traffic and replication traffic at one value of the horizontal axis.
 #[derive(Debug, Clone, Copy)]
 struct Bar {
     number: f64,
     learning: u64,
     replication: u64,
-    /// Workers x parameters x rounds: what has to reach the workers at least.
+    /// Lower bound of the traffic: the bytes needed to send the parameters to every worker in every round.
     floor: Option<u64>,
     n: usize,
 }
@@ -76,7 +78,8 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
     figures.collect()
 }
 
-/// Whether the reference, one round of the paper's model, belongs beside these.
+/// Returns whether the trials can be compared with the measurements of the paper's prototype. Like those
+/// measurements, every trial must be one round with the paper's model.
 fn comparable(trials: &[&Trial]) -> bool {
     trials.iter().all(|trial| {
         trial.cell.get("rounds_planned") == "1" && trial.parameter_bytes() == Some(PARAMETER_BYTES)
@@ -128,7 +131,7 @@ fn prototype(reference: &Reference) -> impl Iterator<Item = Panel> {
     })
 }
 
-/// Replication by learning.
+/// Formats the ratio of replication to learning traffic.
 fn factor_words(bar: &Bar) -> String {
     if bar.replication == 0 || bar.learning == 0 {
         return "0".into();
@@ -151,7 +154,7 @@ fn says(panels: &[Panel], factor: &str) -> String {
     let learning =
         panels.iter().filter_map(|panel| panel.bars.last()).map(|bar| bar.learning).max().unwrap_or(0);
     format!(
-        "At {} {} replication adds {} to at most {} of learning, the start-up included.",
+        "With {} {}, replication adds {} to at most {} of learning traffic, including start-up.",
         n(largest),
         axis_name(factor),
         range_words(&added, show_bytes),
@@ -164,21 +167,22 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
     let sources: std::collections::BTreeSet<Source> =
         trials.iter().filter_map(|trial| trial.plane_bytes()).map(|bytes| bytes.source).collect();
     let source = match sources.into_iter().collect::<Vec<_>>()[..] {
-        [Source::Capture] => "Captured packets at IP level, each once, where it leaves its sender",
+        [Source::Capture] => "Packets captured at the sender, at the IP level",
         [Source::Transport] => {
-            "By the transports' own counts with 28 bytes of headers for each datagram: no packets were captured"
+            "Counted by the transports (no capture), plus 28 bytes of headers per datagram"
         }
-        [Source::Loopback] => "Captured on loopback, where packets are up to 64 KB: no figures of a network",
-        _ => "Counted in different ways by different trials (see capture_totals.csv)",
+        [Source::Loopback] => {
+            "Captured on loopback (packets of up to 64 KB, not representative of a real network)"
+        }
+        _ => "Counted with different methods in different trials (see capture_totals.csv)",
     };
-    let faults = if trials.iter().all(|trial| trial.faultless()) {
-        ""
-    } else {
-        " What the trials' faults cost is in it."
-    };
+    let faults =
+        if trials.iter().all(|trial| trial.faultless()) { "" } else { " Includes traffic caused by faults." };
     format!(
-        "{source}, all nodes added up, from the start of the trial to its end. Grey: learning port; colour: replication port. The black tick is W S a round: one copy of \
-         the parameters for each worker. All panels have the same scale, but the re-measured prototype has one of its own. Medians; {} trials per bar; trials whose counts are not valid are left out.{faults}",
+        "{source}, summed over all nodes and the whole trial. Grey: learning port; colour: replication \
+         port. The black tick marks one copy of the model per worker and round. All panels share a scale, \
+         except those of the re-measured prototype. Medians; {} trials per bar; trials with invalid counts \
+         are excluded.{faults}",
         count_words(counts)
     )
 }
@@ -186,11 +190,12 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
 fn body(panels: &[Panel], factor: &str) -> (Markup, f64) {
     let keys = [
         (Key::Box("f-learning".into()), "learning port".to_owned()),
-        (Key::Line("floor".into(), "none".into()), "W S a round".to_owned()),
-        (Key::Box("none".into()), "above each bar: replication by learning".to_owned()),
+        (Key::Line("floor".into(), "none".into()), "workers x model size per round".to_owned()),
+        (Key::Box("none".into()), "above each bar: replication / learning".to_owned()),
     ];
     let (legend, top) = legend(&keys, 0.0);
-    // The reference has a scale of its own, or its 50 MB would flatten everything else.
+    // The panels of the paper's prototype get a separate vertical scale. On a shared scale, the prototype's
+    // 50 MB would make all other bars too small to read.
     let highest = |reference: bool| {
         let panels = panels.iter().filter(|panel| panel.reference == reference);
         let bytes = panels.flat_map(|panel| &panel.bars).map(|bar| bar.learning + bar.replication).max();

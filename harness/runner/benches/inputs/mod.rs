@@ -1,4 +1,4 @@
-//! What the benches of this crate are fed with: sizes and contents that are the same in every run.
+//! Deterministic inputs for this crate's benchmarks.
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
@@ -8,18 +8,18 @@ use runner::capture::{Direction, Tally};
 /// Length of a packet: a full datagram of the replication plane.
 const PACKET_BYTES: u16 = 20 + 8 + 1_452;
 
-/// A tally of the ports of both planes, and of everything else.
+/// Returns a tally for the ports of both planes and for all other traffic.
 pub(crate) fn tally() -> Tally {
     Tally::new(&[5_000, 8_080], true)
 }
 
-/// A packet by its head, as a ring hands it over: every other one leaves.
+/// Wraps a header as the ring would deliver it. Every second packet is outgoing.
 pub(crate) fn packet(head: &[u8]) -> Packet<'_> {
     let direction = if head[5].is_multiple_of(2) { Direction::Egress } else { Direction::Ingress };
     Packet { direction, protocol: IPV4, head, length_bytes: PACKET_BYTES.into() }
 }
 
-/// Heads of UDP packets as they are captured, on both planes' ports and on others.
+/// Returns captured headers of UDP packets, on the ports of both planes and on another port.
 pub(crate) fn packets(count: u32) -> Vec<Vec<u8>> {
     let packet = |number: u32| {
         let port: u16 = [5_000, 8_080, 53][number as usize % 3];
@@ -36,7 +36,7 @@ pub(crate) fn packets(count: u32) -> Vec<Vec<u8>> {
     (0..count).map(packet).collect()
 }
 
-/// Latencies between 50 us and 50 ms.
+/// Returns latencies between 50 us and 50 ms.
 pub(crate) fn samples_ns(count: u64) -> Vec<u64> {
     (0..count).map(|number| 50_000 + number * 7_919 % 50_000 * 1_000).collect()
 }

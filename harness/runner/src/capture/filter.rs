@@ -1,62 +1,65 @@
-//! The kernel's filter of a capture, in classic BPF: only heads of packets are handed over, and with ports given only
-//! theirs. Pure.
+//! Builds the classic BPF filter for a capture. The filter passes only packet headers, optionally only for
+//! the given ports.
 
 use super::Settings;
 
-/// Most ports of a filter: its jumps reach 255 instructions.
+/// Maximum number of ports in a filter. A BPF jump spans at most 255 instructions.
 pub const MAX_PORTS: usize = 64;
 
-/// Bytes of an IP packet that are handed over: IPv4 with all options 60, or IPv6 40 with up to 84 of extensions; ports 4.
+/// Bytes captured per IP packet: 60 for IPv4 with all options, or 40 for IPv6 plus up to 84 of extension
+/// headers, and 4 for the ports.
 pub const HEAD_BYTES: u32 = 128;
 
-// From the begin of the IP packet: what stands before it differs between interfaces.
+// Offsets from the start of the IP packet, because the link-layer header differs between interfaces.
 const FRAGMENT_AT: u32 = 6;
 const PROTOCOL_AT: u32 = 9;
 const SOURCE_AT: u32 = 12;
 const IPV6_NEXT_AT: u32 = 6;
 const IPV6_HEADER_BYTES: u32 = 40;
-/// Without the IP header, whose length is in the index register.
+/// Relative to the end of the IP header, whose length is in the index register.
 const SOURCE_PORT_AT: u32 = 0;
 const DESTINATION_PORT_AT: u32 = 2;
 
-// Where Linux has what is known of a packet beside its bytes: SKF_AD_OFF + SKF_AD_PROTOCOL, and + SKF_AD_PKTTYPE.
+// Linux offsets for packet metadata: SKF_AD_OFF + SKF_AD_PROTOCOL, and SKF_AD_OFF + SKF_AD_PKTTYPE.
 const ETHERTYPE_AT: u32 = 0xffff_f000;
 const PACKET_TYPE_AT: u32 = 0xffff_f000 + 4;
 const PACKET_OUTGOING: u32 = 4;
 
 const IPV4: u32 = super::tally::IPV4 as u32;
 const IPV6: u32 = super::tally::IPV6 as u32;
-/// Headers of IPv6 that stand before the ports, or before a later fragment: hop by hop, routing, fragment, destination.
+/// IPv6 extension headers that can precede the ports or a later fragment: hop-by-hop, routing, fragment,
+/// destination.
 const EXTENSIONS: [u32; 4] = [0, 43, 44, 60];
 const TCP: u32 = 6;
 const UDP: u32 = 17;
 const LATER_FRAGMENT: u32 = 0x1fff;
 
-// Operations.
+// Opcodes.
 const LOAD_WORD: u16 = 0x20;
 const LOAD_HALF: u16 = 0x28;
 const LOAD_BYTE: u16 = 0x30;
 const LOAD_HALF_INDEXED: u16 = 0x48;
-/// Four times the low half of a byte, as IPv4 states the length of its header.
+/// Loads four times the low nibble of a byte, which is how IPv4 encodes its header length.
 const INDEX_FROM_HEADER_LENGTH: u16 = 0xb1;
 const INDEX: u16 = 0x01;
 const JUMP_IF_EQUAL: u16 = 0x15;
 const JUMP_IF_SET: u16 = 0x45;
 const RETURN: u16 = 0x06;
 
+/// A classic BPF instruction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Instruction {
-    /// Operation.
+    /// Opcode.
     pub code: u16,
     /// How many instructions to skip if the comparison holds.
     pub jt: u8,
-    /// How many to skip if it does not.
+    /// How many instructions to skip if the comparison is false.
     pub jf: u8,
     /// Operand.
     pub k: u32,
 }
 
-/// Where a comparison goes.
+/// A jump target.
 #[derive(Clone, Copy)]
 enum To {
     Next,
@@ -65,22 +68,23 @@ enum To {
     Reject,
 }
 
-/// A place in a draft that is jumped to.
+/// A named jump target in a filter program whose jump offsets are not resolved yet.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Label {
     Ipv6,
     Ports,
 }
 
-/// An instruction whose jumps are not counted out yet.
+/// An instruction whose jump offsets are not resolved yet.
 enum Draft {
     Plain(u16, u32),
     Jump(u16, u32, To, To),
-    /// No instruction: what follows has this name.
+    /// Labels the next instruction.
     Here(Label),
 }
 
-/// The filter for `settings`; on a loopback interface, which shows every packet twice, only of what leaves.
+/// Builds the filter for `settings`. On loopback, where every packet appears twice, it passes only outgoing
+/// packets.
 #[must_use]
 pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
     if settings.others && settings.only_from.is_none() && !loopback {
@@ -99,7 +103,8 @@ pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
     }
     draft.push(Draft::Plain(LOAD_HALF, ETHERTYPE_AT));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, IPV4, To::Next, To::Label(Label::Ipv6)));
-    // Later fragments carry no ports: the tally knows whose they are.
+    // Only the first fragment of a datagram contains the ports. Accept all later fragments; `Tally` assigns
+    // them to the port of their first fragment.
     draft.push(Draft::Plain(LOAD_HALF, FRAGMENT_AT));
     draft.push(Draft::Jump(JUMP_IF_SET, LATER_FRAGMENT, To::Accept, To::Next));
     draft.push(Draft::Plain(INDEX_FROM_HEADER_LENGTH, 0));
@@ -109,7 +114,8 @@ pub fn program(settings: &Settings, loopback: bool) -> Vec<Instruction> {
     draft.push(Draft::Here(Label::Ipv6));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, IPV6, To::Next, To::Reject));
     draft.push(Draft::Plain(LOAD_BYTE, IPV6_NEXT_AT));
-    // The tally walks through extensions; this program cannot.
+    // The filter cannot follow a chain of IPv6 extension headers. Accept such packets, and let `Tally` find
+    // their ports.
     draft.extend(EXTENSIONS.map(|header| Draft::Jump(JUMP_IF_EQUAL, header, To::Accept, To::Next)));
     draft.push(Draft::Plain(INDEX, IPV6_HEADER_BYTES));
     draft.push(Draft::Jump(JUMP_IF_EQUAL, TCP, To::Label(Label::Ports), To::Next));
@@ -128,7 +134,7 @@ const fn returning(bytes: u32) -> Instruction {
     Instruction { code: RETURN, jt: 0, jf: 0, k: bytes }
 }
 
-/// Counts the jumps out. Behind the draft come: return nothing, return the head.
+/// Resolves jump offsets and appends the two return instructions: reject, then accept.
 fn resolve(draft: &[Draft]) -> Vec<Instruction> {
     let instructions = |steps: &[Draft]| steps.iter().filter(|step| !matches!(step, Draft::Here(_))).count();
     let length = instructions(draft);
@@ -165,7 +171,8 @@ mod tests {
 
     const ARP: u32 = 0x0806;
 
-    /// Runs a program as the kernel would, on a packet behind its ethertype; returns the bytes that are handed over.
+    /// Interprets a program like the kernel, on an ethertype and a packet. Returns the number of bytes to
+    /// capture.
     fn run(program: &[Instruction], (ethertype, packet): &(u32, Vec<u8>), packet_type: u32) -> u32 {
         let (mut a, mut x, mut at) = (0_u32, 0_usize, 0_usize);
         let bytes = |from: usize, count: usize| {
@@ -218,7 +225,7 @@ mod tests {
         (IPV4, packet)
     }
 
-    /// An IPv6 packet whose next header is `next`; the ports stand right behind the header.
+    /// Builds an IPv6 packet with next header `next`. The ports directly follow the IPv6 header.
     fn packet_v6(next: u8, from: u16, to: u16) -> (u32, Vec<u8>) {
         let mut packet = vec![0x60, 0, 0, 0, 0, 60, next, 64];
         packet.extend([0xfd; 32]);
@@ -269,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn on_loopback_only_what_the_sender_sends_passes_and_once() {
+    fn on_loopback_only_the_senders_packets_pass_and_only_once() {
         let own = Settings { only_from: Some(Ipv4Addr::new(127, 0, 0, 1)), ..settings(&[8080]) };
         let other = Settings { only_from: Some(Ipv4Addr::new(127, 0, 0, 9)), ..settings(&[8080]) };
         let packet = packet(17, 0, 8080, 8080);

@@ -1,5 +1,5 @@
-//! What the head of an IP packet says: its length, its ports, and whether it is a fragment. Pure and total: what is cut
-//! off or makes no sense is not there.
+//! Parses IP packet headers: length, ports and fragmentation. Never panics; truncated or malformed fields are
+//! omitted.
 
 use std::net::IpAddr;
 
@@ -7,12 +7,12 @@ use pnet_packet::ip::{IpNextHeaderProtocol, IpNextHeaderProtocols};
 use pnet_packet::ipv4::Ipv4Packet;
 use pnet_packet::ipv6::Ipv6Packet;
 
-/// MF of IPv4, in pnet's order of the three flags.
+/// The IPv4 MF flag, in pnet's order of the three flags.
 const MORE_FRAGMENTS: u8 = 0b001;
 
 const IPV6_HEADER_BYTES: usize = 40;
 const IPV6_FRAGMENT_HEADER_BYTES: usize = 8;
-/// Extensions of IPv6 that are walked through at most; the kernel hands over less.
+/// Maximum number of IPv6 extension headers to walk. Fewer than this fit into a captured header.
 const MAX_EXTENSIONS: usize = 16;
 
 /// The datagram that a fragment belongs to.
@@ -20,16 +20,16 @@ const MAX_EXTENSIONS: usize = 16;
 pub struct Datagram {
     source: IpAddr,
     destination: IpAddr,
-    /// 0 for IPv6, where the number alone tells.
+    /// 0 for IPv6, where the id alone identifies the datagram.
     protocol: u8,
     id: u32,
 }
 
-/// Which piece of its datagram a packet is.
+/// Whether a packet is a whole IP datagram, its first fragment or a later fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Piece {
     Whole,
-    /// The first: others follow.
+    /// The first of several fragments.
     First(Datagram),
     Later {
         datagram: Datagram,
@@ -37,16 +37,18 @@ pub enum Piece {
     },
 }
 
+/// The parsed header of an IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Head {
-    /// Bytes at IP level, header included, whatever was captured of them.
+    /// Length of the whole IP packet including its header, however much of it was captured.
     pub bytes: u64,
     pub piece: Piece,
-    /// Ports it comes from and goes to. None: neither TCP nor UDP, a later fragment, or cut off.
+    /// Source and destination port. `None` for other protocols than TCP and UDP, later fragments and
+    /// truncated headers.
     pub ports: Option<(u16, u16)>,
 }
 
-/// Reads an IPv4 packet, which begins with its header.
+/// Parses an IPv4 packet.
 #[must_use]
 pub fn ipv4(packet: &[u8]) -> Option<Head> {
     let ip = Ipv4Packet::new(packet)?;
@@ -67,7 +69,7 @@ pub fn ipv4(packet: &[u8]) -> Option<Head> {
     Some(Head { bytes: ip.get_total_length().into(), piece, ports })
 }
 
-/// Reads an IPv6 packet, which begins with its header.
+/// Parses an IPv6 packet.
 #[must_use]
 pub fn ipv6(packet: &[u8]) -> Option<Head> {
     let ip = Ipv6Packet::new(packet)?;
@@ -87,7 +89,7 @@ pub fn ipv6(packet: &[u8]) -> Option<Head> {
                 else {
                     break;
                 };
-                // The offset in units of eight bytes, two bits that are reserved, and whether more follow.
+                // The offset in units of eight bytes, two reserved bits, and the more-fragments flag.
                 let word = u16::from_be_bytes([offset_high, offset_low]);
                 let id = u32::from_be_bytes([a, b, c, d]);
                 let datagram = Datagram { source, destination, protocol: 0, id };
@@ -109,7 +111,7 @@ pub fn ipv6(packet: &[u8]) -> Option<Head> {
     Some(Head { bytes, piece, ports: ports(packet, at, next, piece) })
 }
 
-/// The ports behind the IP header, `at` from the packet's begin.
+/// Reads the ports that follow the IP header, at offset `at`.
 fn ports(packet: &[u8], at: usize, protocol: IpNextHeaderProtocol, piece: Piece) -> Option<(u16, u16)> {
     let has_ports = matches!(protocol, IpNextHeaderProtocols::Udp | IpNextHeaderProtocols::Tcp)
         && !matches!(piece, Piece::Later { .. });
@@ -135,7 +137,7 @@ mod tests {
     const PORTS: [u8; 8] = [0x9c, 0x40, 0x1f, 0x90, 0, 8, 0, 0];
 
     #[test]
-    fn the_ports_of_ipv6_stand_behind_its_extensions() {
+    fn ipv6_ports_follow_the_extension_headers() {
         let expected = Some((40_000, 8080));
         assert_eq!(ipv6(&v6(17, &PORTS)).unwrap().ports, expected);
         assert_eq!(ipv6(&v6(6, &PORTS)).unwrap().ports, expected);
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_of_ipv6_are_told_apart_by_their_number() {
+    fn ipv6_fragments_are_matched_by_id() {
         let fragment = |word: u16, id: u8| {
             let word = word.to_be_bytes();
             ipv6(&v6(44, &[&[17, 0, word[0], word[1], 0, 0, 0, id][..], &PORTS].concat())).unwrap()
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_counts_with_its_length_and_has_no_ports() {
+    fn a_truncated_packet_has_its_full_length_and_no_ports() {
         let mut packet = v6(17, &[PORTS.to_vec(), vec![7; 1000]].concat());
         packet.truncate(42);
         assert_eq!(ipv6(&packet), Some(Head { bytes: 1048, piece: Piece::Whole, ports: None }));
@@ -173,7 +175,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_taken(packet in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(packet in prop::collection::vec(any::<u8>(), 0..200)) {
             prop_assert_eq!(ipv4(&packet).is_some(), packet.len() >= 20);
             prop_assert_eq!(ipv6(&packet).is_some(), packet.len() >= 40);
         }

@@ -1,4 +1,4 @@
-//! Which interfaces there are, and the counters that each keeps itself, from `/proc`.
+//! Lists network interfaces and reads their counters from `/proc`.
 
 use std::io;
 
@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::offload;
 
-/// The interfaces of the calling thread's network namespace, each with all its addresses.
+/// Returns the interfaces of the calling thread's network namespace, each with all its addresses.
 ///
-/// An address can have a label (`eth0:1`), which begins with its interface's name: the system lists it as if it were one.
+/// The system lists a labelled address (`eth0:1`) as a separate interface. This merges it into the real one.
 #[must_use]
 pub fn interfaces() -> Vec<NetworkInterface> {
     of_labels(pnet_datalink::interfaces())
 }
 
-/// Gives the addresses under a label to their interface, whose own name has no colon.
+/// Moves labelled addresses to their interface. The name of a real interface contains no colon.
 fn of_labels(listed: Vec<NetworkInterface>) -> Vec<NetworkInterface> {
     let is_label = |listed: &NetworkInterface| listed.index == 0 || listed.name.contains(':');
     let (labels, mut real): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_label);
@@ -38,7 +38,7 @@ pub struct InterfaceCounts {
 }
 
 impl InterfaceCounts {
-    /// The counters of `interface` in the calling thread's network namespace.
+    /// Reads the counters of `interface` in the calling thread's network namespace.
     ///
     /// # Errors
     /// If there is no such interface.
@@ -59,8 +59,8 @@ impl InterfaceCounts {
     }
 }
 
-/// A line is `name: received bytes, packets and six more, sent bytes, packets and six more`; `header_bytes` of each packet are the
-/// interface's own.
+/// Parses a line of the form `name: received bytes, packets and six more, sent bytes, packets and six more`.
+/// Subtracts `header_bytes` of link-layer header per packet.
 fn parse(text: &str, interface: &str, header_bytes: u64) -> Option<InterfaceCounts> {
     let numbers = text.lines().find_map(|line| {
         let (name, numbers) = line.split_once(':')?;
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_read_and_headers_taken_off() {
+    fn a_line_is_parsed_and_link_headers_are_subtracted() {
         let text = "Inter-| Receive\n face |bytes packets\n  eth0: 1014 1 0 0 0 0 0 0 2028 2 0 0 0 0 0 0\n";
         let expected =
             InterfaceCounts { sent_packets: 2, sent_bytes: 2000, received_packets: 1, received_bytes: 1000 };
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_with_a_label_is_its_interface_s() {
+    fn a_labelled_address_belongs_to_its_interface() {
         let listed = |name: &str, index, address: &str| NetworkInterface {
             name: name.into(),
             description: String::new(),
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_that_is_not_there_is_an_error() {
+    fn a_missing_interface_is_an_error() {
         assert!(InterfaceCounts::of("nothere0").is_err());
         InterfaceCounts::of("lo").unwrap();
     }

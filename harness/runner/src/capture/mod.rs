@@ -1,16 +1,16 @@
-//! Counts packets where they leave and enter an interface, by port, direction and second, at IP level.
+//! Counts the packets that leave and enter an interface, by port, direction and second, at IP level.
 //!
 //! ```text
-//!   filter   which packets the kernel hands over, and how much of each: pure
-//!   head     the head of an IP packet, of both versions: pure
-//!   tally    packet heads -> counts: pure
-//!   ring     an AF_PACKET socket that hands over heads of packets by shared memory; what the kernel dropped
-//!   sniff    the thread that reads it
-//!   interface  which interfaces there are; the counters that they keep themselves
-//!   table    counts for people, and as CSV: pure
+//!   filter     the BPF filter: which packets the kernel delivers, and how much of each
+//!   head       parses IPv4 and IPv6 headers
+//!   tally      turns packet headers into counts
+//!   ring       an AF_PACKET socket that delivers headers through shared memory and reports drops
+//!   sniff      the thread that reads the ring
+//!   interface  lists interfaces and reads their counters
+//!   table      formats counts as a table or CSV
 //! ```
 //!
-//! It does not know what a port is used for, nor what a run is.
+//! This module is independent of runs and of what the ports are used for.
 
 pub mod filter;
 pub mod head;
@@ -28,21 +28,22 @@ use serde::{Deserialize, Serialize};
 pub use sniff::{Capture, CaptureError};
 pub use tally::{Count, OTHER_PORT, Tally};
 
+/// Settings of a capture.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     pub interface: String,
-    /// Ports that are counted apart, at most [`filter::MAX_PORTS`].
+    /// Ports that are counted separately, at most [`filter::MAX_PORTS`].
     pub ports: Vec<u16>,
-    /// Whether everything else is counted, too, as port [`OTHER_PORT`]; not on loopback.
+    /// Whether to count all other traffic as port [`OTHER_PORT`]. Not supported on loopback.
     pub others: bool,
-    /// The only sender whose packets are counted, for a loopback interface, which many share.
+    /// Counts only packets from this address. Used on loopback, which all nodes share.
     pub only_from: Option<Ipv4Addr>,
-    /// Memory of the ring between the kernel and this process, in bytes.
+    /// Size of the ring buffer shared with the kernel, in bytes.
     pub buffer_bytes: usize,
 }
 
 impl Settings {
-    /// Every packet of `interface`, with `ports` apart.
+    /// Returns settings that count every packet on `interface`, and `ports` separately.
     #[must_use]
     pub fn everything(interface: &str, ports: &[u16]) -> Self {
         Self {
@@ -55,23 +56,23 @@ impl Settings {
     }
 }
 
-/// What was counted in a stretch of time, about a second.
+/// The counts of one interval of about a second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interval {
-    /// Begin, on CLOCK_MONOTONIC.
+    /// Start, on CLOCK_MONOTONIC.
     pub from_ns: u64,
     /// End, on CLOCK_MONOTONIC.
     pub until_ns: u64,
-    /// By port and direction, in ascending order; without rows of zeroes.
+    /// Sorted by port and direction. Zero counts are omitted.
     pub counts: Vec<Count>,
-    /// Packets that the kernel dropped, because they were not read fast enough. With any, the counts are too low.
+    /// Packets that the kernel dropped because the ring was full. If nonzero, the counts are too low.
     pub dropped_packets: u64,
-    /// Whether what was captured are the packets of the wire: no offload that joins or splits packets was on, and none was
-    /// longer than the interface's MTU. On loopback it never is.
+    /// Whether the captured packets match those on the wire: no offload that merges or splits packets was on,
+    /// and no packet exceeded the MTU. Always false on loopback.
     pub exact: bool,
-    /// The interface's own counters since the capture began.
+    /// The packets and bytes that the kernel has counted for the interface since the capture began.
     pub interface: InterfaceCounts,
-    /// Why the capture ended, if not on request.
+    /// The error that ended the capture, if any.
     pub failure: Option<String>,
     pub last: bool,
 }

@@ -1,13 +1,13 @@
-//! Packet heads from the kernel by shared memory: an AF_PACKET socket with a receive ring of version 2
-//! (`Documentation/networking/packet_mmap.rst` of Linux).
+//! Receives packet headers through shared memory: an AF_PACKET socket with a version 2 receive ring
+//! (`Documentation/networking/packet_mmap.rst` in Linux).
 //!
-//! The kernel copies the head of each packet into the next slot; reading it costs no system call and no packet buffer, which
-//! a receive per packet, as pnet's channel makes it, costs: with it a capture took 4 % of a round on two cores. The socket is
-//! opened without a protocol, so that nothing comes before filter and ring are in place, then bound to its interface. It is of
-//! the kind that takes off what an interface puts before a packet (Ethernet's header; a tunnel has none) and says beside it what
-//! protocol it is and whether it leaves.
+//! The kernel copies each packet's header into the next slot, so reading needs no system call and no packet
+//! buffer. With one receive call per packet, as in pnet's channel, a capture took 4 % of a round on two
+//! cores.
 //!
-//! It does not know what the bytes mean.
+//! The socket is opened without a protocol and bound to its interface last, so that no packet arrives before
+//! the filter and the ring are set up. It is a SOCK_DGRAM socket, which strips the link-layer header and
+//! reports protocol and direction separately.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -20,24 +20,28 @@ use super::Direction;
 use super::filter::{HEAD_BYTES, Instruction};
 use super::tally::Packet;
 
-/// Bytes of a slot: the kernel's header, the address, and the head.
+/// Size of one slot of the ring. A slot holds one captured packet: the kernel's metadata (`tpacket2_hdr`),
+/// the link-layer address and the first bytes of the IP packet.
 const SLOT_BYTES: usize = 256;
-/// Bytes of the pieces that the kernel allocates: a multiple of every size of pages in use.
+/// Size of the blocks that the kernel allocates. A multiple of all common page sizes.
 const BLOCK_BYTES: usize = 64 * 1024;
 
-/// Where a slot has the address, behind the kernel's header.
+/// Offset of the link-layer address within a ring slot. The address follows the kernel's metadata
+/// (`tpacket2_hdr`).
 const ADDRESS_AT: usize = libc::TPACKET2_HDRLEN - size_of::<libc::sockaddr_ll>();
 
-// The kernel puts the packet's bytes behind its header at the latest from here (`tpacket_rcv`).
+// Checks at compile time that the captured bytes of a packet fit into a ring slot, even at the largest offset
+// at which the kernel (`tpacket_rcv`) places them.
 const _: () =
     assert!(libc::TPACKET2_HDRLEN + 2 * libc::TPACKET_ALIGNMENT + HEAD_BYTES as usize <= SLOT_BYTES);
 
+/// A packet socket with a memory-mapped receive ring.
 #[derive(Debug)]
 pub struct Ring {
     socket: Socket,
     slots: NonNull<u8>,
     slot_count: usize,
-    /// The slot that the kernel fills next, or has filled.
+    /// Index of the next ring slot to read. The kernel may not have filled that slot yet.
     at: usize,
 }
 
@@ -45,11 +49,11 @@ pub struct Ring {
 unsafe impl Send for Ring {}
 
 impl Ring {
-    /// Collects what passes `filter` on the interface of this index, in about `bytes` of memory, at least 64 KiB: a packet
-    /// takes 256 B.
+    /// Starts collecting the packets that pass `filter` on the interface with index `interface`. The ring
+    /// uses about `bytes` of memory, at least 64 KiB, and 256 B per packet.
     ///
     /// # Errors
-    /// The system's: without CAP_NET_RAW it is [`io::ErrorKind::PermissionDenied`].
+    /// OS errors, such as [`io::ErrorKind::PermissionDenied`] without CAP_NET_RAW.
     pub fn open(interface: u32, filter: &[Instruction], bytes: usize) -> io::Result<Self> {
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
         let steps = filter.iter().map(|step| SockFilter::new(step.code, step.jt, step.jf, step.k));
@@ -70,7 +74,7 @@ impl Ring {
         Ok(ring)
     }
 
-    /// Hands the next packet to `count`; false if there is none.
+    /// Passes the next packet to `count`. Returns false if there is none.
     pub fn next(&mut self, count: impl FnOnce(Packet<'_>)) -> bool {
         // SAFETY: `at` is below `slot_count`, so the slot is within the mapping.
         let slot = unsafe { self.slots.add(self.at * SLOT_BYTES) };
@@ -79,13 +83,14 @@ impl Ring {
         if status.load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
             return false;
         }
-        // SAFETY: the kernel has written a header at the begin of the slot and leaves it alone until it is given back.
+        // SAFETY: the kernel has written a header at the start of the slot and does not touch it until it is
+        // released.
         let header = unsafe { slot.cast::<libc::tpacket2_hdr>().read() };
-        // SAFETY: as above; the kernel has written whose packet it is behind that header, aligned.
+        // SAFETY: as above; the kernel has written the address after that header, aligned.
         let address = unsafe { slot.add(ADDRESS_AT).cast::<libc::sockaddr_ll>().read() };
         let from = usize::from(header.tp_net).min(SLOT_BYTES);
         let length = (header.tp_snaplen as usize).min(SLOT_BYTES - from);
-        // SAFETY: within the slot, by the two lines above.
+        // SAFETY: the two lines above limit the offset and the length to the bounds of the slot.
         let head = unsafe { std::slice::from_raw_parts(slot.add(from).as_ptr(), length) };
         let leaves = address.sll_pkttype == libc::PACKET_OUTGOING;
         count(Packet {
@@ -99,15 +104,15 @@ impl Ring {
         true
     }
 
-    /// What has befallen the socket: the interface is down or gone, for example.
+    /// Checks the socket for a pending error.
     ///
     /// # Errors
-    /// That.
+    /// The pending error, for example if the interface is down or gone.
     pub fn check(&self) -> io::Result<()> {
         self.socket.take_error()?.map_or(Ok(()), Err)
     }
 
-    /// Packets that found no free slot since the last question.
+    /// Returns the number of packets dropped since the last call because the ring was full.
     #[must_use]
     pub fn take_dropped(&self) -> u64 {
         let mut statistics = libc::tpacket_stats { tp_packets: 0, tp_drops: 0 };

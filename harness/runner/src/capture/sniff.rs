@@ -1,7 +1,7 @@
-//! Counts what a [`Ring`] holds, on a thread of its own.
+//! Reads and counts the packets of a [`Ring`] on a dedicated thread.
 //!
-//! The thread reads what has come, then rests, whether more comes or not: woken by every packet it would take the processor
-//! from whom it measures a thousand times a second. The ring holds what comes meanwhile.
+//! The thread drains the ring and then sleeps for a fixed time. Waking up for every packet would preempt the
+//! measured process a thousand times a second.
 
 use std::fmt;
 use std::io;
@@ -17,26 +17,27 @@ use super::tally::Tally;
 use super::{InterfaceCounts, Interval, Settings, filter, interfaces};
 use crate::{clock, offload};
 
-/// Memory of a ring, in bytes: 32,768 packets of any length, of which only the heads are kept. It is part of the process that
-/// captures, and counts as resident.
+/// Size of a ring in bytes, enough for the headers of 32,768 packets. It counts towards the resident memory
+/// of the capturing process.
 pub const BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
-/// How long the thread rests when it has read everything: at a gigabit per second some 3,300 full packets come meanwhile, a tenth
-/// of what the ring holds. A packet may count for the second after its own if it comes so close to the end.
+/// How long the thread sleeps after draining the ring. At 1 Gbit/s about 3,300 full packets arrive in this
+/// time, a tenth of the ring. A packet that arrives this close to the end of a second may be counted in the
+/// next one.
 const REST: Duration = Duration::from_millis(40);
-/// Packets that are counted between two looks at the clock.
+/// Maximum number of packets that the capture thread counts before it checks the time again.
 const AT_ONCE: usize = 256;
-/// How long the rest may take to be read at the end.
+/// Timeout for draining the ring at the end.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a capture cannot begin.
+/// Errors when starting a capture.
 #[derive(Debug, thiserror::Error)]
 pub enum CaptureError {
-    #[error("there is no interface {name}; there are: {others}")]
+    #[error("there is no interface {name}; available interfaces: {others}")]
     NoInterface {
         name: String,
-        /// Those that are there.
+        /// The interfaces that exist.
         others: String,
     },
     #[error("a raw socket needs CAP_NET_RAW, which root has")]
@@ -47,13 +48,13 @@ pub enum CaptureError {
     System { name: String, source: io::Error },
 }
 
-/// A socket that collects packets, and what was counted of them.
+/// A packet socket and its counts.
 pub struct Sniffer {
     ring: Ring,
     tally: Tally,
     interface: String,
     mtu_bytes: u64,
-    /// Whether no offload was seen on so far.
+    /// Whether the interface's offloads, which merge or split packets, have been off since the capture began.
     offloads_off: bool,
     base: InterfaceCounts,
     from_ns: u64,
@@ -66,7 +67,7 @@ impl fmt::Debug for Sniffer {
 }
 
 impl Sniffer {
-    /// Begins to collect.
+    /// Starts collecting packets.
     ///
     /// # Errors
     /// See [`CaptureError`].
@@ -94,10 +95,10 @@ impl Sniffer {
         Ok(Self { ring, tally, interface: name, mtu_bytes, offloads_off, base, from_ns })
     }
 
-    /// Counts the next packet; false if there is none.
+    /// Counts the next packet. Returns false if there is none.
     ///
     /// # Errors
-    /// If nothing more can be read, because the interface is gone, for example.
+    /// If the socket has failed, for example because the interface is gone.
     pub fn step(&mut self) -> io::Result<bool> {
         let counted = self.ring.next(|packet| self.tally.packet(packet));
         if !counted {
@@ -106,7 +107,7 @@ impl Sniffer {
         Ok(counted)
     }
 
-    /// Counts the next packets, a bounded number of them; false if there are no more.
+    /// Counts a bounded batch of packets. Returns false if the ring is empty.
     fn steps(&mut self) -> io::Result<bool> {
         for _ in 0..AT_ONCE {
             if !self.step()? {
@@ -116,7 +117,7 @@ impl Sniffer {
         Ok(true)
     }
 
-    /// What was counted since the last call.
+    /// Returns the counts since the last call.
     pub fn take(&mut self) -> Interval {
         let from_ns = std::mem::replace(&mut self.from_ns, clock::monotonic_ns());
         let counters = InterfaceCounts::of(&self.interface);
@@ -133,7 +134,7 @@ impl Sniffer {
         }
     }
 
-    /// Reads on until `stop`, then what is left; tells of every second.
+    /// Reads until `stop` is set, then drains the ring. Calls `tell` once per second.
     fn run(mut self, stop: &AtomicBool, mut tell: impl FnMut(Interval)) {
         let mut due = Instant::now() + INTERVAL;
         let mut drained_by = None;
@@ -147,7 +148,7 @@ impl Sniffer {
             let now = Instant::now();
             if drained_by.is_none() && stop.load(Ordering::Acquire) {
                 drained_by = Some(now + DRAIN_TIMEOUT);
-                // What was sent is still on its way through the kernel, perhaps.
+                // Sent packets may still be in flight in the kernel.
                 std::thread::sleep(REST);
             }
             if drained_by.is_some_and(|by| now > by) {
@@ -170,11 +171,12 @@ fn find(name: &str) -> Result<NetworkInterface, CaptureError> {
         .ok_or_else(|| CaptureError::NoInterface { name: name.into(), others })
 }
 
-/// Whether no offload of `interface` joins packets.
+/// Returns whether all offloads of `interface` that merge packets are off.
 fn are_off(interface: &str) -> bool {
     offload::state(interface).is_ok_and(|state| state.iter().all(|(_, on)| !on))
 }
 
+/// A running capture thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub struct Capture {
     stop: Arc<AtomicBool>,
@@ -182,7 +184,8 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Begins; `tell` is called about every second on the capture's thread, and a last time at the end.
+    /// Starts the capture. `tell` is called on the capture thread about every second, and once more at the
+    /// end.
     ///
     /// # Errors
     /// See [`CaptureError`].
@@ -205,12 +208,12 @@ impl Capture {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
-    /// Asks it to read what is left and to end; does not wait.
+    /// Asks the thread to drain the ring and exit. Does not wait.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Release);
     }
 
-    /// Reads what is left and ends.
+    /// Drains the ring and waits for the thread to exit.
     pub fn finish(mut self) {
         self.join();
     }

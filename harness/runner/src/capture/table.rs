@@ -1,4 +1,4 @@
-//! Counts for people and as CSV rows. Pure.
+//! Formats counts as a table or as CSV rows.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,10 +8,11 @@ use schema::units::show_bytes;
 
 use super::{Direction, Interval};
 
-/// Rates are shown over this many of the last intervals, of about a second each.
+/// The table shows three average rates, over the last 2, 10 and 40 capture intervals. An interval lasts about
+/// a second.
 const SPANS: [usize; 3] = [2, 10, 40];
 
-/// What was counted so far, and in the last intervals.
+/// Total and recent counts.
 #[derive(Debug, Default)]
 pub struct Counts {
     rows: BTreeMap<(u16, Direction), Row>,
@@ -30,25 +31,25 @@ struct Row {
 }
 
 row! {
-/// A row of the file that `harness capture --csv` writes: as of capture.csv, without the node.
+/// A row of the file that `harness capture --csv` writes. Like capture.csv, but without the node.
 pub struct PortRow {
-    /// Where was captured.
+    /// The captured interface.
     pub interface: String,
-    /// Begin of the second, on CLOCK_MONOTONIC.
+    /// Start of the interval, on CLOCK_MONOTONIC.
     pub from_ns: u64,
-    /// Its end.
+    /// End of the interval.
     pub until_ns: u64,
     /// The port.
     pub port: u16,
     /// `egress` or `ingress`.
     pub direction: Direction,
-    /// Each fragment is a packet.
+    /// Number of packets. Each fragment of a datagram counts as one packet.
     pub packets: u64,
-    /// Their bytes at IP level.
+    /// Bytes at IP level.
     pub bytes: u64,
     /// Packets that the kernel dropped in this second, of all ports and directions.
     pub dropped_packets: u64,
-    /// Whether these are the packets of the wire.
+    /// Whether the counted packets match those on the wire.
     pub exact: bool,
 }
 }
@@ -70,7 +71,7 @@ impl PortRow {
 }
 
 impl Counts {
-    /// Rows for `ports` in both directions, all zero.
+    /// Creates zero rows for `ports` in both directions.
     #[must_use]
     pub fn new(ports: &[u16]) -> Self {
         let keys =
@@ -96,19 +97,19 @@ impl Counts {
         }
     }
 
-    /// Packets that were not counted, because the kernel dropped them.
+    /// Returns the number of packets that the kernel dropped before they were counted.
     #[must_use]
     pub const fn dropped_packets(&self) -> u64 {
         self.dropped_packets
     }
 
-    /// Whether packets may have been counted that were joined by an offload, or are those of loopback.
+    /// Returns whether the counts may include loopback packets or packets merged by an offload.
     #[must_use]
     pub const fn is_inexact(&self) -> bool {
         self.inexact
     }
 
-    /// The table, a row per port and direction.
+    /// Renders the table, with one row per port and direction.
     #[must_use]
     pub fn render(&self) -> String {
         let mut table = Table::new();
@@ -128,7 +129,7 @@ impl Counts {
         format!("{table}\n")
     }
 
-    /// Bytes per second of `row` in the last `span` intervals, as far as there were so many.
+    /// Returns the bytes per second of `row` over up to `span` recent intervals.
     fn rate(&self, row: &Row, span: usize) -> u64 {
         let bytes: u64 = row.last_bytes.iter().take(span).sum();
         let span_ns: u64 = self.spans_ns.iter().take(span).sum();
@@ -137,7 +138,7 @@ impl Counts {
     }
 }
 
-/// Puts `value` before the others and forgets those that no rate is shown of.
+/// Prepends `value` and drops values that are too old for any displayed rate.
 fn push(values: &mut VecDeque<u64>, value: u64) {
     values.push_front(value);
     values.truncate(SPANS[SPANS.len() - 1]);

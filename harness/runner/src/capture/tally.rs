@@ -1,8 +1,8 @@
-//! Packet heads to counts. Pure and total: any bytes are counted somewhere or not at all.
+//! Turns packet headers into counts. Accepts arbitrary bytes without panicking.
 //!
-//! A packet counts with the length that its IP header says, header included, whatever was captured of it. It belongs to the counted
-//! port that it goes to, else to the one it comes from. Later fragments carry no ports: they belong to the first
-//! fragment of their datagram, if that was seen before.
+//! A packet is counted with the total length from its IP header, however much of it was captured. It is
+//! attributed to its destination port if that is counted, otherwise to its source port. Later fragments carry
+//! no ports and are attributed like the first fragment of their datagram, if that was seen.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,40 +11,42 @@ use serde::{Deserialize, Serialize};
 use super::Direction;
 use super::head::{self, Datagram, Head, Piece};
 
-/// Stands for every port that is not counted apart, and for packets that have none.
+/// Stands for all ports that are not counted separately, and for packets without ports.
 pub const OTHER_PORT: u16 = 0;
 
-/// Ethertypes, by which the kernel tells protocols apart on interfaces of any kind.
+/// The ethertype of IPv4. The kernel uses ethertypes on all kinds of interfaces.
 pub const IPV4: u16 = 0x0800;
-/// As [`IPV4`].
+/// The ethertype of IPv6.
 pub const IPV6: u16 = 0x86dd;
 
-/// Datagrams whose later fragments may still come.
+/// Maximum number of fragmented datagrams that are tracked.
 const MAX_FRAGMENTED: usize = 1024;
 
+/// Packets and bytes of one port in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
     /// The port, or [`OTHER_PORT`].
     pub port: u16,
     pub direction: Direction,
-    /// Packets; each fragment is one.
+    /// Number of packets. Each fragment of a datagram counts as one packet.
     pub packets: u64,
-    /// Bytes at IP level, headers included; of other protocols, those behind the interface's own header.
+    /// Bytes at IP level, including headers. For other protocols, the bytes after the link-layer header.
     pub bytes: u64,
 }
 
-/// What the kernel hands over of a packet, without the header that interfaces of its kind put before it.
+/// A packet as the kernel delivers it, without the link-layer header.
 #[derive(Debug, Clone, Copy)]
 pub struct Packet<'a> {
     pub direction: Direction,
-    /// Its ethertype.
+    /// The ethertype of the packet, for example IPv4.
     pub protocol: u16,
-    /// Its first bytes.
+    /// The captured bytes, from the start of the packet.
     pub head: &'a [u8],
-    /// How many it has.
+    /// The length of the whole packet, including the bytes that were not captured.
     pub length_bytes: u64,
 }
 
+/// Counts packets by port and direction.
 #[derive(Debug)]
 pub struct Tally {
     ports: Vec<u16>,
@@ -52,12 +54,13 @@ pub struct Tally {
     counts: BTreeMap<(u16, Direction), (u64, u64)>,
     longest_bytes: u64,
     fragmented: BTreeMap<Datagram, u16>,
-    /// Those of `fragmented`, the oldest first.
+    /// The keys of `fragmented`, oldest first.
     order: VecDeque<Datagram>,
 }
 
 impl Tally {
-    /// Counts `ports` apart, and everything else as [`OTHER_PORT`] if `others`.
+    /// Creates a tally that counts `ports` separately and, if `others` is set, everything else as
+    /// [`OTHER_PORT`].
     #[must_use]
     pub fn new(ports: &[u16], others: bool) -> Self {
         Self {
@@ -89,13 +92,14 @@ impl Tally {
         self.longest_bytes = self.longest_bytes.max(bytes);
     }
 
-    /// Bytes of the longest packet so far. If it is longer than the interface's MTU, it is no packet of the wire.
+    /// Returns the length of the longest packet so far. A packet longer than the MTU cannot have been on the
+    /// wire.
     #[must_use]
     pub const fn longest_bytes(&self) -> u64 {
         self.longest_bytes
     }
 
-    /// What was counted since the last call.
+    /// Returns the counts since the last call.
     pub fn take(&mut self) -> Vec<Count> {
         let counts = std::mem::take(&mut self.counts).into_iter();
         counts
@@ -140,7 +144,7 @@ mod tests {
 
     use Direction::{Egress, Ingress};
 
-    /// Counts a UDP packet by the head that is handed over of it, whatever its length is.
+    /// Counts a UDP packet of any length from its header alone.
     fn udp(tally: &mut Tally, direction: Direction, length: u16, id: u16, fragment: u16, ports: (u16, u16)) {
         let mut head = vec![0x45, 0];
         for word in [length, id, fragment] {
@@ -218,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ip_counts_with_all_its_bytes() {
+    fn non_ip_packets_count_with_their_full_length() {
         let mut tally = tally(true);
         tally.packet(Packet { direction: Egress, protocol: 0x0806, head: &[0; 28], length_bytes: 28 });
         assert_eq!(tally.take(), [count(OTHER_PORT, Egress, 1, 28)]);
@@ -226,7 +230,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_taken(
+        fn arbitrary_bytes_are_counted(
             heads in prop::collection::vec((any::<bool>(), prop::collection::vec(any::<u8>(), 0..100)), 0..20)
         ) {
             let mut tally = tally(true);

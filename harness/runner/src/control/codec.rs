@@ -1,17 +1,18 @@
-//! Reading and writing the lines of the control protocol. Reading is total: garbage, an over-long line and a line of
-//! another version are values, not panics, and the lines after them can still be read.
+//! Reads and writes the lines of the control protocol. Malformed lines, over-long lines and lines of another
+//! version produce errors, and reading can continue after them.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Longest line that is accepted, its newline included. A start message with a 4 kB identity and 244 nodes needs
-/// 20 kB.
+/// Maximum line length, including the newline. A start message with a 4 kB identity and 244 nodes needs 20
+/// kB.
 pub const MAX_LINE_BYTES: usize = 256 * 1024;
 
-/// How much of an unreadable line is kept for the message.
+/// How much of a malformed line is quoted in the error.
 const EXCERPT_CHARS: usize = 120;
 
+/// Errors when reading or writing a line.
 #[derive(Debug, thiserror::Error)]
 pub enum LineError {
     /// The stream broke; nothing can be read after this.
@@ -23,7 +24,7 @@ pub enum LineError {
         /// Bytes skipped.
         bytes: u64,
     },
-    /// The line is no message; it was skipped.
+    /// The line is not a valid message; it was skipped.
     #[error("not a control message ({reason}): {excerpt}")]
     Garbage {
         reason: String,
@@ -36,13 +37,14 @@ pub enum LineError {
 }
 
 impl LineError {
-    /// Whether further lines can be read.
+    /// Returns whether further lines can be read.
     #[must_use]
     pub const fn is_skippable(&self) -> bool {
         !matches!(self, Self::Stream(_))
     }
 }
 
+/// Reads JSON messages, one per line.
 #[derive(Debug)]
 pub struct LineReader<R> {
     stream: R,
@@ -53,20 +55,20 @@ pub struct LineReader<R> {
 }
 
 impl<R: AsyncBufRead + Unpin> LineReader<R> {
-    /// Errors quote what they could not read.
+    /// Creates a reader whose errors quote the malformed line.
     pub fn new(stream: R) -> Self {
         Self { stream, secret: false, line: Vec::new(), skipped: 0 }
     }
 
-    /// Reads from `stream`, whose lines may hold secrets: errors quote nothing.
+    /// Creates a reader for lines that may contain secrets. Its errors quote nothing.
     pub fn secret(stream: R) -> Self {
         Self { secret: true, ..Self::new(stream) }
     }
 
-    /// The next message; `None` at the end of the stream. Cancel safe: a partly read line is kept.
+    /// Returns the next message, or `None` at the end of the stream. Cancel safe: a partly read line is kept.
     ///
     /// # Errors
-    /// A line that is no message, or a broken stream.
+    /// If a line is not a valid message or the stream fails.
     pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, LineError> {
         loop {
             let available = self.stream.fill_buf().await?;
@@ -92,7 +94,8 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
         }
     }
 
-    /// A last line without its newline was cut off: it is garbage, whatever it says.
+    /// Returns the result for a stream that has ended: `None`, or an error if the last line has no newline
+    /// and is therefore truncated.
     fn at_end<T>(&mut self) -> Result<Option<T>, LineError> {
         if self.skipped > 0 {
             return Err(LineError::TooLong { bytes: std::mem::take(&mut self.skipped) });
@@ -101,7 +104,7 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
             return Ok(None);
         }
         let line = std::mem::take(&mut self.line);
-        Err(LineError::Garbage { reason: "the stream ended within it".into(), excerpt: self.excerpt(&line) })
+        Err(LineError::Garbage { reason: "the stream ended mid-line".into(), excerpt: self.excerpt(&line) })
     }
 
     fn decode<T: DeserializeOwned>(&self, line: &[u8]) -> Result<T, LineError> {
@@ -125,6 +128,7 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
     }
 }
 
+/// Writes JSON messages, one per line.
 #[derive(Debug)]
 pub struct LineWriter<W> {
     stream: W,
@@ -135,7 +139,7 @@ impl<W: AsyncWrite + Unpin> LineWriter<W> {
         Self { stream }
     }
 
-    /// Writes one message and flushes. Not cancel safe: finish it, or write no more.
+    /// Writes one message and flushes. Not cancel safe: after a cancellation, do not write again.
     ///
     /// # Errors
     /// [`LineError::MessageTooLong`], or a broken stream.
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_that_was_cut_off_is_no_message() {
+    async fn a_truncated_line_is_rejected() {
         let mut reader = reader(b"{\"type\":\"finish\"}");
         assert!(matches!(reader.next::<ToNode>().await, Err(LineError::Garbage { .. })));
         assert_eq!(reader.next::<ToNode>().await.unwrap(), None);
@@ -261,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_largest_run_s_start_fits() {
+    async fn the_start_message_of_the_largest_run_fits() {
         let mut plan = schema::example::plan(schema::plan::MAX_NODES);
         schema::example::job(&mut plan).data = Some("d".repeat(4096).into());
         let identity = Identity(serde_json::json!({"pem": "\n".repeat(16_384)}));
@@ -272,7 +276,7 @@ mod tests {
             plan,
             identity,
             peers,
-            entry: Entry::Founds,
+            entry: Entry::Bootstraps,
             bootstrap: Default::default(),
             model: None,
         }));

@@ -1,17 +1,17 @@
-//! What controller and node say to each other over the node's stdin and stdout: JSON lines, versioned.
+//! The control protocol between the controller and a node: versioned JSON lines over the node's stdin and
+//! stdout.
 //!
-//! The controller greets nobody: a node starts by saying [`FromNode::Hello`] with its version; only if that is
-//! [`VERSION`] does the controller answer with [`ToNode::Start`]. [`codec`] reads and writes the lines. Neither knows
-//! processes, placements or results.
+//! The node first sends [`FromNode::Hello`] with its version. If that equals [`VERSION`], the controller
+//! responds with [`ToNode::Start`]. [`codec`] reads and writes the lines.
 
 pub mod codec;
 pub mod node_end;
 
-pub use replication::Held;
+pub use replication::HeldCheckpoint;
 
 use std::path::PathBuf;
 
-use replication::lifeline::LifelineCount;
+use replication::liveness::LivenessCount;
 use replication::suitability::Resources;
 use replication::transport::Traffic;
 use replication::{Bootstrap, Epoch, NodeId, StoreEvent};
@@ -24,10 +24,10 @@ use crate::capture::Interval;
 use crate::identity::Identity;
 use crate::meter;
 
-/// Both ends come from the same binary, except on boards that hold an older copy.
+/// The protocol version. Both ends run the same binary, unless a remote host has an outdated copy.
 pub const VERSION: u32 = 3;
 
-/// The request that a status answers which nobody asked for.
+/// The request id in a status that a node sends without being asked.
 pub const UNASKED: u64 = 0;
 
 /// Controller to node.
@@ -35,39 +35,42 @@ pub const UNASKED: u64 = 0;
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum ToNode {
     Start(Box<Start>),
-    /// Say how you are.
+    /// Requests a status.
     Status {
-        /// Comes back in the answer.
+        /// Echoed in the response.
         request_id: u64,
     },
     ClockProbe {
-        /// Comes back in the answer.
+        /// Echoed in the response.
         request_id: u64,
     },
-    /// Impair what is sent like this from now on. Replaces the previous impairment.
+    /// Tells the node which network faults to apply to its outgoing traffic from now on. Replaces the
+    /// previous faults.
     Impair(Impair),
-    /// These nodes are there, this one included; replaces what was said before.
+    /// Sets the current members, including this node. Replaces the previous list.
     Peers {
         /// In ascending order.
         nodes: Vec<NodeId>,
-        /// Whose request for one more node this answers.
+        /// Set if this message answers a request to add a node: the id of the node that forwarded the
+        /// request.
         asked_by: Option<NodeId>,
     },
-    /// Write a checkpoint of a few bytes, as aggregator.
+    /// Asks the aggregator to write a checkpoint of a few bytes.
     Put {
-        /// Its round, beyond those that were written before.
+        /// The checkpoint's round. Must exceed all rounds written before.
         round: u64,
     },
-    /// For what starts nodes on another host: send the node a signal.
+    /// Asks the agent on a remote host to signal the node.
     Signal {
         signal: Signal,
     },
-    /// Leave the cluster, and end.
+    /// Asks the node to leave the cluster and exit.
     Leave,
-    /// End in order.
+    /// Asks the node to shut down cleanly.
     Finish,
 }
 
+/// A signal that the agent sends to its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Signal {
@@ -79,29 +82,32 @@ pub enum Signal {
     Continue,
 }
 
-/// What faults do to what a node sends, on both planes.
+/// Faults that a node applies to its own outgoing traffic, both training traffic (the learning plane) and
+/// store traffic (the replication plane).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Impair {
-    /// Shares that are lost; nodes that are not named lose nothing.
+    /// Loss rate per destination. Unlisted destinations have no loss.
     pub losses: Vec<LinkLoss>,
-    /// Everything leaves so much later.
+    /// Delay added to all outgoing traffic.
     pub delay_ns: u64,
-    /// Share of frames in which a bit flips, from 0 to 1.
+    /// Fraction of frames with a flipped bit, from 0 to 1.
     #[serde(default)]
     pub corrupt: f64,
-    /// Share of messages to other stores that are lies, from 0 to 1.
+    /// Fraction of messages to other stores that are falsified, from 0 to 1.
     #[serde(default)]
-    pub lie: f64,
+    #[serde(rename = "lie")]
+    pub byzantine: f64,
 }
 
-/// Datagrams to a node that are lost.
+/// Datagram loss on the link to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct LinkLoss {
     pub to: NodeId,
-    /// Their share, from 0 to 1.
+    /// Fraction of datagrams lost, from 0 to 1.
     pub share: f64,
 }
 
+/// Everything a node needs to start.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Start {
     /// [`VERSION`] of the controller.
@@ -109,36 +115,37 @@ pub struct Start {
     pub node: NodeId,
     pub plan: Plan,
     pub identity: Identity,
-    /// Nodes that are there, this one included.
+    /// The current members, including this node.
     pub peers: Vec<NodeId>,
     pub entry: Entry,
     #[serde(default)]
     pub bootstrap: Bootstrap,
-    /// Where the node that leads at the end writes what was learned.
+    /// Where the final aggregator writes the trained model.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<PathBuf>,
 }
 
-/// How a node comes into the cluster.
+/// How a node enters the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Entry {
-    Founds,
+    #[serde(rename = "founds")]
+    Bootstraps,
     Joins,
-    /// It joins in the place of a node that lost its memory.
+    /// Joins as the replacement of a node that lost its state.
     Replaces {
         node: NodeId,
-        /// The node whose data it has.
+        /// The original node whose training data the replacement uses.
         device: NodeId,
     },
 }
 
 impl Entry {
-    /// The node whose data `node` has.
+    /// Returns the node whose training data `node` uses.
     #[must_use]
     pub fn device(self, node: NodeId) -> NodeId {
         match self {
-            Self::Founds | Self::Joins => node,
+            Self::Bootstraps | Self::Joins => node,
             Self::Replaces { device, .. } => device,
         }
     }
@@ -152,15 +159,16 @@ pub enum FromNode {
     Hello {
         /// [`VERSION`] of the node.
         version: u32,
-        /// Its process id, as it sees it.
+        /// The process id, as seen by the node.
         pid: u32,
     },
     Event {
-        /// When, on the node's CLOCK_MONOTONIC.
+        /// When the event happened, on the node's CLOCK_MONOTONIC.
         at_ns: u64,
         event: NodeEvent,
     },
-    /// The answer to [`ToNode::Status`]; an aggregator also says so by itself before a round's end, every node before its own.
+    /// The response to [`ToNode::Status`]. Also sent unsolicited by an aggregator before the end of a round,
+    /// and by every node before it exits.
     Status(Box<Status>),
     /// The answer to [`ToNode::ClockProbe`].
     Clock {
@@ -168,59 +176,63 @@ pub enum FromNode {
         /// The node's CLOCK_MONOTONIC.
         at_ns: u64,
     },
-    /// What its capture counted in a second.
+    /// One second of capture counts.
     Capture(Box<Captured>),
-    /// What started the node on another host has sent it a signal; after a kill this is the last line.
+    /// The agent has signalled the node. After a kill this is the last line.
     Signalled {
         signal: Signal,
-        /// When, on that host's CLOCK_MONOTONIC.
+        /// When the signal was sent, on the remote host's CLOCK_MONOTONIC.
         at_ns: u64,
-        /// What its process had used until then, seen from outside.
+        /// The resource usage of the node's process just before the signal, as measured by the agent.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         usage: Option<meter::Usage>,
     },
-    /// The board of a node on another host, when the node starts, now and then, and when it has ended.
+    /// Hardware status of a remote host. Sent when the node starts, periodically, and after it exits.
     Board {
         board: Box<Board>,
-        /// Whether it has throttled since the node was started.
+        /// Whether the host's CPU has been throttled since the node was started.
         throttled: bool,
     },
 }
 
+/// One interval of a node's packet capture.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Captured {
     pub interface: String,
-    /// Whether that is one interface for all nodes, with packets of up to 64 KB.
+    /// Whether the interface is loopback, which all nodes share and which carries packets of up to 64 KB.
     pub loopback: bool,
     pub interval: Interval,
 }
 
+/// A node's status report.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// That of the request, from 1; [`UNASKED`].
+    /// The id of the request, starting at 1, or [`UNASKED`].
     pub request_id: u64,
     /// The newest acknowledged global checkpoint whose bytes this node can serve.
-    pub latest: Option<Held>,
+    pub latest: Option<HeldCheckpoint>,
     /// The aggregator, as far as this node knows.
     pub epoch: Option<Epoch>,
     pub usage: meter::Usage,
     pub learning: Traffic,
     pub replication: Traffic,
     #[serde(default)]
-    pub lifeline: LifelineCount,
+    #[serde(rename = "lifeline")]
+    pub liveness: LivenessCount,
 }
 
-/// What a node counted until some moment.
+/// A snapshot of a node's counters.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counted {
     pub learning: Traffic,
     pub replication: Traffic,
     #[serde(default)]
-    pub lifeline: LifelineCount,
+    #[serde(rename = "lifeline")]
+    pub liveness: LivenessCount,
     pub cpu_ns: u64,
 }
 
-/// Something that happened, by who says so.
+/// An event, tagged with the component that emitted it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "source", rename_all = "snake_case")]
 pub enum NodeEvent {
@@ -229,57 +241,61 @@ pub enum NodeEvent {
     Node(Lifecycle),
 }
 
-/// What happens to a node itself.
+/// Lifecycle events of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Lifecycle {
-    /// Both planes are bound and served.
+    /// The node is listening on its two addresses: that of the learning plane (workload traffic) and that of
+    /// the replication plane (traffic between stores).
     Listening {
         /// Address of the learning plane.
         learning: String,
         /// Address of the replication plane.
         replication: String,
     },
-    /// What the node has to offer, as its store was told.
+    /// The node's resources, as passed to its store.
     Resources {
-        /// Measured, except for what the plan says.
+        /// Measured values, unless the plan overrides them.
         resources: Resources,
-        /// What the store makes of it, 0 to 1000.
+        /// A score from 0 to 1000, computed from the resources, that rates how suitable the node is as
+        /// aggregator.
         score: u32,
     },
-    /// The node's part of the job began: as aggregator it is about to send its first instruction, as worker it has been
-    /// given its first one.
+    /// The node's part of the job has started: an aggregator is about to send its first instruction, or a
+    /// worker has received its first one.
     JobBegun {
-        /// What was counted until then.
+        /// The node's counters at the moment when it began to work on the job.
         counted: Box<Counted>,
     },
-    /// A member of another system, which tells nothing itself, answers for the first time since it was started.
+    /// A member of an external system such as etcd has answered a status poll for the first time since it
+    /// started. Such members send no events, so the controller generates this event for them.
     Answering {
-        /// That of its program.
+        /// The version of the external program.
         version: String,
     },
-    /// Peers to which a node that keeps its store only has connections on the replication plane.
+    /// The number of peers connected on the replication plane. Sent by nodes that run only a store.
     Connected {
         peers: u64,
     },
-    /// An order to write was carried out.
+    /// A write command has completed.
     Written {
         round: u64,
         failure: Option<String>,
     },
-    /// Parameters or checkpoints have been moving to or from the node for a while.
+    /// The node has been sending or receiving model parameters or checkpoints for a while. Sent periodically,
+    /// so that the controller does not mistake a long transfer for a stalled run.
     Transferring,
-    /// A client asks for one more node; the answer is [`ToNode::Peers`].
+    /// A client asks to add a node. The response is [`ToNode::Peers`].
     NodeWanted,
-    /// The node has left the cluster, and ends.
+    /// The node has left the cluster and will exit.
     Left,
-    /// The node was not let go, and stays.
+    /// The node could not leave and remains a member.
     LeaveFailed {
         reason: String,
     },
-    /// The node cannot go on, and ends.
+    /// The node has failed and will exit.
     Failed {
-        /// Says nothing secret.
+        /// The error message. It contains no secrets.
         reason: String,
     },
     /// Events were dropped, because the controller did not read fast enough.

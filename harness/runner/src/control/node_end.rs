@@ -1,8 +1,9 @@
-//! The node's end of the control protocol: a node's body sees channels, this module sees the streams.
+//! The node side of the control protocol. Translates between the streams and the channels that the node's
+//! main future (its body) uses.
 //!
-//! When the controller's stream ends, the node ends: its body is told by its command channel closing, and gets
-//! [`EOF_GRACE`] to return. A body that is told to finish while the controller is there closes in its own time: it is for the
-//! controller to end it otherwise.
+//! When the controller's stream ends, the command channel closes and the body has [`EOF_GRACE`] to return. A
+//! body that is asked to finish while the controller is connected has no time limit; the controller kills it
+//! if necessary.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -19,39 +20,42 @@ use super::codec::{LineReader, LineWriter};
 use super::{Captured, FromNode, Impair, Lifecycle, NodeEvent, Start, Status, ToNode, UNASKED, VERSION};
 use crate::clock;
 
-/// Messages that wait for the controller to read them; beyond that, events are dropped and counted.
+/// Capacity of the queue to the controller. When it is full, events are dropped and counted.
 pub const OUTBOX_MESSAGES: usize = 16_384;
-/// Room among these that is kept for what the run's course depends on.
+/// Number of places in the queue to the controller that are reserved for messages that the controller waits
+/// for, so that a flood of routine events cannot displace them.
 const KEPT_FREE: usize = 1024;
-/// Commands that wait for the node's body.
+/// Capacity of the command queue.
 pub const WAITING_COMMANDS: usize = 64;
-/// How long the node's body may take to return after the controller went away, and to heed that it shall finish.
+/// How long the node's main future may take to return after the controller has disconnected. Also how long
+/// that future may take to accept a `Finish` command.
 pub const EOF_GRACE: Duration = Duration::from_secs(2);
-/// How long the last messages may take to be written.
+/// Timeout for writing the last messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the controller asks of a node's body. The channel closing means: end now, nobody listens any more.
+/// A command from the controller. A closed channel means that the controller is gone and the node must exit.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
     /// Answer with [`Outbox::status`].
     Status {
-        /// Comes back in the answer.
+        /// Echoed in the response.
         request_id: u64,
     },
-    /// Impair what is sent like this only.
+    /// Replace the impairment of outgoing traffic.
     Impair(Impair),
-    /// These nodes are there, and no others.
+    /// Replace the list of members.
     Peers {
-        /// This one included.
+        /// Includes this node.
         nodes: Vec<NodeId>,
-        /// Whose request for one more node this answers.
+        /// Set if this command answers a request to add a node: the id of the node that forwarded the
+        /// request.
         asked_by: Option<NodeId>,
     },
     /// Write a checkpoint as aggregator.
     Put { round: u64 },
-    /// Leave the cluster, then as [`Command::Finish`].
+    /// Leave the cluster, then shut down as for [`Command::Finish`].
     Leave,
-    /// Close everything in order and return.
+    /// Shut down cleanly and return.
     Finish,
 }
 
@@ -61,7 +65,7 @@ enum Line {
     Close(oneshot::Sender<()>),
 }
 
-/// Where a node's body puts what it has to say. Never blocks.
+/// Queues a node's messages to the controller. Never blocks.
 #[derive(Debug, Clone)]
 pub struct Outbox {
     lines: mpsc::Sender<Line>,
@@ -69,7 +73,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Tells of `event`, stamped with the time now.
+    /// Sends `event` with the current time.
     pub fn event(&self, event: NodeEvent) {
         self.push(FromNode::Event { at_ns: clock::monotonic_ns(), event });
     }
@@ -94,7 +98,7 @@ impl Outbox {
         }
     }
 
-    /// Waits until everything said so far is written.
+    /// Waits until all queued messages are written.
     pub(crate) async fn flush(&self) {
         let (written, done) = oneshot::channel();
         let flush = async {
@@ -106,7 +110,8 @@ impl Outbox {
     }
 }
 
-/// Whether the controller waits for it. What a job does in each round it can do without.
+/// Returns whether the controller needs `message` to direct the run. Such messages may use the reserved
+/// places in the queue; routine per-round events may not.
 fn steers(message: &FromNode) -> bool {
     use federated::Event::{Completed, JobFailed, Ready};
     match message {
@@ -125,10 +130,12 @@ impl Observer for Outbox {
     }
 }
 
-/// Speaks the protocol over `stdin` and `stdout` while `body` runs; returns when `body` has, or the controller is gone.
+/// Serves the protocol on `stdin` and `stdout` while `body` runs. Returns when `body` returns or the
+/// controller is gone.
 ///
 /// # Errors
-/// What `body` failed with (the controller is told), or a controller that does not speak this protocol.
+/// If `body` fails, which is also reported to the controller, or if the controller uses another protocol
+/// version.
 pub async fn serve<R, W, F, B>(stdin: R, stdout: W, body: F) -> anyhow::Result<()>
 where
     R: AsyncBufRead + Unpin,
@@ -149,7 +156,7 @@ where
     let outcome = tokio::select! {
         outcome = &mut body => outcome,
         grace = obey(&mut reader, &outbox, commands) => {
-            tokio::time::timeout(grace, body).await.unwrap_or_else(|_| bail!("did not end within {EOF_GRACE:?}"))
+            tokio::time::timeout(grace, body).await.unwrap_or_else(|_| bail!("did not exit within {EOF_GRACE:?}"))
         }
     };
     outbox.event(NodeEvent::Node(match &outcome {
@@ -160,13 +167,13 @@ where
     outcome
 }
 
-/// Waits for the order to start; `None` if the controller went away before, or does not want this node any more.
+/// Waits for the start command. Returns `None` if the controller disconnects or dismisses this node first.
 async fn await_start<R: AsyncBufRead + Unpin>(
     reader: &mut LineReader<R>,
     outbox: &Outbox,
 ) -> anyhow::Result<Option<Start>> {
     loop {
-        match reader.next().await.context("before the order to start")? {
+        match reader.next().await.context("cannot read the start command")? {
             None | Some(ToNode::Finish) => return Ok(None),
             Some(ToNode::Start(start)) if start.version == VERSION => return Ok(Some(*start)),
             Some(ToNode::Start(start)) => {
@@ -178,11 +185,11 @@ async fn await_start<R: AsyncBufRead + Unpin>(
             Some(ToNode::ClockProbe { request_id }) => answer_clock(outbox, request_id),
             Some(ToNode::Status { request_id }) => outbox.status(Status { request_id, ..Status::default() }),
             Some(ToNode::Impair(_) | ToNode::Put { .. } | ToNode::Signal { .. }) => {
-                tracing::warn!("ignored an order before that to start");
+                tracing::warn!("ignored a command that arrived before the start command");
             }
-            // The order to start says it, too.
+            // Ignore the member list for now, because the start command will contain one.
             Some(ToNode::Peers { .. }) => {}
-            // It was not there yet.
+            // The node has not joined yet, so there is nothing to leave.
             Some(ToNode::Leave) => {
                 outbox.event(NodeEvent::Node(Lifecycle::Left));
                 outbox.flush().await;
@@ -196,8 +203,8 @@ fn answer_clock(outbox: &Outbox, request_id: u64) {
     outbox.push(FromNode::Clock { request_id, at_ns: clock::monotonic_ns() });
 }
 
-/// Passes orders on until the controller's stream ends; then `commands` is dropped, which tells the body. Returns how long that
-/// may still take.
+/// Forwards the controller's commands to the node's main future until the controller's stream ends, then
+/// drops `commands` to notify that future. Returns how much time the future has left to return.
 async fn obey<R: AsyncBufRead + Unpin>(
     reader: &mut LineReader<R>,
     outbox: &Outbox,
@@ -219,32 +226,33 @@ async fn obey<R: AsyncBufRead + Unpin>(
             Ok(Some(ToNode::Put { round })) => Command::Put { round },
             Ok(Some(ToNode::Leave)) => Command::Leave,
             Ok(Some(ToNode::Finish)) => {
-                // A body that does not look at its orders is still starting, and has nothing to close in order.
+                // If the node's main future does not accept the command in time, the node is still starting
+                // and has nothing to shut down.
                 if tokio::time::timeout(EOF_GRACE, heeded(&commands, Command::Finish)).await.is_err() {
                     return Duration::ZERO;
                 }
                 continue;
             }
             Ok(Some(ToNode::Start(_))) => {
-                tracing::warn!("ignored a second order to start");
+                tracing::warn!("ignored a second start command");
                 continue;
             }
-            // Meant for whoever started this process.
+            // Signal commands are for the agent that supervises a remote node, not for the node.
             Ok(Some(ToNode::Signal { .. })) => continue,
             Err(error) if error.is_skippable() => {
-                tracing::warn!("ignored an order: {error}");
+                tracing::warn!("ignored a command: {error}");
                 continue;
             }
             Err(_) => return EOF_GRACE,
         };
         if commands.send(command).await.is_err() {
-            // The body is about to return; the stream's end still has to be noticed.
+            // The node's main future is about to return, so wait here until it does.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Waits until the body has taken `command`, and all before it, or has returned.
+/// Waits until the node's main future has received `command` and all earlier commands, or has returned.
 async fn heeded(commands: &mpsc::Sender<Command>, command: Command) {
     if commands.send(command).await.is_ok() {
         let _ = commands.reserve_many(WAITING_COMMANDS).await;
@@ -297,7 +305,7 @@ mod tests {
             plan,
             identity: Identity(serde_json::Value::Null),
             peers: vec![NodeId(1), NodeId(2)],
-            entry: Entry::Founds,
+            entry: Entry::Bootstraps,
             bootstrap: Default::default(),
             model: None,
         }))
@@ -327,7 +335,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_says_hello_obeys_and_ends_in_order() {
+    async fn a_node_sends_hello_executes_commands_and_exits_cleanly() {
         let ((mut from, mut to), task) = node(echo);
         assert!(matches!(from.next().await.unwrap(), Some(FromNode::Hello { version: VERSION, .. })));
         to.send(&ToNode::ClockProbe { request_id: 1 }).await.unwrap();
@@ -347,7 +355,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_ends_when_its_controller_goes() {
+    async fn a_node_exits_when_its_controller_disconnects() {
         let ((mut from, mut to), task) = node(echo);
         from.next::<FromNode>().await.unwrap();
         to.send(&start_order(VERSION)).await.unwrap();
@@ -356,7 +364,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_is_told_to_finish_takes_its_time() {
+    async fn a_requested_shutdown_has_no_time_limit() {
         let slow = async |start, outbox, commands| {
             echo(start, outbox, commands).await?;
             tokio::time::sleep(EOF_GRACE * 4).await;
@@ -370,14 +378,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_does_not_heed_its_orders_is_not_waited_for() {
-        // It has its orders, and does not look.
+    async fn a_body_that_ignores_commands_is_not_waited_for() {
+        // Holds the command channel open but never reads it.
         let deaf = async |_, _, _commands| std::future::pending().await;
         let ((mut from, mut to), task) = node(deaf);
         from.next::<FromNode>().await.unwrap();
         to.send(&start_order(VERSION)).await.unwrap();
         to.send(&ToNode::Finish).await.unwrap();
-        assert!(task.await.unwrap().unwrap_err().to_string().contains("did not end"));
+        assert!(task.await.unwrap().unwrap_err().to_string().contains("did not exit"));
     }
 
     #[tokio::test(start_paused = true)]
@@ -386,11 +394,11 @@ mod tests {
         from.next::<FromNode>().await.unwrap();
         to.send(&start_order(VERSION)).await.unwrap();
         drop((from, to));
-        assert!(task.await.unwrap().unwrap_err().to_string().contains("did not end"));
+        assert!(task.await.unwrap().unwrap_err().to_string().contains("did not exit"));
     }
 
     #[tokio::test]
-    async fn what_the_controller_waits_for_is_told_even_if_it_did_not_read_for_long() {
+    async fn essential_events_are_delivered_even_if_the_outbox_overflows() {
         const EVENTS: u64 = 2 * OUTBOX_MESSAGES as u64;
         let epoch = Epoch { counter: 1, node: NodeId(1) };
         let busy = async move |start, outbox: Outbox, commands| {

@@ -1,4 +1,4 @@
-//! One request over a connection of its own, as from somebody who comes once.
+//! A one-shot HTTP client that opens a new connection for each request.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -14,9 +14,10 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// Longest answer that is read.
+/// Maximum size of a response body.
 const MAX_ANSWER_BYTES: usize = MAX_PARAMETER_BYTES as usize;
 
+/// An HTTP response with its complete body.
 #[derive(Debug, Clone)]
 pub struct Answer {
     pub status: StatusCode,
@@ -24,23 +25,23 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-/// A GET of `path`.
+/// Builds a GET request for `path`.
 ///
 /// # Errors
-/// A path that is none.
+/// If the path is invalid.
 pub fn get(to: SocketAddr, path: &str) -> anyhow::Result<Request<Full<Bytes>>> {
     Ok(Request::get(path).header(http::header::HOST, to.to_string()).body(Full::default())?)
 }
 
-/// Sends `request` to `to`, and waits so long for all of the answer.
+/// Sends `request` to `to` and waits up to `within` for the complete response.
 ///
 /// # Errors
-/// No connection, no answer in time, or none that can be read.
+/// If the connection fails, the request times out or the response cannot be read.
 pub async fn ask(to: SocketAddr, request: Request<Full<Bytes>>, within: Duration) -> anyhow::Result<Answer> {
     let answered = timeout(within, async {
         let stream = TcpStream::connect(to).await.context("cannot connect")?;
         let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
-        // Ends with this request, however that ends.
+        // Dropping the set aborts the connection task, however the request ends.
         let mut driving = JoinSet::new();
         driving.spawn(connection);
         let answer = sender.send_request(request).await.context("not answered")?;

@@ -1,4 +1,4 @@
-//! What a node is asked for at each scrape, and the names that figures have. [`Snapshot`] to metrics is pure.
+//! Takes a [`Snapshot`] of the node at each scrape and converts it to named metrics.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use replication::transport::{DatagramCount, FrameCount, Traffic};
-use replication::work::Spent;
+use replication::work::WorkTime;
 use replication::{NodeId, Suspicion};
 use schema::plan::Plan;
 
@@ -18,22 +18,23 @@ use super::status::NodeStatus;
 use crate::control::Status;
 use crate::meter;
 
-/// How a node is at the moment of a scrape.
+/// A node's state at the time of a scrape.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
-    /// What the controller could ask for, too.
+    /// The same status that the controller can request.
     pub status: Status,
-    /// The newest round, where something else than the job's events tells of it: batches of a key-value store.
+    /// The newest round of a workload that emits no job events. For a key-value store, the newest batch.
     pub round: u64,
-    /// What its failure detector makes of others.
+    /// The failure detector's suspicion level for each peer.
     pub suspicions: Vec<Suspicion>,
     /// Peers with live connections on the learning and the replication plane.
     pub connected: [usize; 2],
 }
 
+/// A function that takes a snapshot of the node.
 pub type Source = Arc<dyn Fn() -> Snapshot + Send + Sync>;
 
-/// Asks at each scrape.
+/// A collector that takes a snapshot at each scrape.
 #[derive(Clone)]
 pub(super) struct Asked {
     pub(super) plan: Arc<Plan>,
@@ -70,13 +71,13 @@ impl Collector for Asked {
     }
 }
 
-/// What the node's process uses, by the names that every client library of Prometheus gives it.
+/// A collector for process metrics, under the standard Prometheus names.
 #[derive(Debug)]
 pub(super) struct Process;
 
 impl Collector for Process {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
-        let (mut to, usage) = (Metrics(encoder), meter::usage(Spent::default()));
+        let (mut to, usage) = (Metrics(encoder), meter::usage(WorkTime::default()));
         to.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", usage.rss_bytes as f64)?;
         to.counter(
             "process_cpu_seconds",
@@ -86,7 +87,7 @@ impl Collector for Process {
     }
 }
 
-/// Writes what a snapshot says.
+/// Encodes a snapshot as metrics.
 struct Metrics<'a>(DescriptorEncoder<'a>);
 
 impl Metrics<'_> {
@@ -114,21 +115,21 @@ impl Metrics<'_> {
     fn role(&mut self, status: &NodeStatus) -> fmt::Result {
         self.gauge(
             "is_aggregator",
-            "1 on a node that aggregates (leads), as far as it knows, else 0",
+            "1 if this node considers itself the aggregator (leader), else 0",
             f64::from(u8::from(status.aggregates())),
         )?;
-        // A node id counts from 1, an epoch too.
+        // Node ids and epochs start at 1, so 0 can mean none.
         let (counter, node) = status.epoch.map_or((0, 0), |epoch| (epoch.counter, epoch.node.0));
-        let help = "Counter of the epoch in force, as far as this node knows; 0: none";
+        let help = "Counter of the current epoch as known to this node; 0 if none";
         self.gauge("epoch", help, counter as f64)?;
-        let help = "Number of the node that aggregates, as far as this node knows; 0: none";
+        let help = "Id of the aggregator as known to this node; 0 if none";
         self.gauge("aggregator", help, node as f64)
     }
 
     fn checkpoint(&mut self, status: &NodeStatus) -> fmt::Result {
         self.gauge(
             "round",
-            "The newest round that this node has begun, trained in or holds the state of; of a key-value store the newest batch",
+            "Newest round that this node started, trained in or stored (key-value store: newest batch)",
             status.round as f64,
         )?;
         if let Some(age_ns) = status.checkpoint_age_ns {
@@ -138,14 +139,14 @@ impl Metrics<'_> {
                 age_ns as f64 / 1e9,
             )?;
         }
-        if let Some(holders) = status.holders {
+        if let Some(replicas) = status.replicas {
             self.gauge(
                 "checkpoint_holders",
-                "Nodes known to hold the checkpoint that this node put last, when it was acknowledged",
-                holders as f64,
+                "Known replicas of the last checkpoint that this node wrote, when it was acknowledged",
+                replicas as f64,
             )?;
         }
-        let help = "Time that the last operation took that was done";
+        let help = "Duration of the last successful operation";
         let mut encoder =
             self.0.encode_descriptor("operation_last_seconds", help, None, MetricType::Gauge)?;
         for (operation, took_ns) in &status.last_took_ns {
@@ -158,17 +159,17 @@ impl Metrics<'_> {
     fn traffic(&mut self, status: &Status) -> fmt::Result {
         let planes = [("learning", &status.learning), ("replication", &status.replication)];
         let mut bytes = frames(planes, |count| [count.sent_bytes, count.received_bytes]);
-        let lifeline = &status.lifeline;
-        for (direction, count) in [("sent", lifeline.sent_bytes), ("received", lifeline.received_bytes)] {
+        let liveness = &status.liveness;
+        for (direction, count) in [("sent", liveness.sent_bytes), ("received", liveness.received_bytes)] {
             bytes.push(([("plane", "replication"), ("class", "lifeline"), ("direction", direction)], count));
         }
         self.counters(
             "bytes",
-            "Bytes of messages by what they are for, as encoded, without QUIC, TLS and IP; lifelines as TCP carries them",
+            "Encoded message bytes by class, without QUIC, TLS and IP; TCP payload for liveness connections",
             &bytes,
         )?;
         let messages = frames(planes, |count| [count.sent_frames, count.received_frames]);
-        self.counters("messages", "Messages by what they are for", &messages)?;
+        self.counters("messages", "Messages by class", &messages)?;
         let lanes = lanes(planes, |count| [count.sent_bytes, count.received_bytes]);
         self.counters("datagram_bytes", "Payload bytes of UDP datagrams", &lanes)?;
         let lost: Vec<_> = planes
@@ -188,8 +189,8 @@ impl Metrics<'_> {
         if snapshot.suspicions.is_empty() {
             return Ok(());
         }
-        let help = "Silence of a peer as a share of that after which this node suspects it (phi over its threshold): 1 and \
-                    more is suspected";
+        let help = "Suspicion level of a peer (silence divided by the timeout); the peer is suspected at 1 or \
+                    more";
         let mut encoder = self.0.encode_descriptor("suspicion_level", help, None, MetricType::Gauge)?;
         for suspicion in &snapshot.suspicions {
             let labels = [("peer", suspicion.node.to_string())];
@@ -202,7 +203,7 @@ impl Metrics<'_> {
 /// Labels of a count of messages.
 type ByClass = ([(&'static str, &'static str); 3], u64);
 
-/// A count of messages, sent and received, by plane and class; classes that a plane has not carried are left out.
+/// Returns sent and received message counts by plane and class. Omits classes that a plane has not carried.
 fn frames(planes: [(&'static str, &Traffic); 2], count: fn(&FrameCount) -> [u64; 2]) -> Vec<ByClass> {
     let mut all = Vec::new();
     for (plane, traffic) in planes {

@@ -1,12 +1,14 @@
-//! What a node shows of itself, if `--metrics` asks for it: a page at `/metrics` in Prometheus' text format, and `/status` as JSON.
+//! A node's metrics endpoints, enabled by `--metrics`: `/metrics` in the Prometheus text format and `/status`
+//! as JSON.
 //!
 //! ```text
-//!   collect   what a node is asked for at each scrape, and its names        observed  what could not be asked for later
-//!   status    how a node is, in one value
+//!   collect   takes a snapshot at each scrape and names the metrics
+//!   observed  values that must be recorded as they happen
+//!   status    a node's state as a single value
 //! ```
 //!
-//! Nothing is counted for the page that the node does not count anyway, save how long operations took; everything is read when
-//! somebody asks. There is no registry but the node's own. Deliberately knows no backend, nor who looks.
+//! Apart from operation latencies, metrics reuse the node's existing counters and are read at scrape time.
+//! Each node has its own registry. The module is independent of the backend.
 
 pub mod collect;
 pub mod observed;
@@ -38,14 +40,15 @@ use tokio::task::AbortHandle;
 
 use checkpoint_store::http::server::{Listener, REQUEST_TIMEOUT};
 
-/// What every name begins with that is not a standard one.
+/// Prefix of all metric names except the standard process metrics.
 pub const PREFIX: &str = "harness";
-/// Connections that are served at once; others wait. Few look at a node, and its store needs the descriptors.
+/// Maximum number of concurrent connections to the metrics server; further connections wait. The limit is low
+/// because there are few scrapers, and the store needs the file descriptors.
 const MAX_CONNECTIONS: usize = 16;
-/// The format that Prometheus calls its text format.
+/// Content type of the Prometheus text format.
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A node's page, until it is dropped.
+/// A running metrics server. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Serving(AbortHandle);
 
@@ -55,6 +58,7 @@ impl Drop for Serving {
     }
 }
 
+/// A node's metrics registry and the source of its status.
 #[derive(Debug)]
 pub struct Shown {
     registry: Registry,
@@ -75,7 +79,7 @@ pub fn shown(plan: &Plan, node: NodeId, source: Source, observed: Arc<Observed>)
     ];
     registry.sub_registry_with_labels(about.into_iter()).register(
         "node_info",
-        "1; its labels say what the node is",
+        "Always 1; the labels describe the node",
         ConstGauge::new(1_i64),
     );
     let operations: &[_] = match plan.service() {
@@ -89,10 +93,10 @@ pub fn shown(plan: &Plan, node: NodeId, source: Source, observed: Arc<Observed>)
     Shown { registry: everything, asked }
 }
 
-/// Shows `shown` at `at`, on the threads of `runtime`.
+/// Serves `shown` at `at`, on the threads of `runtime`.
 ///
 /// # Errors
-/// If the address cannot be had; names the option.
+/// If the address cannot be bound. The error names the option.
 pub fn serve(at: SocketAddr, shown: Shown, runtime: &Handle) -> anyhow::Result<Serving> {
     let listener = TcpListener::bind(at).map_err(|error| in_use(at, &error))?;
     listener.set_nonblocking(true).context("cannot serve metrics")?;
@@ -111,10 +115,10 @@ pub fn in_use(at: SocketAddr, error: &io::Error) -> Usage {
             "use another port, or another --network",
         ),
         io::ErrorKind::PermissionDenied => {
-            (format!("TCP address {at} needs privileges"), "use a port from 1024 on")
+            (format!("TCP address {at} needs privileges"), "use port 1024 or higher")
         }
         io::ErrorKind::AddrNotAvailable => {
-            (format!("{} is no address of this machine", at.ip()), "name the port only, or 0.0.0.0:PORT")
+            (format!("{} is not an address of this machine", at.ip()), "name the port only, or 0.0.0.0:PORT")
         }
         _ => (format!("TCP address {at}: {error}"), "use another port"),
     };
@@ -125,7 +129,7 @@ fn router(shown: Shown) -> Router {
     Router::new()
         .route(metrics_at::PATH, get(page))
         .route(metrics_at::STATUS_PATH, get(status))
-        .fallback(|| async { (StatusCode::NOT_FOUND, "there is nothing here; see /metrics and /status\n") })
+        .fallback(|| async { (StatusCode::NOT_FOUND, "not found; see /metrics and /status\n") })
         .with_state(Arc::new(shown))
 }
 

@@ -1,8 +1,8 @@
-//! What a node learns of while it works and could not be asked for later: how long operations took, and when the newest checkpoint
-//! came.
+//! Values that must be recorded as they happen: operation latencies and the arrival time of the newest
+//! checkpoint.
 //!
-//! Kept only where metrics are shown. A histogram costs a lock that nobody else holds for longer than it takes to copy a few
-//! numbers; everything else is read when somebody asks ([`collect`](super::collect)).
+//! They are recorded only if metrics are enabled. Updating a histogram takes a lock that is only ever held to
+//! copy a few numbers. All other values are read at scrape time ([`collect`](super::collect)).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,7 @@ const BUCKETS_S: [f64; 19] = [
     16.0, 60.0, 240.0,
 ];
 
-/// Which operation a figure is of.
+/// The operation label of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Of {
     operation: &'static str,
@@ -33,7 +33,7 @@ fn histogram() -> Histogram {
     Histogram::new(BUCKETS_S)
 }
 
-/// What happened on a node so far.
+/// A node's recorded latencies and event counts.
 #[derive(Debug)]
 pub struct Observed {
     took: Family<Of, Histogram, fn() -> Histogram>,
@@ -44,16 +44,16 @@ pub struct Observed {
     last: Mutex<Last>,
 }
 
-/// The newest of what only the last one counts.
+/// Values of which only the latest is kept.
 #[derive(Debug, Clone, Default)]
 pub struct Last {
     /// The newest round that this node has begun, or trained in.
     pub round: u64,
     /// When this node learned of the newest acknowledged checkpoint of the job's state.
     pub checkpoint: Option<(CheckpointId, Instant)>,
-    /// Nodes known to hold the checkpoint that this node put last.
-    pub holders: Option<usize>,
-    /// What the last operations took that were done, by name.
+    /// How many replicas of the last checkpoint that this node wrote are known to exist.
+    pub replicas: Option<usize>,
+    /// Duration of the last successful operation of each kind.
     pub took: BTreeMap<&'static str, Duration>,
 }
 
@@ -71,7 +71,8 @@ impl Default for Observed {
 }
 
 impl Observed {
-    /// Shows it in `registry`, with counts of these `operations` from 0 on: the first one that fails is seen to be one more.
+    /// Registers the metrics. The series of `operations` start at 0, so that the first failure shows as an
+    /// increase.
     pub fn register(&self, registry: &mut Registry, operations: &[&'static str]) {
         for operation in operations {
             let of = Of { operation };
@@ -79,20 +80,20 @@ impl Observed {
         }
         registry.register(
             "operation_seconds",
-            "Time that operations took that were done: put (a checkpoint or batch, on the node that aggregates), fit (training), \
-             round, and what clients asked of this node: read, write, vote",
+            "Duration of successful operations: put (a checkpoint or batch, on the aggregator), \
+             fit (training), round, and client requests to this node: read, write, vote",
             self.took.clone(),
         );
-        registry.register("operations_failed", "Operations that were not done", self.failed.clone());
+        registry.register("operations_failed", "Failed operations", self.failed.clone());
         registry.register("rounds", "Rounds that this node finished as aggregator", self.rounds.clone());
         registry.register(
             "suspicions",
-            "Times that this node held the aggregator for dead",
+            "Times that this node suspected the aggregator",
             self.suspicions.clone(),
         );
         registry.register(
             "aggregator_changes",
-            "Times that this node learned of another aggregator, or of none",
+            "Aggregator changes seen by this node, including changes to none",
             self.changes.clone(),
         );
     }
@@ -136,11 +137,11 @@ impl Observed {
                 self.rounds.inc();
                 self.done("round", Duration::from_nanos(*round_ns));
             }
-            Event::CheckpointPut { id, put_ns, holders, .. } => {
+            Event::CheckpointPut { id, put_ns, replicas, .. } => {
                 self.done("put", Duration::from_nanos(*put_ns));
                 self.acknowledged(*id);
                 if !matches!(id.slot, Slot::Worker { .. }) {
-                    self.lock().holders = Some(holders.len());
+                    self.lock().replicas = Some(replicas.len());
                 }
             }
             Event::CheckpointFailed { .. } => self.failed("put"),
@@ -172,8 +173,8 @@ impl Meter for Observed {
             return self.failed(name);
         }
         self.done(name, took);
-        if let Operation::Put { holders } = operation {
-            self.lock().holders = Some(holders);
+        if let Operation::Put { replicas } = operation {
+            self.lock().replicas = Some(replicas);
         }
     }
 }

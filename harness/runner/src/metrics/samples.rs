@@ -1,4 +1,5 @@
-//! Samples of a page in Prometheus' text format, for tests: those of this program have no escapes and no times.
+//! A Prometheus text format parser for tests. Supports neither escapes nor timestamps, which this program
+//! never emits.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ pub(super) struct Sample {
     pub(super) value: f64,
 }
 
-/// Panics at a line that is none.
+/// Parses all samples. Panics on an invalid line.
 pub(super) fn parse(page: &str) -> Vec<Sample> {
     let samples = page.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     samples.map(|line| sample(line).unwrap_or_else(|| panic!("no sample: {line}"))).collect()

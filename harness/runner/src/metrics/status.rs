@@ -1,5 +1,5 @@
-//! How a node is, in one value: as JSON at `/status` for `harness watch`, and where the gauges at `/metrics` have their values from.
-//! Pure.
+//! A node's state as a single value. It is served as JSON at `/status` for `harness watch`, and feeds the
+//! gauges at `/metrics`.
 
 use std::collections::BTreeMap;
 
@@ -18,24 +18,26 @@ pub struct NodeStatus {
     pub node: u64,
     pub backend: String,
     pub workload: String,
-    /// The epoch in force; none: it knows none.
+    /// The current epoch, if the node knows one.
     pub epoch: Option<Epoch>,
-    /// The newest round that it has begun, trained in or holds the state of; of a key-value store the newest batch.
+    /// The newest round that the node started, trained in or stored. For a key-value store, the newest batch.
     pub round: u64,
-    /// Time since it learned of the newest acknowledged checkpoint that it has.
+    /// Time since the node learned of the newest acknowledged checkpoint that it stores.
     pub checkpoint_age_ns: Option<u64>,
-    /// Nodes known to hold the checkpoint that it put last, when it was acknowledged.
-    pub holders: Option<usize>,
-    /// Bytes of messages that it sent, by class.
+    /// How many replicas of the last checkpoint that the node wrote were known when the write was
+    /// acknowledged.
+    #[serde(rename = "holders")]
+    pub replicas: Option<usize>,
+    /// Bytes that the node has sent, by message class.
     pub sent_bytes: BTreeMap<String, u64>,
-    /// The silence of each peer that it watches, in thousandths of that after which it suspects the peer.
+    /// Suspicion level of each monitored peer, in thousandths of the threshold.
     pub suspicion_milli: BTreeMap<u64, u64>,
-    /// What its last operations took, by name.
+    /// Duration of the last operation of each kind.
     pub last_took_ns: BTreeMap<String, u64>,
 }
 
 impl NodeStatus {
-    /// Node `node` of `plan`, by what it can be asked for and what it noted.
+    /// Builds the status of `node` from a snapshot and the recorded values.
     pub(super) fn of(plan: &Plan, node: u64, snapshot: &Snapshot, last: &Last) -> Self {
         let status = &snapshot.status;
         let held = status.latest.map_or(0, |held| held.id.round);
@@ -46,8 +48,8 @@ impl NodeStatus {
             epoch: status.epoch,
             round: snapshot.round.max(last.round).max(held),
             checkpoint_age_ns: last.checkpoint.map(|(_, at)| nanoseconds(at.elapsed())),
-            holders: last.holders,
-            sent_bytes: sent_bytes([&status.learning, &status.replication], status.lifeline.sent_bytes),
+            replicas: last.replicas,
+            sent_bytes: sent_bytes([&status.learning, &status.replication], status.liveness.sent_bytes),
             // The cast saturates.
             suspicion_milli: snapshot
                 .suspicions
@@ -58,15 +60,15 @@ impl NodeStatus {
         }
     }
 
-    /// Whether it aggregates, as far as it knows.
+    /// Returns whether the node considers itself the aggregator.
     #[must_use]
     pub fn aggregates(&self) -> bool {
         self.epoch.is_some_and(|epoch| epoch.node.0 == self.node)
     }
 }
 
-fn sent_bytes(planes: [&Traffic; 2], lifeline: u64) -> BTreeMap<String, u64> {
-    let mut sent = BTreeMap::from([("lifeline".to_owned(), lifeline)]);
+fn sent_bytes(planes: [&Traffic; 2], liveness: u64) -> BTreeMap<String, u64> {
+    let mut sent = BTreeMap::from([("lifeline".to_owned(), liveness)]);
     for (class, FrameCount { sent_bytes, .. }) in planes.into_iter().flat_map(|traffic| &traffic.frames) {
         *sent.entry(class.name().to_owned()).or_default() += sent_bytes;
     }

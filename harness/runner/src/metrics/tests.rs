@@ -1,4 +1,4 @@
-//! What a node shows, from a snapshot to the page; and that the dashboard asks for nothing else.
+//! Tests the metrics from snapshot to HTTP response, and that the dashboard queries only existing metrics.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -40,21 +40,21 @@ fn snapshot() -> Snapshot {
     }
 }
 
-/// A node on which everything has happened once.
+/// Returns the metrics of a node that has seen every kind of event once.
 fn everything() -> Shown {
     let observed = Arc::new(Observed::default());
     observed.federated(&Event::RoundStarted { epoch: Epoch::default(), round: 7, workers: 2 });
-    let put = |id, holders| Event::CheckpointPut {
+    let put = |id, replicas| Event::CheckpointPut {
         id,
         digest: Digest::of(b""),
         bytes: 0,
         put_ns: 3_000_000,
         guarantee: Guarantee::Majority { of: 3 },
-        holders,
+        replicas,
     };
     observed.federated(&put(id(7, Slot::Global), vec![NodeId(1), NodeId(3)]));
     observed.federated(&put(id(7, Slot::Worker { node: NodeId(1), part: 0 }), Vec::new()));
-    observed.observe(StoreEvent::Suspected { epoch: None, silence_ns: None, lifeline: false });
+    observed.observe(StoreEvent::Suspected { epoch: None, silence_ns: None, connection_closed: false });
     for operation in [Operation::Read, Operation::Write, Operation::Vote] {
         observed.measured(operation, Duration::from_millis(20), true);
         observed.measured(operation, Duration::from_millis(20), false);
@@ -99,7 +99,7 @@ fn a_snapshot_becomes_samples() {
 }
 
 #[test]
-fn a_node_that_knows_nothing_yet_shows_no_age_and_no_holders() {
+fn a_new_node_reports_no_checkpoint_age_and_no_replicas() {
     let source: Source = Arc::new(Snapshot::default);
     let samples = samples(&shown(&schema::example::plan(3), NodeId(2), source, Arc::default()));
     let names: BTreeSet<&str> = samples.iter().map(|sample| sample.name.as_str()).collect();
@@ -111,7 +111,7 @@ fn a_node_that_knows_nothing_yet_shows_no_age_and_no_holders() {
     assert_eq!(
         ["operations_failed_total", "operation_seconds_count"].map(|name| value(&samples, name, &put)),
         [0.0; 2],
-        "the first that fails is one more"
+        "series start at 0, so that the first failure shows as an increase"
     );
 }
 
@@ -128,7 +128,7 @@ async fn the_page_is_served_and_an_address_in_use_is_named_with_its_option() {
     assert!(parse(std::str::from_utf8(&answer.body).unwrap()).len() > 20);
     let answer = ask(at, request(at, metrics_at::STATUS_PATH).unwrap(), within).await.unwrap();
     let status: NodeStatus = serde_json::from_slice(&answer.body).unwrap();
-    assert_eq!((status.node, status.round, status.holders, status.aggregates()), (1, 7, Some(2), true));
+    assert_eq!((status.node, status.round, status.replicas, status.aggregates()), (1, 7, Some(2), true));
     assert_eq!((status.sent_bytes["log"], status.suspicion_milli[&2]), (700, 250));
     assert_eq!((status.last_took_ns["put"], status.last_took_ns["vote"]), (3_000_000, 20_000_000));
     let other = ask(at, request(at, "/").unwrap(), within).await.unwrap();
@@ -140,7 +140,7 @@ async fn the_page_is_served_and_an_address_in_use_is_named_with_its_option() {
     drop(serving);
 }
 
-/// Every metric and label that a query names. Words of the query language are told from names by the prefix and the braces.
+/// Returns the metric names in a query, recognized by their prefix.
 fn named(query: &str) -> Vec<String> {
     let word = |character: char| character.is_ascii_alphanumeric() || character == '_';
     query

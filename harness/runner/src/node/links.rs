@@ -1,12 +1,13 @@
-//! The network of a node as its plan describes it, and the faults that the controller injects there.
+//! Builds a node's network transports from the plan, and applies the controller's network faults to them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use replication::NodeId;
-use replication::lies::falsify;
+use replication::byzantine::falsify;
 use replication::node::{Addresses, Faults, Network, QuicNetwork};
+use replication::transport::route::LinkModel as _;
 use schema::plan::Plan;
 
 use super::simulated::Simulation;
@@ -19,13 +20,21 @@ pub(crate) enum Links {
     Simulated(NodeId, Simulation),
 }
 
-/// The network of the node that `start` describes: simulated if this thread runs a simulation.
+/// Builds the network of the node that `start` describes. It is simulated if this thread runs a simulation.
 pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
     if let Some(simulation) = Simulation::current() {
         return Ok((Network::Provided(simulation.join(start)), Links::Simulated(start.node, simulation)));
     }
     let plan = &start.plan;
     let faults = Faults { link: plan.link.impairment().unwrap_or_default(), ..Faults::default() };
+    if plan.topology.is_some() {
+        let links = plan.links()?;
+        let delays = plan.nodes().into_iter().filter(|peer| *peer != start.node).flat_map(|peer| {
+            let delay = links.link(start.node, peer).delay;
+            addresses(plan, peer).map(move |address| (address, delay))
+        });
+        faults.injected.set_distances(delays.collect());
+    }
     let network = QuicNetwork {
         identity: start.identity.decode()?,
         hosts: plan
@@ -38,7 +47,7 @@ pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
         peers: start.peers.iter().copied().collect(),
         guests: Default::default(),
         learning: plan.workload.settings().learning_plane(),
-        // Keeps a connection that every round needs from being made anew for each.
+        // Keeps the bulk connection open between rounds, to avoid reconnecting for each.
         bulk_unused_after: plan.job().map(|job| Duration::from_millis(job.round_deadline_ms)),
         faults: faults.clone(),
     };
@@ -55,18 +64,17 @@ impl Links {
                 let seed = plan.seed() ^ node.0;
                 faults.learning.set(impair.corrupt, seed);
                 faults.replication.set(impair.corrupt, seed);
-                faults.replication.set_lies(impair.lie, seed, falsify);
+                faults.replication.set_byzantine(impair.byzantine, seed, falsify);
             }
         }
     }
 }
 
-/// The share of lost datagrams by address, on both planes.
+/// Returns the datagram loss rate per address, for both planes.
 fn shares(plan: &Plan, losses: &[LinkLoss]) -> BTreeMap<SocketAddr, f64> {
-    let addresses = |loss: &LinkLoss| {
-        let share = loss.share;
-        let planes = [plan.learning_address(loss.to), plan.replication_address(loss.to)];
-        planes.into_iter().flatten().map(move |address| (address.into(), share))
-    };
-    losses.iter().flat_map(addresses).collect()
+    losses.iter().flat_map(|loss| addresses(plan, loss.to).map(|address| (address, loss.share))).collect()
+}
+
+fn addresses(plan: &Plan, node: NodeId) -> impl Iterator<Item = SocketAddr> + use<> {
+    [plan.learning_address(node), plan.replication_address(node)].into_iter().flatten().map(SocketAddr::from)
 }

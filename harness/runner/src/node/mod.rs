@@ -1,6 +1,7 @@
-//! A [`replication::Node`] under a controller: its configuration from the plan, its commands, status and metrics.
+//! Wraps a [`replication::Node`] so that the controller can drive it. Builds the node's configuration from
+//! the plan, executes the controller's commands, and reports the node's status and metrics.
 //!
-//! Knows no stream and no controller: commands come in over a channel, news go out through an [`Outbox`].
+//! Commands arrive on a channel and events leave through an [`Outbox`], so this module handles no streams.
 
 mod links;
 pub(crate) mod simulated;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use replication::node::{Disk, Planes};
 use replication::suitability::Resources;
-use replication::work::{self, Spent};
+use replication::work::{self, WorkTime};
 use replication::{NodeConfig, Observer, StoreConfig, StoreError, StoreEvent};
 use schema::plan::{CaptureMode, PlacementKind, Plan, WorkloadPlan};
 use tokio::runtime::Handle;
@@ -32,19 +33,19 @@ use crate::meter;
 use crate::metrics::{self, Observed};
 use crate::resources;
 
-/// How long a job waits for the connections of its store.
+/// How long a node waits for its store to connect to the other nodes before it starts the job anyway.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where all processes of a host meet.
+/// The interface that all node processes of a host share.
 const LOOPBACK_INTERFACE: &str = "lo";
 
 /// How often a node reports [`Lifecycle::Transferring`]: well within the controller's timeouts.
 const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(20);
-/// Begins to capture this node's packets, as the plan says.
+/// Starts capturing this node's packets, if the plan asks for it.
 pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<Capture>> {
     let plan = &start.plan;
     let ports = [plan.learning_port, plan.replication_port];
-    // In a namespace it is the placement that captures.
+    // When nodes run in network namespaces, the controller's process captures their packets instead.
     if (plan.capture, plan.placement) != (CaptureMode::Required, PlacementKind::Process) {
         return Ok(None);
     }
@@ -56,7 +57,7 @@ pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<C
     let started = Capture::start(&settings, move |interval| {
         outbox.captured(Captured { interface: LOOPBACK_INTERFACE.into(), loopback: true, interval });
     });
-    started.map(Some).context("no capture, which --capture required asks for")
+    started.map(Some).context("cannot capture packets (--capture required)")
 }
 
 /// A running node, with what its controller needs of it.
@@ -64,13 +65,13 @@ pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<C
 pub(crate) struct Node {
     inner: replication::Node,
     pub(crate) links: Links,
-    /// Where to write what was learned, if this node leads at the end.
+    /// Where to write the trained model if this node is the final aggregator.
     model: Option<PathBuf>,
-    /// This node's suitability.
+    /// A score, computed from this node's resources, that rates how suitable the node is as aggregator.
     pub(crate) score: u32,
-    /// What was spent before the store was opened.
-    work_before: Spent,
-    /// What metrics need, if they are shown.
+    /// The time that this process had spent on hashing, encoding and decoding before the store was opened.
+    work_before: WorkTime,
+    /// Recorded values for metrics, if they are enabled.
     pub(crate) observed: Option<Arc<Observed>>,
 }
 
@@ -82,11 +83,11 @@ impl Deref for Node {
     }
 }
 
-/// What this node has to offer: measured, except for what the plan says.
+/// Returns this node's resources: measured values, unless the plan overrides them.
 async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
     let own = start.plan.replication_address(start.node).context("the plan has no address of this node")?;
     let measured = if start.plan.is_idle() || start.plan.placement == PlacementKind::Simulated {
-        // So that it starts at once, and the same nodes are chosen each time.
+        // Skip measuring, so that the node starts quickly and the same nodes are chosen in every run.
         Resources::default()
     } else {
         tokio::task::spawn_blocking(move || resources::measure(*own.ip())).await?
@@ -95,24 +96,26 @@ async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
     Ok(given.map_or(measured, |given| given.apply(measured)))
 }
 
-/// The store as the plan describes it.
+/// Builds the store configuration from the plan.
 fn store_of(start: &Start) -> StoreConfig {
     let plan = &start.plan;
-    // A node that joins knows the founders and itself.
-    let mut store = StoreConfig::new(plan.backend.clone(), plan.founders().into_iter().chain([start.node]));
+    // A joining node knows the initial members and itself.
+    let mut store =
+        StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
     store.seed = plan.seed();
     store.settings.shared.exchange = plan.exchange();
-    // The index of profile `prototype` names parts that later epochs write again.
+    // Do not limit the retained checkpoints with the profile `prototype`. Its checkpoint index refers to
+    // separately stored parts, which later epochs write again.
     if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
         store.retained = plan.backend.retained(job.parameter_bytes, plan.disk.is_some());
     }
     store
 }
 
-/// Tells of what a store does.
+/// Forwards store events to the controller and to the metrics.
 struct Changes {
     outbox: Outbox,
-    /// Not that it has one more of the key-value workload's many batches.
+    /// Suppresses `Applied` events, which the key-value workload would emit for each of its many batches.
     without_batches: bool,
     observed: Option<Arc<Observed>>,
 }
@@ -151,8 +154,8 @@ async fn obey_without_store(
 }
 
 impl Node {
-    /// Opens both planes and, once the node is admitted to its cluster, the store. Returns `None` if it is told to
-    /// finish before that.
+    /// Opens the transports of the learning and the replication plane, waits until the cluster admits this
+    /// node, and opens the store. Returns `None` if the controller tells the node to finish before then.
     pub(crate) async fn open(
         start: &Start,
         outbox: &Outbox,
@@ -161,7 +164,7 @@ impl Node {
         let plan = &start.plan;
         let simulation = Simulation::current();
         let resources = resources_of(start).await?;
-        // Measuring the processor hashes, too, which is nobody's work.
+        // Exclude the hashing that the CPU measurement did.
         let work_before = work::spent();
         let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
         let (network, links) = links::network(start)?;
@@ -174,9 +177,9 @@ impl Node {
             }),
             cluster: plan.disk.as_ref().map(|disk| disk.cluster.clone()).unwrap_or_default(),
             bootstrap: start.bootstrap,
-            joins: start.entry != Entry::Founds,
+            joins: start.entry != Entry::Bootstraps,
             replaces: match start.entry {
-                Entry::Founds | Entry::Joins => None,
+                Entry::Bootstraps | Entry::Joins => None,
                 Entry::Replaces { node, .. } => Some(node),
             },
             resources,
@@ -209,8 +212,8 @@ impl Node {
         Ok(Some(Self { inner, links, model: start.model.clone(), score, work_before, observed }))
     }
 
-    /// Does what the controller wants until `job` is over, or the node is told to finish or has left; then closes everything.
-    /// Orders to write go to `put`, by their round.
+    /// Executes the controller's commands until `job` ends, or the node is asked to finish or has left. Then
+    /// closes the node. Write commands call `put` with their round.
     pub(crate) async fn work(
         self,
         plan: &Plan,
@@ -220,7 +223,7 @@ impl Node {
         job: impl Future<Output = anyhow::Result<()>> + Send,
     ) -> anyhow::Result<()> {
         let mut job = Box::pin(self.supervise(outbox, Box::pin(job)));
-        // Never ready until it is to leave.
+        // Pending until a `Leave` command arrives.
         let mut leaving: Pin<Box<dyn Future<Output = Result<(), StoreError>> + Send>> =
             Box::pin(std::future::pending());
         let outcome = loop {
@@ -252,8 +255,8 @@ impl Node {
         outcome
     }
 
-    /// Runs `job` until it ends or the store fails. Meanwhile tells the controller of transfers, which it would otherwise
-    /// take for a stall.
+    /// Runs `job` until it ends or the store fails. Meanwhile reports ongoing transfers, which the controller
+    /// would otherwise mistake for a stall.
     pub(crate) async fn supervise(
         &self,
         outbox: &Outbox,
@@ -277,7 +280,8 @@ impl Node {
         }
     }
 
-    /// Shows this node's metrics until what is returned is dropped, if the plan says where. `round` counts where no job does.
+    /// Serves this node's metrics, if the plan enables them, until the result is dropped. `round` supplies
+    /// the round for workloads without a job.
     pub(crate) fn show_metrics(
         &self,
         start: &Start,
@@ -299,8 +303,9 @@ impl Node {
         metrics::serve(at, shown, runtime).map(Some)
     }
 
-    /// Waits briefly for the connections to the other nodes. A job can begin before they are made, and their handshakes
-    /// would then count as its replication traffic: up to seven times that of a short run.
+    /// Waits briefly until this node is connected to the other nodes. Otherwise the job could begin first,
+    /// and the connection handshakes would be counted as replication traffic of the job. The handshakes can
+    /// be up to seven times the replication traffic of a short run.
     pub(crate) async fn await_peers(&self, start: &Start) {
         if Simulation::current().is_none() {
             let mut connected = self.planes.replication.connected();
@@ -311,15 +316,16 @@ impl Node {
         }
     }
 
-    /// Tells what was counted until now, because the node's part of the job begins.
+    /// Tells the controller that this node has begun to work on the job, and sends the current counters as
+    /// the baseline for the job's traffic.
     pub(crate) fn begins_job(&self, outbox: &Outbox) {
-        let Status { learning, replication, lifeline, usage, .. } = self.status(UNASKED);
-        let counted = Box::new(Counted { learning, replication, lifeline, cpu_ns: usage.cpu_ns });
+        let Status { learning, replication, liveness, usage, .. } = self.status(UNASKED);
+        let counted = Box::new(Counted { learning, replication, liveness, cpu_ns: usage.cpu_ns });
         outbox.event(NodeEvent::Node(Lifecycle::JobBegun { counted }));
     }
 
-    /// The newest checkpoint on this node: of a built-in workload, or else of a job that runs beside the node.
-    pub(crate) fn held(&self) -> Option<replication::Held> {
+    /// Returns the newest checkpoint on this node, from a built-in workload or else from an external job.
+    pub(crate) fn held(&self) -> Option<replication::HeldCheckpoint> {
         self.store.held().or_else(|| checkpoint_store::jobs::held(&*self.store))
     }
 
@@ -331,23 +337,25 @@ impl Node {
             usage: meter::usage(self.work_before),
             learning: self.planes.learning.traffic(),
             replication: self.planes.replication.traffic(),
-            lifeline: self.planes.lifeline_count(),
+            liveness: self.planes.liveness_count(),
         }
     }
 
-    /// Why the job ended: a store whose disk failed stops, which says less than the disk's own words.
+    /// Returns the disk error if there is one, otherwise `ended`. A disk failure stops the store, and the
+    /// job's resulting error would hide the cause.
     pub(crate) async fn because_of_its_disk(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         self.check_disk().await?;
         ended
     }
 
-    /// Writes the newest parameters to the new `file`, if this node leads.
+    /// Writes the newest model parameters to the new file `file`, if this node is the aggregator.
     async fn write_model(&self, file: &Path) -> anyhow::Result<()> {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
         if leader != Some(self.id()) {
             return Ok(());
         }
-        // By name: that needs no majority, which may have ended by now.
+        // Read the checkpoint by its id. Unlike asking for the latest checkpoint, this needs no majority, and
+        // the other nodes may have exited by now.
         let Some(held) = self.held() else { return Ok(()) };
         let newest = self
             .store
@@ -361,21 +369,21 @@ impl Node {
         Ok(())
     }
 
-    /// Closes everything. What this node holds it says before, however long that takes; what was sent, once nothing is any more:
-    /// transport, capture and interface are compared by that.
+    /// Closes the node. Reports its checkpoint first, because closing may be slow. Reports its traffic
+    /// afterwards, so that the final counts can be compared with those of the capture and the interface.
     pub(crate) async fn close(self, outbox: &Outbox) {
         let before = self.status(UNASKED);
         outbox.status(before.clone());
         if let Some(file) = &self.model
             && let Err(error) = self.write_model(file).await
         {
-            tracing::warn!("{} is not written: {error:#}", file.display());
+            tracing::warn!("cannot write {}: {error:#}", file.display());
         }
         self.inner.close().await;
         outbox.status(Status {
             learning: self.planes.learning.traffic(),
             replication: self.planes.replication.traffic(),
-            lifeline: self.planes.lifeline_count(),
+            liveness: self.planes.liveness_count(),
             ..before
         });
     }

@@ -1,4 +1,4 @@
-//! A node's ends of the two planes on the simulated network of its thread, and its simulated disk.
+//! The simulated network and disks of the nodes on this thread.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,21 +7,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use replication::MAX_PARAMETER_BYTES;
-use replication::lies::falsify;
-use replication::lifeline::SimulatedLifelines;
-use replication::node::{IdleTimeouts, Planes};
+use replication::byzantine::falsify;
+use replication::liveness::SimulatedLiveness;
+use replication::node::Planes;
 use replication::storage::SimulatedDisk;
+use replication::transport::IdleTimeouts;
 use replication::transport::channel::{ChannelNetwork, LinkSpec, NodeFaults};
 use replication::transport::identity::Plane;
 use replication::{AnyStore, NodeId};
+use schema::exit::Usage;
 use schema::plan::Plan;
 
 use crate::clock;
 use crate::control::{Impair, Start};
 
-/// One way: the time of a local network, and the shortest that tokio's timers tell from none.
+/// Minimum one-way delay. Typical of a LAN, and the resolution of tokio's timers.
 const LEAST_DELAY: Duration = Duration::from_millis(1);
-/// Gives the replication plane a seed of its own.
+/// Combined with the run's seed, so that the replication plane's network gets other random numbers than the
+/// learning plane's.
 const REPLICATION_SEED: u64 = 1 << 32;
 
 thread_local! {
@@ -33,7 +36,7 @@ thread_local! {
 pub(crate) struct Simulation {
     learning: ChannelNetwork,
     replication: ChannelNetwork,
-    lifelines: SimulatedLifelines,
+    liveness: SimulatedLiveness,
     stores: Arc<Mutex<BTreeMap<NodeId, AnyStore>>>,
     disks: Arc<Mutex<BTreeMap<NodeId, SimulatedDisk>>>,
 }
@@ -45,63 +48,58 @@ impl fmt::Debug for Simulation {
 }
 
 impl Simulation {
-    /// The network that `plan` describes, from now on that of this thread.
-    pub(crate) fn begin(plan: &Plan) -> Self {
+    /// Creates the network that `plan` describes and makes it current for this thread.
+    pub(crate) fn begin(plan: &Plan) -> Result<Self, Usage> {
         let link = &plan.link;
         let milliseconds = |value: f64| Duration::from_secs_f64(value / 1000.0);
-        let bytes_per_s = |bits: u64| bits / 8;
+
         let spec = LinkSpec {
             delay: milliseconds(link.delay_ms).max(LEAST_DELAY),
             jitter: milliseconds(link.jitter_ms),
             loss: link.loss,
             duplication: 0.0,
-            bandwidth_bytes_per_s: link.rate_bits_per_s().map(bytes_per_s),
+            bandwidth_bytes_per_s: None,
         };
-        let founders = plan.founders();
+        let initial_members = plan.initial_members();
         let seed = plan.seed();
         let needs = plan.workload.settings().learning_plane();
         let (most, nodes) = (needs.max_body_bytes, plan.members.len() as u64);
         let [of_learning, of_replication] = [Plane::Learning, Plane::Replication]
             .map(|plane| IdleTimeouts::of(plane, needs, &plan.backend, nodes));
-        let learning = ChannelNetwork::with_limits(seed, spec, founders, of_learning.idle_timeout, most);
+        let learning =
+            ChannelNetwork::with_limits(seed, spec, initial_members, of_learning.idle_timeout, most);
         let replication =
             learning.beside(seed ^ REPLICATION_SEED, of_replication.idle_timeout, MAX_PARAMETER_BYTES);
-        learning.count_as_quic(of_learning.keep_alive);
-        replication.count_as_quic(of_replication.keep_alive);
-        if link.shared_air {
-            learning.share_medium();
-        }
-        for (place, node) in plan.nodes().into_iter().enumerate() {
-            let own = link.at(place, plan.members.len()).rate_bits_per_s();
-            if let Some(rate) = own.filter(|_| link.slow_nodes > 0) {
-                learning.set_bandwidth(node, bytes_per_s(rate));
-            }
+        let routes = Arc::new(plan.links()?);
+        for (network, timeouts) in [(&learning, of_learning), (&replication, of_replication)] {
+            network.imitate_quic(timeouts);
+            network.set_routes(routes.clone());
         }
         let simulation = Self {
             learning,
             replication,
-            lifelines: SimulatedLifelines::default(),
+            liveness: SimulatedLiveness::default(),
             stores: Arc::default(),
             disks: Arc::default(),
         };
         CURRENT.set(Some(simulation.clone()));
-        simulation
+        Ok(simulation)
     }
 
-    /// That of this thread, if it has one.
+    /// Returns this thread's simulation, if any.
     pub(crate) fn current() -> Option<Self> {
-        // One that is over stays until the next one.
+        // A finished simulation stays in `CURRENT` until the next one replaces it.
         clock::virtual_time().and_then(|_| CURRENT.with_borrow(Clone::clone))
     }
 
-    /// A node's ends of it.
+    /// Connects a node to both planes.
     pub(crate) fn join(&self, start: &Start) -> Planes {
         let node = start.node;
-        let lifeline = start.plan.backend.shared.fast_failover.then(|| self.lifelines.of(node));
-        Planes::new(self.learning.join(node), self.replication.join(node), lifeline)
+        let liveness = start.plan.backend.shared.fast_failover.then(|| self.liveness.of(node));
+        Planes::new(self.learning.join(node), self.replication.join(node), liveness)
     }
 
-    /// Replaces the faults in what `node` sends by `impair`.
+    /// Replaces the faults on the outgoing traffic of `node` with `impair`.
     pub(super) fn impair(&self, node: NodeId, impair: &Impair) {
         let faults = NodeFaults {
             losses: impair.losses.iter().map(|loss| (loss.to, loss.share)).collect(),
@@ -109,10 +107,10 @@ impl Simulation {
             corruption: impair.corrupt,
         };
         self.planes().for_each(|plane| plane.set_faults(node, faults.clone()));
-        self.replication.set_byzantine(node, impair.lie, falsify);
+        self.replication.set_byzantine(node, impair.byzantine, falsify);
     }
 
-    /// Takes note of a node's store: its tasks end with the node.
+    /// Registers a node's store, so that its tasks can be stopped when the node crashes.
     pub(crate) fn keeps(&self, node: NodeId, store: AnyStore) {
         self.stores().insert(node, store);
     }
@@ -121,23 +119,23 @@ impl Simulation {
         self.stores.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk of `node`, which survives its restarts.
+    /// Returns the disk of `node`, which survives restarts.
     pub(crate) fn disk(&self, node: NodeId) -> SimulatedDisk {
         self.disks.lock().unwrap_or_else(PoisonError::into_inner).entry(node).or_default().clone()
     }
 
-    /// `node` is gone: its unsynced writes are lost, nothing leaves it any more, and its peers notice that it is silent.
+    /// Crashes `node`: its unsynced writes are lost, it sends nothing more, and its peers notice the silence.
     pub(crate) fn crash(&self, node: NodeId) {
         self.disk(node).cut_power();
         self.learning.crash(node);
         self.replication.crash(node);
-        self.lifelines.crash(node);
+        self.liveness.crash(node);
         if let Some(store) = self.stores().remove(&node) {
             tokio::spawn(async move { store.close().await });
         }
     }
 
-    /// Holds what is sent to and by `node`, until it resumes.
+    /// Holds back traffic to and from `node` until it resumes.
     pub(crate) fn pause(&self, node: NodeId) {
         self.planes().for_each(|plane| plane.pause(node));
     }

@@ -1,9 +1,9 @@
-//! Nodes on other hosts, each reached by a command that starts a program there: OpenSSH with the user's own configuration, keys and
-//! agent, or a launcher of the user's.
+//! Runs nodes on remote hosts, through OpenSSH with the user's own configuration, keys and agent, or through
+//! a user-supplied launcher.
 //!
-//! A host runs `harness agent`, which starts the node and heeds signals. All that goes there goes over the command's
-//! standard input; nothing is copied and nothing is left behind, however either end goes: the local command dies with the
-//! controller (PDEATHSIG), and what runs on the host ends with its standard input.
+//! Each host runs `harness agent`, which starts the node and forwards signals to it. All input goes over the
+//! command's stdin, so no files are copied. Nothing is left behind if either end dies: the local command dies
+//! with the controller (PDEATHSIG), and the agent exits when its stdin closes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,17 +25,18 @@ use crate::control::codec::MAX_LINE_BYTES;
 use crate::control::{Signal, ToNode};
 use crate::reach::{Reach, SSH_FAILED};
 
-/// Signals that wait for a connection.
+/// Capacity of each connection's signal queue.
 const WAITING_SIGNALS: usize = 16;
-/// Bytes between the controller and a connection.
+/// Size of the buffers between the controller and a connection.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// How long the command that cuts a host's power may take.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a host is told that its controller lives, whatever that is busy with.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
-/// How long hosts may take to tidy up, once their nodes are killed: their last words go out within a few seconds each.
+/// Interval of the heartbeats to each host. They are sent even while the controller is busy.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// How long hosts may take to clean up after their nodes are killed. Each final message can take a few
+/// seconds.
 const TIDY_TIMEOUT: Duration = Duration::from_secs(16);
-/// What a remote shell adds to the number of the signal that ended a program.
+/// A shell reports death by signal as this plus the signal number.
 const SIGNAL_BASE: i32 = 128;
 
 /// Connections to hosts, one for each node.
@@ -45,8 +46,9 @@ pub struct Hosts {
     reach: Reach,
     records: Vec<HostRecord>,
     remotes: BTreeMap<NodeId, Remote>,
-    /// Connections of nodes that were killed and started again. The first one of each node keeps its store until the run is over;
-    /// the others end by themselves.
+    /// Connections that ran earlier incarnations of restarted nodes. The agent on a node's first connection
+    /// keeps the node's store folder until the run is over. The agents on later connections exit by
+    /// themselves.
     keepers: Vec<Remote>,
 }
 
@@ -59,12 +61,12 @@ struct Remote {
 }
 
 impl Remote {
-    /// Kills the node, if it is still there, and ends the connection after that.
+    /// Kills the node if it is still running, then closes the connection.
     fn hang_up(self) -> Child {
         if self.fate == Fate::Runs {
             let _ = self.signals.try_send(Signal::Kill);
         }
-        // The last of its signals closes the host's standard input.
+        // The host's stdin closes after the last queued signal.
         drop(self.signals);
         self.command
     }
@@ -78,7 +80,7 @@ enum Fate {
 }
 
 impl Hosts {
-    /// Node i on the i-th of `hosts`, whose records tell what was found there.
+    /// Places node i on the i-th of `hosts`. `records` are the results of the host checks.
     #[must_use]
     pub fn new(hosts: Vec<Host>, reach: Reach, records: Vec<HostRecord>) -> Self {
         Self { hosts, reach, records, remotes: BTreeMap::new(), keepers: Vec::new() }
@@ -94,10 +96,10 @@ impl Hosts {
     fn signal(&mut self, node: NodeId, signal: Signal) -> anyhow::Result<()> {
         let Some(remote) = self.remotes.get(&node) else { return Ok(()) };
         match remote.signals.try_send(signal) {
-            // A connection that has ended took its node along.
+            // If the connection is closed, the node is already gone.
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Full(_)) => {
-                bail!("the connection of node {node} does not take signals")
+                bail!("cannot signal node {node}: its connection is blocked")
             }
         }
     }
@@ -144,7 +146,8 @@ impl Placement for Hosts {
         let host = self.host(node)?;
         let (words, name) = (host.power_off.clone().unwrap_or_default(), host.name.clone());
         if let Some(remote) = self.remotes.get_mut(&node) {
-            // Its connection may be lost before the command ends.
+            // Mark the host as powered off now, because its connection may drop before the power-off command
+            // returns.
             remote.fate = Fate::PoweredOff;
         }
         Ok(Box::pin(
@@ -154,7 +157,7 @@ impl Placement for Hosts {
 
     fn without_power(&mut self, node: NodeId) {
         if let Some(remote) = self.remotes.get_mut(&node) {
-            // Nobody is there any more who could close it.
+            // A host without power cannot close the connection.
             let _ = remote.command.start_kill();
         }
     }
@@ -168,7 +171,8 @@ impl Placement for Hosts {
         };
         let code = status.map(|status| status.code());
         match (remote.fate, code) {
-            // Its connection may stay for the sake of its store.
+            // The node is dead even if its connection is still open: the agent may keep running to preserve
+            // the node's store.
             (Fate::Killed, None) => Some("killed (SIGKILL)".into()),
             (Fate::PoweredOff, _) => Some(format!("the power of {name} was cut")),
             (_, Some(Some(SSH_FAILED))) if matches!(self.reach, Reach::Ssh(_)) => {
@@ -183,7 +187,7 @@ impl Placement for Hosts {
     }
 
     fn kill_all(&mut self) {
-        // What runs on the hosts ends with its connection.
+        // The remote processes exit when their connection closes.
         let remotes = std::mem::take(&mut self.remotes).into_values().chain(self.keepers.drain(..));
         let mut connections: Vec<Child> = remotes.map(|remote| remote.command).collect();
         Processes::end(connections.iter_mut());
@@ -203,13 +207,13 @@ impl Placement for Hosts {
 }
 
 impl Hosts {
-    /// Ends every connection once its host has tidied up.
+    /// Closes every connection and waits for the hosts to clean up.
     async fn hang_up(&mut self) {
         let remotes = std::mem::take(&mut self.remotes).into_values().chain(self.keepers.drain(..));
         let mut connections: Vec<Child> = remotes.map(Remote::hang_up).collect();
         let deadline = Instant::now() + TIDY_TIMEOUT;
         for command in &mut connections {
-            // It ends when what it runs has: ports are free then, and stores gone.
+            // The command exits after the agent does. By then the ports are free and the stores are removed.
             let _ = timeout_at(deadline, command.wait()).await;
         }
         Processes::end(connections.iter_mut());
@@ -222,12 +226,12 @@ impl Drop for Hosts {
     }
 }
 
-/// Runs the command that cuts a host's power until its end.
+/// Runs the command that cuts a host's power, and waits for it.
 async fn run_hook(words: &[String]) -> anyhow::Result<()> {
-    let (program, arguments) = words.split_first().context("there is none")?;
+    let (program, arguments) = words.split_first().context("no command is configured")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-    // Ctrl-C is for the controller: a board must not be left with half a hook.
+    // Keep Ctrl-C from interrupting the hook halfway.
     command.process_group(0);
     let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
     match timeout(HOOK_TIMEOUT, child.wait()).await {
@@ -235,16 +239,17 @@ async fn run_hook(words: &[String]) -> anyhow::Result<()> {
             status if status.success() => Ok(()),
             status => bail!("{program} failed ({})", describe(status)),
         },
-        Err(_) => bail!("{program} has not ended within {HOOK_TIMEOUT:?}"),
+        Err(_) => bail!("{program} did not exit within {HOOK_TIMEOUT:?}"),
     }
 }
 
-/// Orders of the controller, whole lines only, and signals between them. The connection stays until the placement lets go of
-/// it: a node that was told to finish takes its time.
+/// Forwards the controller's commands to the host as complete lines, and inserts signal commands between
+/// those lines. The connection stays open until the placement drops it, because a node may take a while to
+/// finish.
 async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, mut host: ChildStdin) {
     let mut orders = BufReader::new(orders);
     let (mut line, mut open) = (Vec::new(), true);
-    let mut alive = interval_at(Instant::now() + SIGN_OF_LIFE, SIGN_OF_LIFE);
+    let mut alive = interval_at(Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
     loop {
         let written = tokio::select! {
             biased;
@@ -254,13 +259,13 @@ async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, 
                 line.push(b'\n');
                 host.write_all(&line).await
             }
-            // The host counts on hearing of its controller.
+            // The agent exits if it receives no heartbeats.
             _ = alive.tick() => {
                 let mut line = serde_json::to_vec(&ToNode::ClockProbe { request_id: 0 }).unwrap_or_default();
                 line.push(b'\n');
                 host.write_all(&line).await
             }
-            // What was read of a line stays in `line` if a signal comes first.
+            // If another branch completes first, the partly read line stays in `line` for the next iteration.
             read = orders.read_until(b'\n', &mut line), if open => {
                 open = matches!(read, Ok(1..));
                 let written = if line.ends_with(b"\n") { host.write_all(&line).await } else { Ok(()) };
@@ -274,7 +279,7 @@ async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, 
     }
 }
 
-/// Lines of the host, until it says that it has killed the node: nothing comes after that.
+/// Forwards the host's lines up to the report that the node was killed, which is always the last one.
 async fn pass_news(host: ChildStdout, mut news: DuplexStream) {
     let mut host = BufReader::new(host);
     let last = br#"{"type":"signalled","signal":"kill""#;
@@ -302,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hook_that_fails_says_so() {
+    async fn a_failing_hook_is_reported() {
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
         assert!(run_hook(&words("true")).await.is_ok());
         let error = run_hook(&words("false")).await.unwrap_err();
@@ -319,7 +324,7 @@ mod tests {
         let (signals, waiting) = mpsc::channel(4);
         let passing = tokio::spawn(pass_orders(near, waiting, cat.stdin.take().unwrap()));
         let mut said = BufReader::new(cat.stdout.take().unwrap()).lines();
-        // Signs of life come in between, on a machine that is slow enough.
+        // On a slow machine, heartbeats arrive in between.
         let mut next = async || loop {
             let line = said.next_line().await.unwrap();
             if line.as_deref() != Some(SIGN) {

@@ -1,6 +1,6 @@
-//! Where nodes run. A placement starts a node, gives its two control streams, ends it, and leaves nothing behind.
+//! Where nodes run. A placement starts a node, provides its two control streams, terminates it and cleans up.
 //!
-//! It does not know what is said over the streams.
+//! It does not interpret the data on the streams.
 
 pub mod hosts;
 pub mod netns;
@@ -30,7 +30,7 @@ use crate::meter::Usage;
 /// The control streams of a started node.
 pub struct Pipes {
     pub stdin: Box<dyn AsyncWrite + Send + Unpin>,
-    /// From the node; ends when the node does.
+    /// The node's messages to the controller. The stream ends when the node exits.
     pub stdout: Box<dyn AsyncRead + Send + Unpin>,
 }
 
@@ -40,23 +40,23 @@ impl fmt::Debug for Pipes {
     }
 }
 
-/// A host that nodes run on, as it was found before the run and is after it.
+/// The state of a node's host before and after the run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostRecord {
     pub node: NodeId,
     pub name: String,
     pub address: Option<Ipv4Addr>,
     pub before: HostInfo,
-    /// The board when the node was last heard of; none: nothing was told.
+    /// The last hardware status that the host reported, if any.
     pub after: Option<Board>,
     /// Whether the board throttled during the run.
     pub throttled: bool,
 }
 
-/// What cuts the power of a host; ends when that is done.
+/// A future that cuts the power of a host.
 pub type PowerCut = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
-/// Dropping it kills every node it started, and waits until they are gone.
+/// Starts and controls nodes. Dropping a placement kills all its nodes and waits for them to exit.
 pub trait Placement: fmt::Debug {
     /// Starts `node`, whose standard error is appended to `log`.
     ///
@@ -64,7 +64,7 @@ pub trait Placement: fmt::Debug {
     /// If it cannot be started.
     fn start(&mut self, node: NodeId, log: &Path) -> anyhow::Result<Pipes>;
 
-    /// Kills `node` at once, without a chance to say anything. A node that is gone is no error.
+    /// Kills `node` immediately. Succeeds if the node is already gone.
     ///
     /// # Errors
     /// If it could not be killed.
@@ -84,42 +84,45 @@ pub trait Placement: fmt::Debug {
         })
     }
 
-    /// Stops `node` without its noticing, until [`resume`](Placement::resume). A node that is gone is no error.
+    /// Suspends `node` without notifying it, until [`resume`](Placement::resume). Succeeds if the node is
+    /// already gone.
     ///
     /// # Errors
     /// If it could not be stopped.
     fn stop(&mut self, node: NodeId) -> anyhow::Result<()>;
 
-    /// Lets a stopped `node` go on. A node that is gone is no error.
+    /// Resumes a suspended `node`. Succeeds if the node is already gone.
     ///
     /// # Errors
-    /// If it could not be told.
+    /// If it could not be resumed.
     fn resume(&mut self, node: NodeId) -> anyhow::Result<()>;
 
-    /// Loses what `node` sends to `others` from now on, and nothing else that it sends. For nodes that cannot do so themselves.
+    /// Drops all traffic from `node` to `others` from now on, and restores its other links. Used for nodes
+    /// that cannot impair their own traffic.
     ///
     /// # Errors
-    /// If its network cannot do so either.
+    /// If the placement does not support this.
     fn cut(&self, node: NodeId, _others: &[NodeId]) -> anyhow::Result<()> {
         anyhow::bail!("node {node} has no network of its own")
     }
 
-    /// What cuts the power of the host of `node`, of bounded duration; several may run side by side. When it has succeeded,
-    /// [`without_power`](Placement::without_power) is to be told.
+    /// Returns a future that cuts the power of the host of `node` within a bounded time. Several may run
+    /// concurrently. Call [`without_power`](Placement::without_power) after it succeeds.
     ///
     /// # Errors
     /// If its power cannot be cut.
     fn power_off(&mut self, node: NodeId) -> anyhow::Result<PowerCut> {
-        anyhow::bail!("node {node} has no power of its own")
+        anyhow::bail!("this placement cannot cut the power of node {node}")
     }
 
-    /// Takes note that the host of `node` has no power any more.
+    /// Records that the host of `node` has lost power.
     fn without_power(&mut self, _node: NodeId) {}
 
-    /// How `node` ended, if it has; does not wait.
+    /// Returns how `node` exited, if it has. Does not wait.
     fn ended(&mut self, node: NodeId) -> Option<String>;
 
-    /// What the process of `node` uses, seen from outside; none: it is gone, or on another host, which tells it with each signal.
+    /// Returns the resource usage of `node`, observed from outside. Returns `None` if the node is gone or
+    /// remote; a remote host reports usage with each signal.
     fn usage(&self, _node: NodeId) -> Option<Usage> {
         None
     }
@@ -127,29 +130,30 @@ pub trait Placement: fmt::Debug {
     /// Kills every node that is left, and waits until they are gone.
     fn kill_all(&mut self);
 
-    /// As [`kill_all`](Placement::kill_all), where that alone cannot see when nodes on other hosts are gone. Waits a bounded time
-    /// for what cannot be reached.
+    /// Like [`kill_all`](Placement::kill_all), but also waits for remote nodes to exit. The wait for
+    /// unreachable hosts is bounded.
     fn end_all(&mut self) -> Pin<Box<dyn Future<Output = ()> + '_>> {
         self.kill_all();
         Box::pin(future::ready(()))
     }
 
-    /// Whether nodes share the controller's CLOCK_MONOTONIC.
+    /// Returns whether nodes share the controller's CLOCK_MONOTONIC.
     fn shares_clock(&self) -> bool {
         true
     }
 
-    /// The hosts that nodes run on, if they are others than the controller's.
+    /// Returns the remote hosts that nodes run on.
     fn hosts(&self) -> Vec<HostRecord> {
         Vec::new()
     }
 
-    /// What captures outside of the nodes have counted since the last call. Does not wait.
+    /// Returns the packet counts since the last call, for placements that capture the nodes' packets
+    /// themselves. Does not wait.
     fn captured(&mut self) -> Vec<(NodeId, Captured)> {
         Vec::new()
     }
 
-    /// The network namespace from which clients reach the nodes; none: that of this process.
+    /// Returns the network namespace for clients of the nodes, or `None` for the namespace of this process.
     ///
     /// # Errors
     /// If the process has no descriptor left.
@@ -157,6 +161,6 @@ pub trait Placement: fmt::Debug {
         Ok(None)
     }
 
-    /// Ends these captures; what they still have comes from [`captured`](Placement::captured).
+    /// Stops the placement's captures. [`captured`](Placement::captured) returns their remaining counts.
     fn end_captures(&mut self) {}
 }

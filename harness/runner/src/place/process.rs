@@ -1,8 +1,8 @@
 //! Nodes as child processes of the controller, from its own executable.
 //!
-//! Nothing is left behind, however the controller ends: each child asks the kernel for SIGKILL on the death of its
-//! parent (PDEATHSIG), which also ends a child that is stopped and cannot see its stdin close. PDEATHSIG follows the
-//! *thread* that forked, so nodes are started from the main thread only.
+//! No child outlives the controller: each asks the kernel for SIGKILL when its parent dies (PDEATHSIG). This
+//! also covers a stopped child, which cannot see its stdin close. PDEATHSIG follows the *thread* that forked,
+//! so nodes are started from the main thread only.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -31,23 +31,23 @@ const REAP_INTERVAL: Duration = Duration::from_millis(2);
 pub struct Processes {
     program: PathBuf,
     arguments: Vec<String>,
-    /// What their environment has beside that of this process.
+    /// Extra environment variables for the children.
     environment: Vec<(&'static str, OsString)>,
     children: BTreeMap<NodeId, Child>,
 }
 
 impl Processes {
-    /// Nodes from the executable of this process.
+    /// Creates a placement that runs nodes from this process's executable.
     ///
     /// # Errors
-    /// If that cannot be found.
+    /// If the executable cannot be found.
     pub fn of_this_program() -> anyhow::Result<Self> {
         let program = std::env::current_exe().context("cannot find this program's own file")?;
         let (environment, children) = (Vec::new(), BTreeMap::new());
         Ok(Self { program, arguments: vec!["node".into()], environment, children })
     }
 
-    /// The same, with a variable in the environment of each.
+    /// Adds an environment variable for all nodes.
     #[must_use]
     pub fn with(mut self, name: &'static str, value: OsString) -> Self {
         self.environment.push((name, value));
@@ -56,7 +56,8 @@ impl Processes {
 
     /// Signals `node`, unless it is gone.
     fn signal(&self, node: NodeId, signal: Signal) -> anyhow::Result<()> {
-        // As in `kill`: a child that has ended but was not reaped keeps its pid, and a signal to it does nothing.
+        // The pid cannot belong to another process. A child that has exited keeps its pid until it is reaped,
+        // and signalling such a child has no effect.
         let pid = self.children.get(&node).and_then(Child::id).and_then(|id| i32::try_from(id).ok());
         match pid.and_then(Pid::from_raw) {
             Some(pid) => Ok(kill_process(pid, signal)?),
@@ -106,7 +107,7 @@ impl Placement for Processes {
 
     fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
         match self.children.get_mut(&node) {
-            // Child knows whether it was reaped, so the pid is never one that was given to somebody else.
+            // `Child` knows whether it was reaped, so the pid cannot have been reused.
             Some(child) if child.id().is_some() => {
                 child.start_kill().with_context(|| format!("cannot kill node {node}"))
             }
@@ -119,7 +120,7 @@ impl Placement for Processes {
     }
 
     fn resume(&mut self, node: NodeId) -> anyhow::Result<()> {
-        self.signal(node, Signal::CONT).with_context(|| format!("cannot let node {node} go on"))
+        self.signal(node, Signal::CONT).with_context(|| format!("cannot resume node {node}"))
     }
 
     fn ended(&mut self, node: NodeId) -> Option<String> {
@@ -144,8 +145,7 @@ impl Drop for Processes {
     }
 }
 
-/// A command whose process dies with this thread, with pipes, and standard error appended to `log`; in `namespace`, if one is
-/// given.
+/// Builds a [`dependent_command`] with piped stdin and stdout, and stderr appended to `log`.
 pub(crate) fn child_command(
     program: &Path,
     arguments: &[String],
@@ -159,11 +159,12 @@ pub(crate) fn child_command(
     Ok(command)
 }
 
-/// A command whose process dies with this thread; in `namespace`, if one is given.
+/// Builds a command whose process dies with this thread and runs in `namespace`, if given.
 pub(crate) fn dependent_command(program: &Path, namespace: Option<OwnedFd>) -> Command {
     let mut command = Command::new(program);
     command.kill_on_drop(true);
-    // Its own group: Ctrl-C in a terminal reaches the controller alone, which then ends the nodes in order.
+    // Use a separate process group, so that Ctrl-C reaches only the controller, which then shuts the nodes
+    // down.
     command.process_group(0);
     let controller = getpid();
     // SAFETY: between fork and exec only async-signal-safe calls are allowed; prctl, setns and getppid are system
@@ -172,7 +173,8 @@ pub(crate) fn dependent_command(program: &Path, namespace: Option<OwnedFd>) -> C
         command.pre_exec(move || {
             set_parent_process_death_signal(Some(Signal::KILL))?;
             namespace.as_ref().map_or(Ok(()), enter)?;
-            // The parent may have died before the line above; then no signal will come.
+            // If the parent died before the parent-death signal was set up, the signal will never come, so
+            // check that the parent is still alive.
             if getppid() == Some(controller) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
         });
     }
@@ -253,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stopped_child_goes_on_when_it_is_told_to() {
+    async fn a_stopped_child_can_be_resumed() {
         let dir = tempfile::tempdir().unwrap();
         let mut placement = script("exec cat");
         let mut pipes = placement.start(NodeId(1), &dir.path().join("log")).unwrap();
@@ -275,8 +277,8 @@ mod tests {
         placement.resume(NodeId(1)).unwrap();
     }
 
-    /// A killed controller cannot be had inside one process, but the kernel counts the death of the thread that
-    /// forked, which can. The child heeds neither its stdin nor a hang-up, so that only PDEATHSIG ends it.
+    /// A test cannot kill its own process, but PDEATHSIG also fires when the forking thread exits. The child
+    /// ignores its stdin and SIGHUP, so only PDEATHSIG can end it.
     #[test]
     fn the_kernel_kills_a_child_whose_parent_dies() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -294,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_an_error() {
+    fn a_missing_program_is_an_error() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let _guard = runtime.enter();
         let dir = tempfile::tempdir().unwrap();

@@ -18,18 +18,18 @@ use tokio::time::timeout;
 use super::{Pipes, Placement};
 use crate::node::simulated::Simulation;
 
-/// Runs a node that is controlled over these streams, to its end.
+/// Runs a node on these control streams until it exits.
 pub(crate) type Serve =
     fn(BufReader<DuplexStream>, DuplexStream) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
-/// Bytes that wait in a control stream, as in a pipe.
+/// Buffer size of a control stream, the same as a pipe's.
 const PIPE_BYTES: usize = 64 * 1024;
-/// How long what a node said last may take to be read, in virtual time.
+/// Timeout for reading a node's last messages, in virtual time.
 const LAST_WORDS: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct Life {
-    /// Ends it; none: it was killed.
+    /// Kills the node. `None` if it was already killed.
     kill: Option<oneshot::Sender<()>>,
     ended: Rc<RefCell<Option<String>>>,
 }
@@ -43,9 +43,9 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// None of them is started yet.
-    pub(crate) fn new(plan: &Plan, serve: Serve) -> Self {
-        Self { simulation: Simulation::begin(plan), serve, lives: BTreeMap::new() }
+    /// Creates the simulation without starting any node.
+    pub(crate) fn new(plan: &Plan, serve: Serve) -> anyhow::Result<Self> {
+        Ok(Self { simulation: Simulation::begin(plan)?, serve, lives: BTreeMap::new() })
     }
 }
 
@@ -59,7 +59,7 @@ impl Placement for Tasks {
         let (how, simulation, log) = (ended.clone(), self.simulation.clone(), log.to_owned());
         let serving = (self.serve)(BufReader::new(orders), said);
         spawn_local(async move {
-            // What a killed node still says must not be heard, so its words take a way that ends with it.
+            // Relay the output through this task, so that nothing from a killed node reaches the controller.
             let mut told = told;
             let mut passing = std::pin::pin!(tokio::io::copy(&mut told, &mut heard));
             let mut serving = std::pin::pin!(serving);
@@ -67,7 +67,7 @@ impl Placement for Tasks {
                 let outcome = tokio::select! {
                     biased;
                     outcome = &mut serving => outcome,
-                    // Its controller is gone.
+                    // The controller has closed its end of the stream. Let the node run until it exits.
                     _ = &mut passing => return serving.await,
                 };
                 let _ = timeout(LAST_WORDS, passing).await;
@@ -81,7 +81,7 @@ impl Placement for Tasks {
             simulation.crash(node);
             let code = u8::from(outcome.is_err());
             if let Err(error) = outcome {
-                // Where the standard error of a process would be.
+                // Write the error where a process's stderr would go.
                 let _ = fs::write(log, format!("{error:#}\n"));
             }
             *how.borrow_mut() = Some(format!("exit code {code}"));

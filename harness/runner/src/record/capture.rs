@@ -1,5 +1,5 @@
-//! What was counted of the network: rows of capture.csv and capture_totals.csv, and the comparison of three counts:
-//! the capture, the interface's counters, and the transport's own. Pure.
+//! Builds the rows of capture.csv and capture_totals.csv, and compares three traffic counts: those of the
+//! capture, the interface and the transport.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use crate::capture::{Direction, InterfaceCounts};
 use crate::control::{Captured, Status};
 
-/// What the headers of IPv4 and UDP add to each datagram.
+/// IPv4 and UDP header bytes per datagram.
 const HEADER_BYTES: u64 = 28;
 
-/// Capture and interface must agree to this share.
+/// Maximum relative difference between a capture and its interface's counters.
 const TOLERANCE: f64 = 0.001;
 
-/// The rows of a second.
+/// Returns the rows of one capture interval.
 pub(super) fn capture_of(node: NodeId, captured: &Captured) -> impl Iterator<Item = rows::Capture> {
     let interval = &captured.interval;
     interval.counts.iter().map(move |count| rows::Capture {
@@ -43,12 +43,13 @@ const fn captured_bytes(total: &CaptureTotal) -> u64 {
     total.learning_bytes + total.replication_bytes + total.other_bytes
 }
 
-/// How far the capture is from the interface's counters, as a share of them.
+/// Returns the relative difference between the capture and the interface's counters.
 fn difference(total: &CaptureTotal) -> Option<f64> {
     let interface = total.interface_bytes.filter(|bytes| *bytes > 0)?;
     Some(captured_bytes(total).abs_diff(interface) as f64 / interface as f64)
 }
 
+/// Accumulates the capture counts of each node.
 #[derive(Debug, Default)]
 pub struct CaptureBook(BTreeMap<NodeId, Captures>);
 
@@ -77,12 +78,13 @@ impl CaptureBook {
         captures.dropped_packets += interval.dropped_packets;
         captures.counters = interval.interface;
         captures.complete = interval.last && interval.failure.is_none();
-        // A capture that was inexact once stays so.
+        // Once an interval of a capture is inexact, all later intervals are too, so the latest value covers
+        // the whole capture.
         captures.exact = interval.exact;
     }
 
-    /// The rows of `node`, by its captures and its last status; `ports` are those of learning and replication. A node of which
-    /// neither is known has none.
+    /// Returns the rows of `node` from its captures and its last status, or no rows if it has neither.
+    /// `ports` are the learning and the replication port.
     #[must_use]
     pub fn rows(&self, node: NodeId, ports: (u16, u16), status: Option<&Status>) -> Vec<CaptureTotal> {
         if status.is_none() && !self.0.contains_key(&node) {
@@ -91,13 +93,13 @@ impl CaptureBook {
         let nothing = Traffic::default();
         let (learning, replication) =
             status.map_or((&nothing, &nothing), |status| (&status.learning, &status.replication));
-        // TCP: without the headers, which nobody here counts.
-        let lifeline = status.map(|status| status.lifeline).unwrap_or_default();
+        // TCP payload only; the headers are not counted.
+        let liveness = status.map(|status| status.liveness).unwrap_or_default();
         let rows = [Direction::Egress, Direction::Ingress].map(|direction| {
             let mut transport = [learning, replication].map(|traffic| at_ip_level(traffic, direction));
             transport[1].1 += match direction {
-                Direction::Egress => lifeline.sent_bytes,
-                Direction::Ingress => lifeline.received_bytes,
+                Direction::Egress => liveness.sent_bytes,
+                Direction::Ingress => liveness.received_bytes,
             };
             let row = CaptureTotal {
                 node: node.0,
@@ -117,7 +119,7 @@ impl CaptureBook {
                 },
             }
         });
-        // On loopback only what is sent is seen.
+        // On loopback only outgoing packets are captured.
         let loopback = self.0.get(&node).is_some_and(|captures| captures.source == Source::Loopback);
         rows.into_iter().filter(|row| !loopback || row.direction == Direction::Egress).collect()
     }
@@ -163,7 +165,7 @@ impl Captures {
     }
 }
 
-/// Packets, and bytes with the headers of IP and UDP.
+/// Returns the packets and bytes, including IP and UDP headers.
 fn at_ip_level(traffic: &Traffic, direction: Direction) -> (u64, u64) {
     let count = |lane: &DatagramCount| match direction {
         Direction::Egress => (lane.sent_datagrams, lane.sent_bytes),
@@ -174,33 +176,34 @@ fn at_ip_level(traffic: &Traffic, direction: Direction) -> (u64, u64) {
     (packets, counts.iter().map(|(_, bytes)| bytes).sum::<u64>() + HEADER_BYTES * packets)
 }
 
-/// All nodes' traffic in a few numbers; each packet once, where it left its sender.
+/// Total traffic of all nodes. Each packet is counted once, at its sender.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficSummary {
-    /// Who counted; the least trustworthy if nodes differ.
+    /// How the traffic was counted. If the nodes used different methods, this is the least reliable of them.
     pub source: Source,
     /// Bytes of the learning plane at IP level.
     pub learning_bytes: u64,
     /// Bytes of the replication plane at IP level.
     pub replication_bytes: u64,
-    /// Bytes of everything else; none where only the two planes were counted.
+    /// Bytes of all other traffic. `None` if only the two planes were counted.
     pub other_bytes: Option<u64>,
-    /// The same two planes by the transports' own counts, with 28 bytes of headers for each datagram.
+    /// Bytes of both planes as counted by the transports, plus 28 header bytes per datagram.
     pub transport_bytes: u64,
-    /// The same by the interfaces' counters, everything included; none where nodes have no interface of their own.
+    /// Bytes of all traffic as counted by the interfaces. `None` if nodes have no interface of their own.
     pub interface_bytes: Option<u64>,
-    /// Largest difference between a node's capture and its interface, as a share; none where nothing was compared.
+    /// Largest relative difference between a node's capture and its interface. `None` if nothing was
+    /// compared.
     pub interface_difference: Option<f64>,
-    /// Difference between all captures and all transports on the two planes, as a share of the former; none where nobody
-    /// captured. Probes whether a process lives explain some of it, and a killed node's last words.
+    /// Difference between all captures and all transports on the two planes, relative to the captures. `None`
+    /// without captures. Liveness probes and the last packets of killed nodes explain part of it.
     pub transport_difference: Option<f64>,
-    /// Captures, of nodes with an interface of their own, that ended before they were told to.
+    /// Number of packet captures that ended early, among those on an interface that belongs to a single node.
     pub incomplete_captures: u64,
     pub dropped_packets: u64,
-    /// Whether every count is one of packets as on the wire: by a capture, with no offload in between.
+    /// Whether all counts come from captures without offloads, and so match the packets on the wire.
     pub exact: bool,
-    /// Whether nothing speaks against these counts. Those of the transport alone are not in doubt, but not at wire
-    /// level either: see `source`.
+    /// Whether the traffic counts passed all consistency checks. Counts that come only from the transports
+    /// are valid too, although they were not measured on the wire; see `source`.
     pub valid: bool,
 }
 
@@ -211,7 +214,7 @@ impl TrafficSummary {
         let sum = |of: fn(&CaptureTotal) -> u64| sent().map(of).sum::<u64>();
         let source = sent().map(|row| row.source).max().unwrap_or_default();
         let captured = source == Source::Capture;
-        // A capture that ended early and its interface were counted at different moments.
+        // Skip incomplete captures, which cover a different period than their interface's counters.
         let differences = rows.iter().filter(|row| row.complete).filter_map(difference);
         let mut summary = Self {
             source,
@@ -224,7 +227,7 @@ impl TrafficSummary {
             interface_bytes: captured.then(|| sum(|row| row.interface_bytes.unwrap_or(0))),
             interface_difference: differences.reduce(f64::max),
             transport_difference: None,
-            // On loopback a node that is killed takes its capture along.
+            // On loopback the capture dies with a killed node, which is expected.
             incomplete_captures: sent().filter(|row| row.source == Source::Capture && !row.complete).count()
                 as u64,
             dropped_packets: sum(|row| row.dropped_packets),
@@ -238,14 +241,14 @@ impl TrafficSummary {
         summary
     }
 
-    /// What speaks against the counts, in words.
+    /// Returns the reason why the counts are invalid, if they are.
     #[must_use]
     pub fn doubt(&self) -> Option<String> {
         if self.dropped_packets > 0 {
             return Some(format!("the kernel dropped {} packets of the captures", self.dropped_packets));
         }
         if self.incomplete_captures > 0 {
-            return Some(format!("{} captures ended early", self.incomplete_captures));
+            return Some(format!("the capture ended early on {} of the nodes", self.incomplete_captures));
         }
         let difference = self.interface_difference.filter(|difference| *difference > TOLERANCE)?;
         Some(format!("a capture differs from its interface by {:.2} %", difference * 100.0))
@@ -296,7 +299,7 @@ mod tests {
             (500, 100_000, Some(56))
         );
         assert_eq!((summary.interface_difference, summary.valid), (Some(0.0), true));
-        assert_eq!(summary.transport_difference, Some(1.0), "no transport told anything");
+        assert_eq!(summary.transport_difference, Some(1.0), "no transport reported counts");
         assert_eq!(summary.source, Source::Capture);
     }
 
@@ -312,7 +315,7 @@ mod tests {
     fn a_capture_that_ended_early_makes_a_trial_invalid_and_one_offload_makes_it_inexact() {
         let mut early = captured(100_000, 0);
         early.interval.failure = Some("the interface is gone".into());
-        assert_eq!(summary(&early).doubt().as_deref(), Some("1 captures ended early"));
+        assert_eq!(summary(&early).doubt().as_deref(), Some("the capture ended early on 1 of the nodes"));
         let mut offloaded = captured(100_000, 0);
         assert!(!summary(&offloaded).exact);
         offloaded.interval.exact = true;
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_capture_the_transport_counts_with_headers_and_says_so() {
+    fn without_a_capture_transport_counts_plus_headers_are_used() {
         let lane = DatagramCount { sent_datagrams: 10, sent_bytes: 1000, ..DatagramCount::default() };
         let traffic = Traffic { control: lane, bulk: lane, ..Traffic::default() };
         let status = Status { learning: traffic, ..Status::default() };

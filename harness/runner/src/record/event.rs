@@ -1,22 +1,22 @@
-//! What the controller did and saw, for the same timeline as the nodes' events.
+//! Events of the controller.
 
 use replication::NodeId;
 use serde::Serialize;
 
 use super::Outcome;
 
-/// An event of the controller, for the same timeline as the nodes'.
+/// A controller event, recorded on the same timeline as the nodes' events.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum ControllerEvent {
     NodeStarted {
         target: NodeId,
-        /// Which of its lives begins, from 1.
+        /// Incarnation number, starting at 1.
         life: u32,
     },
     /// Every node has its data and can be given work.
     AllReady {
-        /// Since the first node was started.
+        /// Time from the start of the first node until all nodes were ready.
         start_ns: u64,
     },
     FaultInjected {
@@ -24,12 +24,13 @@ pub enum ControllerEvent {
         fault: String,
         target: NodeId,
     },
-    /// What a fault did to a node is over.
+    /// A fault on a node has ended.
     FaultRepaired {
         fault: String,
         target: NodeId,
     },
-    /// A fault was due, but its nodes were dead or affected already.
+    /// A fault was due but was not injected, because its target nodes were dead or already affected by
+    /// another fault.
     FaultMissed {
         fault: String,
     },
@@ -37,7 +38,8 @@ pub enum ControllerEvent {
     NodeLeaving {
         target: NodeId,
     },
-    /// A member was to leave, but it was dead or affected.
+    /// A member was due to leave the cluster but was not asked to, because it was dead or affected by a
+    /// fault.
     MemberMissed {
         /// The change, as written on the command line.
         member: String,
@@ -47,16 +49,16 @@ pub enum ControllerEvent {
         target: NodeId,
         /// Exit code or signal.
         how: String,
-        /// Whether a fault or the end of the run was the reason.
+        /// Whether the exit was caused by an injected fault or by the end of the run.
         expected: bool,
     },
     UnreadableLine {
         target: NodeId,
         reason: String,
     },
-    /// The run was over; nodes are told to finish.
+    /// The run is over, and nodes are asked to finish.
     Ending {
-        /// As in the manifest.
+        /// How the run ended. The manifest records the same value.
         outcome: Outcome,
     },
 }

@@ -1,4 +1,4 @@
-//! failovers.csv: how a change of aggregator after a fault went, stage by stage. Pure: events in, rows out.
+//! Builds failovers.csv from events: the stages of each change of aggregator after a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,24 +9,26 @@ use workloads::federated::Event;
 
 use crate::control::NodeEvent;
 
-/// A fail-over is uncertain if its times may be wrong by more than this share of the time until all agreed (or, if they did
-/// not, until one was elected).
+/// A failover measurement is marked as uncertain if its timing error may exceed this percentage of the
+/// failover's duration. The duration runs from the fault until all nodes agreed on the new aggregator or, if
+/// they never agreed, until the new aggregator was elected.
 pub const UNCERTAIN_SHARE_PERCENT: u64 = 5;
 
-/// Changes of aggregator after faults, in a few numbers.
+/// Summary of all failovers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverSummary {
     /// Rows of failovers.csv whose fault affected the aggregator.
     pub count: u64,
-    /// Those of them whose times may be wrong by more than [`UNCERTAIN_SHARE_PERCENT`].
+    /// Number of failovers whose timing error may exceed [`UNCERTAIN_SHARE_PERCENT`] of their duration.
     #[serde(default)]
     pub uncertain: u64,
-    /// Lower median of each stage over these rows, as far as it was reached, in ns since the fault.
+    /// For each stage of a failover, the lower median of the time from the fault to that stage, in ns.
+    /// Failovers that never reached a stage are left out of its median.
     pub median_ns: BTreeMap<String, u64>,
 }
 
 impl FailoverSummary {
-    /// The medians of `rows`.
+    /// Summarizes `rows`.
     #[must_use]
     pub fn of(rows: &[Failover]) -> Self {
         let rows: Vec<&Failover> = rows.iter().filter(|row| row.hit_aggregator).collect();
@@ -46,35 +48,35 @@ impl FailoverSummary {
 #[derive(Debug, Clone)]
 struct Injection {
     at_ns: u64,
-    /// How much later it may have been.
+    /// The fault may have taken effect up to this long after its recorded time.
     uncertainty_ns: u64,
-    /// Nodes that have told when it reached them.
+    /// Nodes that reported when the fault reached them.
     reached: BTreeSet<NodeId>,
     fault: String,
     nodes: Vec<NodeId>,
-    /// Who was left to agree on a new aggregator.
+    /// The nodes that remain to agree on a new aggregator.
     survivors: Vec<NodeId>,
 }
 
-/// The first time that something was told of an epoch.
+/// The times at which the stages of one aggregator's epoch were first reported.
 #[derive(Debug, Clone, Default)]
 struct Leadership {
-    /// When each node learned of it.
+    /// When each node learned of this epoch.
     known: BTreeMap<NodeId, u64>,
     restored: Option<u64>,
     serving: Option<u64>,
     resumed: Option<u64>,
-    /// When its end was planned.
-    handing_over: Option<u64>,
+    /// When this epoch's aggregator started to transfer leadership.
+    transferring_leadership: Option<u64>,
 }
 
-/// What the timeline of fail-overs is made from. Events may come in any order of time.
+/// Collects the events for the failover timeline. Events may arrive in any order.
 #[derive(Debug, Clone, Default)]
 pub struct Failovers {
     injections: Vec<Injection>,
     leaderships: BTreeMap<Epoch, Leadership>,
     suspicions: BTreeSet<(u64, NodeId)>,
-    /// Whom a suspicion was about, where somebody was known.
+    /// Suspicions of a known aggregator, as (time, suspecting node, suspected epoch).
     suspected: Vec<(u64, NodeId, Epoch)>,
     gone: BTreeSet<NodeId>,
 }
@@ -97,27 +99,29 @@ impl Failovers {
             NodeEvent::Federated(Event::Serving { epoch, .. }) => {
                 earliest(&mut self.leadership(*epoch).serving)
             }
-            // Workers write in an epoch, too; only its aggregator writes the state.
+            // Workers also write checkpoints, so count only writes by the epoch's aggregator, which writes
+            // the global state.
             NodeEvent::Federated(Event::CheckpointPut { id, .. }) if node == id.epoch.node => {
                 earliest(&mut self.leadership(id.epoch).resumed);
             }
-            NodeEvent::Federated(Event::HandingOver { epoch, .. }) => {
-                self.leadership(*epoch).handing_over = Some(at_ns);
+            NodeEvent::Federated(Event::TransferringLeadership { epoch, .. }) => {
+                self.leadership(*epoch).transferring_leadership = Some(at_ns);
             }
-            NodeEvent::Federated(Event::HandOverFailed { epoch, .. }) => {
-                self.leadership(*epoch).handing_over = None;
+            NodeEvent::Federated(Event::LeadershipTransferFailed { epoch, .. }) => {
+                self.leadership(*epoch).transferring_leadership = None;
             }
             _ => {}
         }
     }
 
-    /// Takes note of a fault that affected `nodes` at `at_ns` and left `survivors`.
+    /// Records a fault that affected `nodes` at `at_ns` and left `survivors`.
     pub fn injected(&mut self, at_ns: u64, fault: String, nodes: &[NodeId], survivors: Vec<NodeId>) {
         let (nodes, reached, uncertainty_ns) = (nodes.to_vec(), BTreeSet::new(), 0);
         self.injections.push(Injection { at_ns, uncertainty_ns, reached, fault, nodes, survivors });
     }
 
-    /// Takes note that the last fault that affected `node` took so long: it may have taken effect as much later.
+    /// Records how long it took to inject the last fault on `node`. This duration is the uncertainty of the
+    /// time at which the fault took effect.
     pub fn took(&mut self, duration_ns: u64, node: NodeId) {
         if let Some(injection) = self.injections.iter_mut().rfind(|injection| injection.nodes.contains(&node))
         {
@@ -125,8 +129,9 @@ impl Failovers {
         }
     }
 
-    /// Takes note that the last fault that affected `node` reached it at `at_ns`. Over a link that is later than it was
-    /// ordered; the first of its nodes counts.
+    /// Records that the last fault on `node` took effect at `at_ns`. On a remote host this is later than the
+    /// time at which the controller sent the command. If the fault affects several nodes, the earliest time
+    /// counts.
     pub fn reached(&mut self, at_ns: u64, node: NodeId) {
         let injection = self.injections.iter_mut().rfind(|injection| injection.nodes.contains(&node));
         if let Some(injection) = injection.filter(|injection| !injection.reached.contains(&node)) {
@@ -135,24 +140,26 @@ impl Failovers {
         }
     }
 
-    /// When the last fault that affected `node` was injected, or reached it, if that was told.
+    /// Returns when the last fault on `node` took effect, if reported, or else when it was injected.
     #[must_use]
     pub fn injected_ns(&self, node: NodeId) -> Option<u64> {
         let injection = self.injections.iter().rfind(|injection| injection.nodes.contains(&node))?;
         Some(injection.at_ns)
     }
 
-    /// Takes note that the aggregator of `epoch` is asked at `at_ns` to leave, and hands over.
-    pub fn hands_over(&mut self, at_ns: u64, epoch: Epoch) {
-        self.leadership(epoch).handing_over = Some(at_ns);
+    /// Records that the aggregator of `epoch` was asked to leave at `at_ns`, which starts a leadership
+    /// transfer.
+    pub fn transfers_leadership(&mut self, at_ns: u64, epoch: Epoch) {
+        self.leadership(epoch).transferring_leadership = Some(at_ns);
     }
 
-    /// Takes note that a node has ended, so that it need not agree.
+    /// Records that a node has exited, so that it need not agree on a new aggregator.
     pub fn gone(&mut self, node: NodeId) {
         self.gone.insert(node);
     }
 
-    /// How often a node suspected an aggregator when no fault had affected either of them.
+    /// Returns how often a node suspected the aggregator of having failed although no fault had affected that
+    /// node or the aggregator.
     #[must_use]
     pub fn false_suspicions(&self) -> u64 {
         let affected = |node: NodeId, at_ns: u64| {
@@ -165,12 +172,14 @@ impl Failovers {
         self.suspected.iter().filter(is_false).count() as u64
     }
 
-    /// A row for each change of aggregator after a fault, by the last fault before it. Planned hand-overs are none.
+    /// Returns a row for each change of aggregator after a fault, attributed to the most recent fault.
+    /// Leadership transfers are excluded.
     #[must_use]
     ///
-    /// `uncertainties_ns` says how wrong a node's moments may be; of nodes that share the controller's clock it says nothing.
+    /// `uncertainties_ns` is the maximum timestamp error per node. It omits nodes that share the controller's
+    /// clock.
     pub fn rows(&self, uncertainties_ns: &BTreeMap<NodeId, u64>) -> Vec<Failover> {
-        // An aggregator is elected when it knows it.
+        // The election time is the time at which the new aggregator itself learned of its epoch.
         let elected = self.leaderships.iter().filter_map(|(epoch, leadership)| {
             let at_ns = leadership.known.get(&epoch.node)?;
             Some((*at_ns, *epoch))
@@ -192,7 +201,9 @@ impl Failovers {
         let injection = self.injections.iter().rfind(|injection| injection.at_ns <= elected_ns)?;
         let before = |at_ns: u64| elected.iter().rfind(|(at, other)| *at <= at_ns && *other < epoch);
         let predecessor = before(elected_ns).and_then(|(_, epoch)| self.leaderships.get(epoch));
-        if predecessor.is_some_and(|leadership| leadership.handing_over.is_some_and(|at| at <= elected_ns)) {
+        if predecessor
+            .is_some_and(|leadership| leadership.transferring_leadership.is_some_and(|at| at <= elected_ns))
+        {
             return None;
         }
         let leadership = self.leaderships.get(&epoch)?;
@@ -207,7 +218,8 @@ impl Failovers {
         let worst = |nodes: &[NodeId]| {
             nodes.iter().filter_map(|node| uncertainties_ns.get(node)).max().copied().unwrap_or(0)
         };
-        // A stage is the difference between a moment of a survivor and one of a node that was affected.
+        // The time of each stage is a timestamp from a surviving node minus a timestamp from a faulty node,
+        // so the errors of the two clocks add up.
         let uncertainty_ns = worst(&injection.survivors) + worst(&injection.nodes) + injection.uncertainty_ns;
         let agreed_ns = self.agreed(injection, leadership).map(since);
         let whole_ns = agreed_ns.unwrap_or(since(elected_ns));
@@ -232,7 +244,8 @@ impl Failovers {
         })
     }
 
-    /// When the last survivor learned of it; none if one did not. Those that ended without learning of it do not count.
+    /// Returns when the last survivor learned of the new aggregator, or `None` if a survivor never did.
+    /// Ignores survivors that exited before learning of it.
     fn agreed(&self, injection: &Injection, leadership: &Leadership) -> Option<u64> {
         let awaited = injection
             .survivors
@@ -262,7 +275,7 @@ mod tests {
     }
 
     fn suspected() -> NodeEvent {
-        NodeEvent::Store(StoreEvent::Suspected { epoch: None, silence_ns: None, lifeline: false })
+        NodeEvent::Store(StoreEvent::Suspected { epoch: None, silence_ns: None, connection_closed: false })
     }
 
     fn put(epoch: Epoch, round: u64) -> NodeEvent {
@@ -272,7 +285,7 @@ mod tests {
             bytes: 1,
             put_ns: 1,
             guarantee: Guarantee::Majority { of: 4 },
-            holders: vec![],
+            replicas: vec![],
         })
     }
 
@@ -280,7 +293,7 @@ mod tests {
         events.iter().for_each(|(at_ns, node, event)| failovers.observe(*at_ns, NodeId(*node), event));
     }
 
-    /// Node 1 of four aggregates until it is affected at 1000.
+    /// Sets up four nodes, with node 1 as aggregator until a fault at time 1000.
     fn affected() -> Failovers {
         let mut failovers = Failovers::default();
         let first = epoch(1, 1);
@@ -292,7 +305,7 @@ mod tests {
         failovers
     }
 
-    fn taken_over(at_ns: u64, epoch: Epoch) -> Vec<(u64, u64, NodeEvent)> {
+    fn failover_events(at_ns: u64, epoch: Epoch) -> Vec<(u64, u64, NodeEvent)> {
         let digest = Digest::of(b"");
         let restored = Event::Restored { epoch, from: None, digest };
         let node = epoch.node.0;
@@ -309,7 +322,7 @@ mod tests {
     fn every_stage_counts_from_the_fault() {
         let mut failovers = affected();
         observe(&mut failovers, &[(2500, 4, suspected()), (2400, 2, suspected()), (2000, 1, suspected())]);
-        observe(&mut failovers, &taken_over(2600, epoch(2, 2)));
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
         observe(&mut failovers, &[(2700, 3, changed(epoch(2, 2))), (2650, 4, changed(epoch(2, 2)))]);
         let rows = failovers.rows(&BTreeMap::new());
         let [row] = &rows[..] else { panic!("{rows:?}") };
@@ -326,7 +339,7 @@ mod tests {
     #[test]
     fn the_first_election_and_one_without_a_fault_have_no_row() {
         let mut failovers = Failovers::default();
-        observe(&mut failovers, &taken_over(100, epoch(1, 1)));
+        observe(&mut failovers, &failover_events(100, epoch(1, 1)));
         assert_eq!(failovers.rows(&BTreeMap::new()), []);
         failovers.injected(1000, "kill@worker,round:1".into(), &[NodeId(3)], vec![NodeId(1), NodeId(2)]);
         assert_eq!(failovers.rows(&BTreeMap::new()), [], "a change that was before the fault");
@@ -334,9 +347,9 @@ mod tests {
     }
 
     #[test]
-    fn who_did_not_agree_leaves_the_stage_open_unless_it_ended() {
+    fn agreement_needs_every_survivor_that_has_not_exited() {
         let mut failovers = affected();
-        observe(&mut failovers, &taken_over(2600, epoch(2, 2)));
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
         observe(&mut failovers, &[(2700, 3, changed(epoch(2, 2)))]);
         assert_eq!(failovers.rows(&BTreeMap::new())[0].agreed_ns, None);
         failovers.gone(NodeId(4));
@@ -346,11 +359,11 @@ mod tests {
     #[test]
     fn each_change_belongs_to_the_last_fault_before_it() {
         let mut failovers = affected();
-        observe(&mut failovers, &taken_over(2600, epoch(2, 2)));
-        // Nobody was affected in between: the second change is the first fault's, too.
-        observe(&mut failovers, &taken_over(3000, epoch(3, 3)));
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
+        // There is no fault in between, so the second change also belongs to the first fault.
+        observe(&mut failovers, &failover_events(3000, epoch(3, 3)));
         failovers.injected(4000, "stop@aggregator,round:3".into(), &[NodeId(3)], vec![NodeId(2), NodeId(4)]);
-        observe(&mut failovers, &taken_over(5000, epoch(4, 4)));
+        observe(&mut failovers, &failover_events(5000, epoch(4, 4)));
         let rows = failovers.rows(&BTreeMap::new());
         let changes: Vec<_> =
             rows.iter().map(|row| (row.injected_at_ns, row.to_epoch_counter, row.elected_ns)).collect();
@@ -360,9 +373,13 @@ mod tests {
     }
 
     #[test]
-    fn who_suspects_an_aggregator_that_is_well_is_counted() {
+    fn suspicions_of_a_healthy_aggregator_are_counted() {
         let suspects = |epoch| {
-            NodeEvent::Store(StoreEvent::Suspected { epoch: Some(epoch), silence_ns: None, lifeline: true })
+            NodeEvent::Store(StoreEvent::Suspected {
+                epoch: Some(epoch),
+                silence_ns: None,
+                connection_closed: true,
+            })
         };
         let mut failovers = affected();
         observe(&mut failovers, &[(900, 2, suspects(epoch(1, 1)))]);
@@ -372,15 +389,18 @@ mod tests {
     }
 
     #[test]
-    fn a_planned_hand_over_is_no_fail_over_unless_it_failed() {
-        let plan = |epoch, to| NodeEvent::Federated(Event::HandingOver { epoch, to: NodeId(to) });
+    fn a_leadership_transfer_is_not_a_failover_unless_it_fails() {
+        let plan = |epoch, to| NodeEvent::Federated(Event::TransferringLeadership { epoch, to: NodeId(to) });
         let mut failovers = affected();
-        observe(&mut failovers, &taken_over(2600, epoch(2, 2)));
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
         observe(&mut failovers, &[(3900, 2, plan(epoch(2, 2), 3))]);
-        observe(&mut failovers, &taken_over(4000, epoch(3, 3)));
+        observe(&mut failovers, &failover_events(4000, epoch(3, 3)));
         assert_eq!(failovers.rows(&BTreeMap::new()).len(), 1);
-        let failed =
-            Event::HandOverFailed { epoch: epoch(2, 2), to: NodeId(3), reason: "nobody took over".into() };
+        let failed = Event::LeadershipTransferFailed {
+            epoch: epoch(2, 2),
+            to: NodeId(3),
+            reason: "nobody took over".into(),
+        };
         observe(&mut failovers, &[(3950, 2, NodeEvent::Federated(failed))]);
         assert_eq!(failovers.rows(&BTreeMap::new()).len(), 2);
     }
@@ -392,7 +412,7 @@ mod tests {
         failovers.reached(1300, NodeId(1));
         failovers.reached(1050, NodeId(2));
         assert_eq!((failovers.injected_ns(NodeId(1)), failovers.injected_ns(NodeId(2))), (Some(1100), None));
-        observe(&mut failovers, &taken_over(2600, epoch(2, 2)));
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
         observe(&mut failovers, &[(2700, 3, changed(epoch(2, 2))), (2650, 4, changed(epoch(2, 2)))]);
         failovers.took(30, NodeId(1));
         failovers.took(20, NodeId(1));

@@ -13,17 +13,18 @@ use crate::clock;
 use crate::machine::{Machine, Program};
 use crate::place::HostRecord;
 
+/// How a run ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It has not ended; or its controller was killed.
+    /// The run has not ended, or its controller was killed.
     #[default]
     Running,
     /// Every round is acknowledged, and every living node has the final checkpoint.
     Completed,
-    /// It could not go on, or one of its faults could not be carried out.
+    /// The run could not continue, or a fault could not be injected.
     Failed,
-    /// Too few nodes are alive for anything to be acknowledged.
+    /// Too few nodes are alive to acknowledge a write.
     NoMajority,
     /// SIGINT.
     Interrupted,
@@ -44,35 +45,37 @@ impl Outcome {
     }
 }
 
+/// The timeouts and intervals of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timers {
-    /// Earliest suspicion after the last contact with the aggregator, as the backend really sets it.
+    /// The shortest time without contact after which a node suspects that the aggregator has failed, as the
+    /// backend actually configures it.
     pub detection_lo_ns: u64,
-    /// Latest suspicion after the last contact.
+    /// The longest time without contact that a node waits before it suspects that the aggregator has failed.
     pub detection_hi_ns: u64,
-    /// Interval of signs of life: heartbeats, or gossip.
+    /// Interval of heartbeats or gossip.
     pub heartbeat_ns: u64,
-    /// A round goes on without missing results after this.
+    /// After this time a round continues without the missing results.
     pub round_deadline_ns: u64,
-    /// Every node is ready within this, or the run fails.
+    /// The run fails if a node is not ready within this time.
     pub start_timeout_ns: u64,
-    /// Something is heard of the job within this, or the run fails.
+    /// The run fails if the job makes no progress for this long.
     pub stall_timeout_ns: u64,
-    /// After the last round every living node has the final checkpoint within this, or the run fails.
+    /// The run fails if a live node lacks the final checkpoint this long after the last round.
     pub settle_timeout_ns: u64,
 }
 
-/// The clock of a node against the controller's, by one probe.
+/// The offset of a node's clock from the controller's, measured by one probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockOffset {
     pub node: replication::NodeId,
-    /// Its CLOCK_MONOTONIC minus the controller's.
+    /// The node's CLOCK_MONOTONIC minus the controller's.
     pub offset_ns: i64,
-    /// Half of the time the probe took: the true offset is within this of the one above.
+    /// Half of the probe's round-trip time, which bounds the error of the offset.
     pub uncertainty_ns: u64,
 }
 
-/// What a results folder is of.
+/// The kind of results in a folder.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
@@ -82,10 +85,10 @@ pub enum Kind {
     Election,
 }
 
-/// What every version of a manifest says, of a run or of an experiment.
+/// The fields common to all manifest versions, for both runs and experiments.
 #[derive(Debug, Deserialize)]
 pub struct Versions {
-    /// What the results are of; none: of a run.
+    /// The kind of results. `None` means a run.
     pub kind: Option<String>,
     layout: u32,
     program: ProgramVersion,
@@ -97,10 +100,10 @@ struct ProgramVersion {
 }
 
 impl Versions {
-    /// Checks that this version of the program wrote it.
+    /// Checks that this version of the program wrote the manifest.
     ///
     /// # Errors
-    /// Which one did.
+    /// A message that names both versions.
     pub fn check(&self) -> Result<(), String> {
         let Self { layout, program: ProgramVersion { version }, .. } = self;
         let this = Program::this().version;
@@ -129,40 +132,40 @@ pub struct Manifest {
     pub command: String,
     /// The command that repeats the trial, every option and the seed spelled out.
     pub repeat: String,
-    /// The results folder of the run that this one continues.
+    /// The results folder of the run that this one resumes.
     #[serde(default)]
     pub resumed_from: Option<PathBuf>,
-    /// The newest round that the runs before this one have finished; 0: none.
+    /// The last round that earlier runs finished, or 0.
     #[serde(default)]
     pub rounds_before: u64,
     /// The seed every choice is derived from.
     pub seed: u64,
     /// Start in UTC, RFC 3339.
     pub started_utc: String,
-    /// The same moment on the controller's CLOCK_MONOTONIC.
+    /// Start of the run on the controller's CLOCK_MONOTONIC.
     pub started_ns: u64,
     /// End in UTC, RFC 3339; none while it runs.
     pub ended_utc: Option<String>,
-    /// The same moment on the controller's CLOCK_MONOTONIC.
+    /// End of the run on the controller's CLOCK_MONOTONIC; `None` while the run is in progress.
     pub ended_ns: Option<u64>,
     pub timers: Timers,
     pub clocks: Vec<ClockOffset>,
     pub program: Program,
-    /// The hosts that nodes ran on, if they are others than this machine.
+    /// The remote hosts that nodes ran on.
     #[serde(default)]
     pub hosts: Vec<HostRecord>,
     pub machine: Machine,
-    /// What was to be done: with this alone the run can be repeated, or continued.
+    /// The trial, which is sufficient to repeat or resume the run.
     #[serde(flatten)]
     pub trial: Trial,
 }
 
 impl Manifest {
-    /// Takes note of how the board of `node` is; says so, if it throttles and has not before.
+    /// Records the hardware status of the host of `node`. Returns a warning the first time that it throttles.
     pub fn board(&mut self, node: NodeId, board: Board, throttled: bool) -> Option<String> {
         let host = self.hosts.iter_mut().find(|host| host.node == node)?;
         let news = (throttled && !host.throttled)
-            .then(|| format!("{} (node {node}) throttles: its times mean little", host.name));
+            .then(|| format!("{} (node {node}) is throttling: its timings are unreliable", host.name));
         host.throttled |= throttled;
         host.after = Some(board);
         news

@@ -1,5 +1,5 @@
-//! The file manifest.json of a results folder, whatever its kind. It says how a run ended even if that was a full disk: room for its
-//! last version is taken when the folder is made.
+//! Writes manifest.json for any kind of results folder. Disk space for the final version is reserved up
+//! front, so the manifest records the outcome even if the disk fills up.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -11,37 +11,37 @@ use serde::Serialize;
 
 use super::pretty;
 
-/// More than any manifest takes.
+/// Reserved space, larger than any manifest.
 const ROOM_BYTES: usize = 1 << 20;
 
 /// Replaces the manifest of a folder.
 #[derive(Debug)]
 pub struct ManifestFile {
     dir: PathBuf,
-    /// Has no name: it goes with this process, however that ends.
+    /// An unnamed file that holds the reserved space. It disappears when this process exits.
     room: File,
 }
 
 impl ManifestFile {
-    /// That of `dir`, with its first version.
+    /// Writes the first manifest in `dir` and reserves space for later ones.
     ///
     /// # Errors
-    /// If it cannot be written, or there is no room for another version.
+    /// If it cannot be written or the space cannot be reserved.
     pub fn create(dir: &Path, first: &impl Serialize) -> anyhow::Result<Self> {
         let taken = tempfile::tempfile_in(dir).and_then(|mut room| {
             room.write_all(&vec![0; ROOM_BYTES])?;
             Ok(room)
         });
-        let room = taken.with_context(|| format!("there is no room for results in {}", dir.display()))?;
+        let room = taken.with_context(|| format!("cannot reserve space for results in {}", dir.display()))?;
         let file = Self { dir: dir.to_owned(), room };
         file.replace(first)?;
         Ok(file)
     }
 
-    /// Writes another version, whole, if need be into the room that was taken.
+    /// Replaces the manifest atomically, releasing the reserved space if necessary.
     ///
     /// # Errors
-    /// If it cannot be written all the same.
+    /// If it still cannot be written.
     pub fn replace(&self, manifest: &impl Serialize) -> anyhow::Result<()> {
         let text = pretty(manifest)?;
         let write = || write_whole(&self.dir, "manifest.json", &text);

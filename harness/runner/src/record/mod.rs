@@ -1,10 +1,10 @@
-//! The results folder of a run. Written as the run goes: a controller that dies loses at most the last row. Files that
-//! are written at once go to a temporary name first.
+//! Writes the results folder of a run. Rows are written as they occur, so a controller that dies loses at
+//! most the last row. Files that are written in one piece go to a temporary name first.
 //!
-//! docs/RESULTS.md explains every file and column. This module decides what is written where; it does not know how a
-//! run is steered.
+//! docs/RESULTS.md explains every file and column.
 
 mod capture;
+pub(crate) mod cost;
 mod event;
 mod failover;
 mod manifest;
@@ -17,6 +17,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+pub use self::cost::Cost;
 use anyhow::Context as _;
 pub use capture::{CaptureBook, TrafficSummary};
 pub use event::ControllerEvent;
@@ -39,14 +40,15 @@ use workloads::federated::Event;
 use crate::clock;
 use crate::control::{Captured, NodeEvent};
 
-/// Most folders of one second and host before something is wrong.
+/// Maximum number of results folders with the same time and host in their name. A numeric suffix
+/// distinguishes them.
 const MAX_SUFFIX: u32 = 1000;
 
 /// One line of events.jsonl. `node` is null for the controller's own events.
 #[derive(Serialize)]
 struct Line<'a, E> {
     at_ns: u64,
-    /// What the node's own clock showed, where it is another one.
+    /// The timestamp on the node's own clock, if that differs from the controller's.
     #[serde(skip_serializing_if = "Option::is_none")]
     node_at_ns: Option<u64>,
     node: Option<NodeId>,
@@ -54,7 +56,7 @@ struct Line<'a, E> {
     event: &'a E,
 }
 
-/// The controller's own events name their source as the nodes' do.
+/// Adds a `source` field to controller events, like that of node events.
 #[derive(Serialize)]
 struct Sourced<'a> {
     source: &'static str,
@@ -70,16 +72,16 @@ pub struct Recorder {
     rounds: csv::Writer<File>,
     checkpoints: csv::Writer<File>,
     store_events: csv::Writer<File>,
-    /// Made when the first node captures.
+    /// The table of packet counts. The file is created when the first counts arrive.
     captures: Option<csv::Writer<File>>,
-    /// Made when the first clock was compared.
+    /// The table of clock offsets. The file is created when the first offset is measured.
     clocks: Option<csv::Writer<File>>,
     events: File,
     /// When the run began, on the controller's clock.
     started_ns: u64,
 }
 
-/// What is written when a run is over.
+/// The tables that are written at the end of a run.
 #[derive(Debug)]
 pub struct Last<'a> {
     /// nodes.csv.
@@ -91,22 +93,22 @@ pub struct Last<'a> {
 }
 
 impl Recorder {
-    /// Makes the results folder below `out`, with its manifest.
+    /// Creates the results folder in `out`, with its manifest.
     ///
     /// # Errors
-    /// [`Usage`] if the folder cannot be made.
+    /// [`Usage`] if the folder cannot be created.
     pub fn create(out: &Path, started: OffsetDateTime, manifest: &Manifest) -> anyhow::Result<Self> {
         Self::create_in(&make_folder(out, started, &manifest.machine.host)?, manifest)
     }
 
-    /// Fills the empty folder `dir`.
+    /// Creates the results files in the empty folder `dir`.
     ///
     /// # Errors
     /// If something cannot be written.
     pub fn create_in(dir: &Path, manifest: &Manifest) -> anyhow::Result<Self> {
         let open =
             |name: &str| File::create_new(dir.join(name)).with_context(|| format!("cannot write {name}"));
-        fs::create_dir(dir.join("nodes")).context("cannot make the folder of the nodes' logs")?;
+        fs::create_dir(dir.join("nodes")).context("cannot create the folder for node logs")?;
         let table = |name: &str| -> anyhow::Result<csv::Writer<File>> {
             Ok(csv::WriterBuilder::new().has_headers(false).from_writer(open(name)?))
         };
@@ -121,7 +123,7 @@ impl Recorder {
             started_ns: manifest.started_ns,
             dir: dir.to_owned(),
         };
-        // Written by hand, so that a run without a round has a file with a header, too.
+        // Write the headers explicitly, so that tables without rows have them too.
         write_row(&mut recorder.rounds, Round::header())?;
         write_row(&mut recorder.checkpoints, Checkpoint::header())?;
         write_row(&mut recorder.store_events, RareEvent::header())?;
@@ -133,7 +135,7 @@ impl Recorder {
         &self.dir
     }
 
-    /// Where the standard error of `node` goes.
+    /// Returns the path of the stderr log of `node`.
     #[must_use]
     pub fn node_log(&self, node: NodeId) -> PathBuf {
         self.dir.join("nodes").join(format!("{node}.log"))
@@ -147,8 +149,8 @@ impl Recorder {
         self.manifest.replace(manifest)
     }
 
-    /// Adds an event of `node` to the timeline, and the rows that follow from it. It happened at `at_ns`, when the node's
-    /// clock showed `shown_ns`.
+    /// Records an event of `node` in the timeline and the tables. `at_ns` is its time on the controller's
+    /// clock, and `shown_ns` on the node's.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -173,7 +175,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Adds what `node` captured in a second.
+    /// Records one capture interval of `node`.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -222,7 +224,7 @@ impl Recorder {
         })
     }
 
-    /// Writes what is known at the end: nodes.csv, traffic.csv and failovers.csv.
+    /// Writes the final tables: nodes.csv, traffic.csv and failovers.csv.
     ///
     /// # Errors
     /// If something cannot be written.
@@ -232,7 +234,7 @@ impl Recorder {
         self.table("failovers.csv", last.failovers)
     }
 
-    /// Makes a table of another workload that grows as the run goes, with its header.
+    /// Creates a workload-specific table, with its header, to append to during the run.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -240,7 +242,7 @@ impl Recorder {
         growing(&self.dir, name, columns)
     }
 
-    /// Writes a table that is known at the end.
+    /// Writes a complete table.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -253,7 +255,7 @@ impl Recorder {
         self.write_whole(name, &table.into_inner().with_context(|| format!("cannot write {name}"))?)
     }
 
-    /// Writes a value of another workload as JSON.
+    /// Writes a workload-specific value as JSON.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -272,7 +274,7 @@ impl Recorder {
     }
 }
 
-/// A new table `name` in `dir`, with its header.
+/// Creates the table `name` in `dir`, with its header.
 fn growing(dir: &Path, name: &str, columns: impl Serialize) -> anyhow::Result<csv::Writer<File>> {
     let file = File::create_new(dir.join(name)).with_context(|| format!("cannot write {name}"))?;
     let mut table = csv::WriterBuilder::new().has_headers(false).from_writer(file);
@@ -280,7 +282,7 @@ fn growing(dir: &Path, name: &str, columns: impl Serialize) -> anyhow::Result<cs
     Ok(table)
 }
 
-/// The table `name` in `dir`, made with its header when there is a first row for it.
+/// Returns the table `name` in `dir`, creating it on first use.
 fn opened<'a>(
     table: &'a mut Option<csv::Writer<File>>,
     dir: &Path,
@@ -293,7 +295,7 @@ fn opened<'a>(
     table.as_mut().with_context(|| format!("cannot write {name}"))
 }
 
-/// Every row reaches the file at once.
+/// Writes a row and flushes it.
 pub(crate) fn write_row(table: &mut csv::Writer<File>, row: impl Serialize) -> anyhow::Result<()> {
     table.serialize(row).context("cannot write a row")?;
     table.flush().context("cannot write a row")
@@ -305,10 +307,10 @@ pub(crate) fn pretty(value: &impl Serialize) -> anyhow::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Makes a folder below `out` that is named after time and host.
+/// Creates a folder in `out`, named after the time and the host.
 ///
 /// # Errors
-/// [`Usage`] if it cannot be made.
+/// [`Usage`] if it cannot be created.
 pub fn make_folder(out: &Path, started: OffsetDateTime, host: &str) -> anyhow::Result<PathBuf> {
     let name = format!("{}-{host}", clock::utc_compact(started));
     let refuse = |error: std::io::Error| {
@@ -316,7 +318,7 @@ pub fn make_folder(out: &Path, started: OffsetDateTime, host: &str) -> anyhow::R
         Usage::option(
             "--out",
             out.display(),
-            format_args!("cannot make the results folder ({error})"),
+            format_args!("cannot create the results folder ({error})"),
             remedy,
         )
     };
@@ -332,8 +334,8 @@ pub fn make_folder(out: &Path, started: OffsetDateTime, host: &str) -> anyhow::R
     anyhow::bail!("{} has {MAX_SUFFIX} folders named {name}", out.display())
 }
 
-/// Whether the job gets on. What repeats while it does not (attempts, failures) does not count, or a run that goes nowhere
-/// would never be ended.
+/// Returns whether `event` shows that the job makes progress. Retries and failures do not count, or a stalled
+/// run would never time out.
 pub(crate) fn is_progress(event: &NodeEvent) -> bool {
     matches!(
         event,
@@ -384,7 +386,7 @@ mod tests {
             bytes: 248_024,
             put_ns: 31_000_000,
             guarantee: Guarantee::Majority { of: 10 },
-            holders: vec![NodeId(1), NodeId(2)],
+            replicas: vec![NodeId(1), NodeId(2)],
         })
     }
 
@@ -431,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stores_tell_besides_their_work_has_a_table() {
+    fn rare_store_events_are_written_to_a_table() {
         let out = tempfile::tempdir().unwrap();
         let manifest = manifest::tests::manifest();
         let mut recorder = Recorder::create(out.path(), clock::utc_now(), &manifest).unwrap();
@@ -448,12 +450,14 @@ mod tests {
             StoreEvent::RivalAggregators { stays: epoch(3, 2), yields: epoch(3, 1) },
             StoreEvent::CorruptBlob { from: NodeId(5), digest },
             StoreEvent::FalseClaim { from: NodeId(6), digest },
-            StoreEvent::Suspected { epoch: None, silence_ns: None, lifeline: false },
+            StoreEvent::Suspected { epoch: None, silence_ns: None, connection_closed: false },
         ] {
             recorder.node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Store(event)).unwrap();
         }
-        let handing_over = Event::HandingOver { epoch: epoch(3, 2), to: NodeId(4) };
-        recorder.node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Federated(handing_over)).unwrap();
+        let transferring_leadership = Event::TransferringLeadership { epoch: epoch(3, 2), to: NodeId(4) };
+        recorder
+            .node_event(NodeId(2), (at_ns, at_ns), &NodeEvent::Federated(transferring_leadership))
+            .unwrap();
         let text = fs::read_to_string(recorder.dir().join("events.csv")).unwrap();
         let hex = digest.to_hex();
         let expected = format!(

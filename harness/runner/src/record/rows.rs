@@ -1,4 +1,4 @@
-//! Which rows follow from what nodes tell.
+//! Converts node events and statuses to table rows.
 
 use replication::suitability::Resources;
 use replication::{Guarantee, NodeId, Slot, StoreEvent};
@@ -7,7 +7,7 @@ use workloads::federated::Event;
 
 use crate::control::{NodeEvent, Status};
 
-/// The row that follows from an event of `node`, if one does.
+/// Returns the rounds.csv row for an event of `node`, if it has one.
 #[must_use]
 pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round> {
     let Event::RoundFinished {
@@ -27,7 +27,8 @@ pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round>
     else {
         return None;
     };
-    // Who takes a round over after its averaging has not seen its training.
+    // If a failover happens after a round's results were averaged, the new aggregator only evaluates that
+    // round and has no training figures for it.
     let seen = fit_workers > 0;
     Some(Round {
         round,
@@ -48,7 +49,7 @@ pub(super) fn round_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Round>
     })
 }
 
-/// The row that follows from an event of `node`, if one does.
+/// Returns the checkpoints.csv row for an event of `node`, if it has one.
 #[must_use]
 pub(super) fn checkpoint_of(node: NodeId, at_ns: u64, event: &Event) -> Option<Checkpoint> {
     let id = match event {
@@ -80,14 +81,14 @@ pub(super) fn checkpoint_of(node: NodeId, at_ns: u64, event: &Event) -> Option<C
         reason: None,
     };
     Some(match event {
-        Event::CheckpointPut { digest, bytes, put_ns, guarantee, holders, .. } => Checkpoint {
+        Event::CheckpointPut { digest, bytes, put_ns, guarantee, replicas, .. } => Checkpoint {
             outcome: "acknowledged".into(),
             digest: Some(digest.to_hex()),
             bytes: Some(*bytes),
             put_ns: Some(*put_ns),
             guarantee: Some(guarantee_word(*guarantee)),
-            holders: Some(holders.len()),
-            holder_nodes: holders.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "),
+            holders: Some(replicas.len()),
+            holder_nodes: replicas.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" "),
             ..row
         },
         Event::CheckpointFailed { reason, may_have_happened, .. } => Checkpoint {
@@ -104,11 +105,11 @@ fn guarantee_word(guarantee: Guarantee) -> String {
         Guarantee::LocalMemory => "local_memory".into(),
         Guarantee::LocalDisk => "local_disk".into(),
         Guarantee::Majority { of } => format!("majority_of_{of}"),
-        Guarantee::Holders { holders } => format!("{holders}_holders"),
+        Guarantee::Replicas { replicas } => format!("{replicas}_holders"),
     }
 }
 
-/// The row that follows from an event of `node`, if one does, in a run that began at `started_ns`.
+/// Returns the events.csv row for an event of `node`, if it has one. `started_ns` is the start of the run.
 #[must_use]
 pub(super) fn rare_event_of(
     node: NodeId,
@@ -132,8 +133,8 @@ pub(super) fn rare_event_of(
 
 fn job_event(event: &Event) -> Option<(&'static str, String)> {
     Some(match event {
-        Event::HandingOver { epoch, to } => ("handing_over", format!("epoch={epoch} to={to}")),
-        Event::HandOverFailed { epoch, to, reason } => {
+        Event::TransferringLeadership { epoch, to } => ("handing_over", format!("epoch={epoch} to={to}")),
+        Event::LeadershipTransferFailed { epoch, to, reason } => {
             ("hand_over_failed", format!("epoch={epoch} to={to} reason={reason}"))
         }
         _ => return None,
@@ -164,8 +165,8 @@ fn store_event(event: &StoreEvent) -> Option<(&'static str, String)> {
     })
 }
 
-/// The row of a node in one of its lives (from 1), which is in `state`, by its last status and by what it has to offer. What its process
-/// used is left out.
+/// Returns the nodes.csv row for one incarnation of a node (numbered from 1), from its state, last status and
+/// resources. Leaves the memory and CPU usage columns empty.
 #[must_use]
 pub fn node_of(
     (node, life): (NodeId, u32),

@@ -1,26 +1,30 @@
-//! summary.json, and the same for `--json`: a run in a few numbers, all raw.
+//! The summary of a run, as written to summary.json and printed by `--json`. All numbers are raw.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use super::Cost;
+
 use super::{FailoverSummary, Outcome, TrafficSummary};
 use replication::Payload;
 
+/// The newest acknowledged global checkpoint of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinalCheckpoint {
     pub round: u64,
     pub phase: String,
     pub epoch_counter: u64,
     pub epoch_node: u64,
-    /// Its digest, 64 hexadecimal digits.
+    /// The checkpoint's digest, as 64 hexadecimal digits.
     pub digest: String,
-    /// Living nodes that said they have it, in ascending order.
-    pub holders: Vec<u64>,
+    /// Live nodes that reported a replica, in ascending order.
+    #[serde(rename = "holders")]
+    pub replicas: Vec<u64>,
 }
 
-/// What every summary says, whatever the run was for. All numbers are raw.
+/// The summary fields common to all workloads. All numbers are raw.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunSummary {
     pub outcome: Outcome,
@@ -31,50 +35,53 @@ pub struct RunSummary {
     /// `federated`, `kv` or `leaderboard`.
     #[serde(default)]
     pub workload: String,
-    /// The backend, or the system that served in place of this suite's nodes.
+    /// The backend, or the external system that ran instead of this suite's nodes.
     pub backend: String,
-    /// How bytes travelled; none where they do not.
+    /// How checkpoint bytes were replicated. `None` if they were not.
     pub payload: Option<Payload>,
     pub seed: u64,
     /// Nodes that were started.
     pub nodes: u64,
-    /// Nodes that belonged to the cluster and were alive at the end, before they were told to finish.
+    /// Number of members that were alive at the end of the run, before the controller shut them down.
     pub nodes_alive: u64,
-    /// Epochs (aggregators) that were seen.
+    /// Number of distinct epochs that nodes reported. An epoch is the tenure of one aggregator.
     pub epochs: u64,
-    /// Changes of aggregator after a fault that affected it.
+    /// Statistics of the failovers, that is, the changes of aggregator after a fault hit the previous
+    /// aggregator.
     pub failovers: FailoverSummary,
-    /// Nodes that joined while it ran.
+    /// Number of nodes that joined the cluster during the run.
     pub nodes_joined: u64,
     /// Nodes that left on purpose.
     pub nodes_left: u64,
-    /// Nodes that came back under a new id, without their memory.
+    /// Nodes that lost their state and rejoined under a new id.
     pub nodes_replaced: u64,
     #[serde(alias = "faults_struck")]
     pub faults_injected: u64,
     /// Nodes that died without a fault.
     pub unexpected_deaths: u64,
-    /// Events that nodes dropped, because nobody read them in time: tables lack rows.
+    /// Events that nodes dropped because the controller did not read them in time. If nonzero, tables lack
+    /// rows.
     #[serde(default)]
     pub events_lost: u64,
     pub voters_replaced: u64,
-    /// How often a node suspected an aggregator when no fault had affected either.
+    /// How often a node suspected the aggregator of having failed although no fault had affected that node or
+    /// the aggregator.
     pub false_suspicions: u64,
     /// Pairs of nodes that acted as aggregator at the same time, each counted once.
     pub rival_aggregators: u64,
-    /// Answers with bytes that did not match their digest.
+    /// Responses whose bytes did not match their digest.
     pub corrupt_blobs: u64,
-    /// Claims to hold bytes that proved false.
+    /// How often a node claimed to store a blob that it did not have.
     pub false_claims: u64,
-    /// Largest resident memory of a node that was reported; none if none was.
+    /// Largest resident memory that any node reported.
     pub rss_peak_bytes: Option<u64>,
-    /// Processor time of all nodes, as far as they told.
+    /// Total CPU time that the nodes reported.
     pub cpu_ns: Option<u64>,
     /// From the first start of a node until every node was ready.
     pub start_ns: Option<u64>,
-    /// Bytes that left their senders, and what is known of the counting.
+    /// Bytes sent, and how reliable the counts are.
     pub traffic: TrafficSummary,
-    /// Nodes whose board throttled during the run: their times mean little.
+    /// Nodes whose board throttled during the run. Their timings are unreliable.
     #[serde(default)]
     pub throttled_nodes: u64,
     /// From the start of the run to its end.
@@ -89,8 +96,8 @@ impl RunSummary {
         self.exit_code = self.outcome.exit().code();
     }
 
-    /// Takes note of a fault that could not be carried out. The run has not shown what was asked of it: it is not completed, though
-    /// its job may be. How else it ended stays.
+    /// Records that a fault could not be injected. A completed run then counts as failed, because it did not
+    /// test what was requested. Other outcomes are unchanged.
     pub fn lacks_a_fault(&mut self, error: &anyhow::Error) {
         self.message = format!("{}; but a fault was not carried out: {error:#}", self.message);
         if self.outcome == Outcome::Completed {
@@ -98,38 +105,38 @@ impl RunSummary {
         }
     }
 
-    /// Takes note that not all results could be written: it has failed, whatever it had come to.
+    /// Records that some results could not be written, which fails the run regardless of its outcome.
     pub fn is_not_whole(&mut self, error: &anyhow::Error) {
         let error = format!("{error:#}");
         let known = self.message.contains(&error);
         self.fails(match known {
             true => self.message.clone(),
-            false => format!("{}; but its results are not whole: {error}", self.message),
+            false => format!("{}; but its results are incomplete: {error}", self.message),
         });
     }
 }
 
-/// A summary, whatever the run was for.
+/// The summary of any workload.
 pub trait AnySummary: fmt::Debug + Send {
     fn run(&self) -> &RunSummary;
 
-    /// The summary for people.
+    /// Formats the summary for the terminal.
     fn text(&self) -> String;
 
-    /// The summary as JSON.
+    /// Serializes the summary as JSON.
     ///
     /// # Errors
-    /// If it cannot be written as such.
+    /// If serialization fails.
     fn json(&self) -> anyhow::Result<Vec<u8>>;
 
-    /// Whether nothing speaks against its figures.
+    /// Returns whether the measurements are valid.
     fn valid(&self) -> bool {
         let run = self.run();
         run.traffic.valid && [run.unexpected_deaths, run.events_lost, run.throttled_nodes] == [0; 3]
     }
 }
 
-/// A run of federated learning in a few numbers.
+/// The summary of a federated learning run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     #[serde(flatten)]
@@ -138,7 +145,7 @@ pub struct Summary {
     pub level: u8,
     /// Rounds that were asked for.
     pub rounds: u64,
-    /// The newest round that the runs before this one have finished, which it continues; 0: none.
+    /// The last round that earlier runs finished, or 0 if this run was not resumed.
     #[serde(default)]
     pub rounds_before: u64,
     /// Rounds that were finished in this run, each counted once.
@@ -147,7 +154,7 @@ pub struct Summary {
     pub checkpoint: Option<FinalCheckpoint>,
     /// Mean test loss of the last round.
     pub loss: Option<f64>,
-    /// Share of test examples classified correctly after the last round.
+    /// Fraction of test samples classified correctly after the last round.
     pub accuracy: Option<f64>,
     /// Size of a global checkpoint's parameters.
     pub checkpoint_bytes: Option<u64>,
@@ -155,29 +162,45 @@ pub struct Summary {
     pub put_ns_median: Option<u64>,
     /// Median time of a round.
     pub round_ns_median: Option<u64>,
-    /// Planned hand-overs after which another aggregator served.
-    pub hand_overs: u64,
-    /// Median time of these from the decision to hand over until the next aggregator accepted its first worker.
-    pub hand_over_ns_median: Option<u64>,
-    /// Aggregators killed by faults after which another one served.
-    pub take_overs: u64,
-    /// Median time of these from the kill until the next aggregator accepted its first worker.
-    pub take_over_ns_median: Option<u64>,
-    /// UDP payload that all nodes sent on the learning plane during the job, by their transports.
+    /// Number of leadership transfers after which another node began to serve as aggregator.
+    #[serde(rename = "hand_overs")]
+    pub leadership_transfers: u64,
+    /// Median time from the start of a transfer until the next aggregator accepted its first worker.
+    #[serde(rename = "hand_over_ns_median")]
+    pub leadership_transfer_ns_median: Option<u64>,
+    /// Failovers: aggregators killed by a fault, after which another one served.
+    #[serde(rename = "take_overs")]
+    pub crash_failovers: u64,
+    /// Median time from the kill until the next aggregator accepted its first worker.
+    #[serde(rename = "take_over_ns_median")]
+    pub crash_failover_ns_median: Option<u64>,
+    /// UDP payload bytes that all nodes sent on the learning plane during the job, as counted by their
+    /// transports.
     pub learning_sent_bytes: u64,
-    /// The same on the replication plane.
+    /// UDP payload bytes that all nodes sent on the replication plane during the job, as counted by their
+    /// transports.
     pub replication_sent_bytes: u64,
-    /// The former per finished round, in units of W S: workers times the size of a checkpoint's parameters.
+    /// Learning traffic per finished round, as a multiple of the number of workers times the model size.
     pub learning_ws_per_round: Option<f64>,
-    /// The latter per acknowledged global checkpoint, in units of S.
+    /// Replication traffic per acknowledged global checkpoint, as a multiple of the model size.
     pub replication_s_per_checkpoint: Option<f64>,
-    /// What all nodes spent on hashing, per acknowledged global checkpoint.
+    /// Time that all nodes spent on hashing, per acknowledged global checkpoint.
     pub hash_ns_per_checkpoint: Option<u64>,
-    /// The same for encoding messages and parameters.
+    /// Time that all nodes spent on encoding messages and parameters, per acknowledged global checkpoint.
     pub encode_ns_per_checkpoint: Option<u64>,
-    /// The same for decoding them.
+    /// Time that all nodes spent on decoding messages and parameters, per acknowledged global checkpoint.
     pub decode_ns_per_checkpoint: Option<u64>,
     pub synthetic_data: bool,
+    /// Time from the moment when all nodes were ready to the end of the last round.
+    #[serde(default)]
+    pub job_ns: Option<u64>,
+    /// Number of acknowledged global checkpoints that were lost: a later aggregator resumed from an older
+    /// state.
+    #[serde(default)]
+    pub checkpoints_lost: u64,
+    /// The traffic of the job, by cause.
+    #[serde(default)]
+    pub cost: Cost,
 }
 
 impl AsMut<RunSummary> for Summary {

@@ -1,7 +1,7 @@
 //! traffic.csv: what nodes sent and received, by class and by connection, as their transports counted it.
 
 use replication::NodeId;
-use replication::lifeline::LifelineCount;
+use replication::liveness::LivenessCount;
 use replication::transport::{Class, DatagramCount, FrameCount, Traffic};
 use schema::rows;
 
@@ -14,8 +14,9 @@ pub struct Sent {
     pub replication_bytes: u64,
 }
 
-/// The rows of `node`: until its part of the job began, and from then to its last status. A node that never began has
-/// the former only, by its last status; one that never told of itself has none.
+/// Returns the traffic.csv rows of `node`, for two periods. The startup period lasts until the node began to
+/// work on the job, and the job period from then until the node's last status. A node that never began the
+/// job has only startup rows. A node that never reported has no rows.
 #[must_use]
 pub fn traffic_of(node: NodeId, begin: Option<&Counted>, last: Option<&Status>) -> Vec<rows::Traffic> {
     let last = last.map(Counted::of);
@@ -30,23 +31,24 @@ pub fn traffic_of(node: NodeId, begin: Option<&Counted>, last: Option<&Status>) 
         for (plane, traffic) in [("learning", &counted.learning), ("replication", &counted.replication)] {
             rows.extend(rows_of(node, plane, span, traffic));
         }
-        rows.extend(lifeline_row(node, span, counted.lifeline));
+        rows.extend(liveness_row(node, span, counted.liveness));
     }
     rows
 }
 
-/// Lifelines are TCP: their bytes are in no other row. None where there were none.
-fn lifeline_row(node: NodeId, span: &'static str, count: LifelineCount) -> Option<rows::Traffic> {
-    (count != LifelineCount::default()).then_some(rows::Traffic {
+/// Returns the row for liveness connections, if there were any. They use TCP, so no other row includes their
+/// bytes.
+fn liveness_row(node: NodeId, span: &'static str, count: LivenessCount) -> Option<rows::Traffic> {
+    (count != LivenessCount::default()).then_some(rows::Traffic {
         source: "transport".into(),
         node: node.0,
         plane: "replication".into(),
         span: span.into(),
         unit: "stream".into(),
         class: "lifeline".into(),
-        sent: count.lifelines,
+        sent: count.connections,
         sent_bytes: count.sent_bytes,
-        received: count.lifelines,
+        received: count.connections,
         received_bytes: count.received_bytes,
         lost_packets: None,
     })
@@ -92,24 +94,24 @@ fn rows_of(node: NodeId, plane: &'static str, span: &'static str, traffic: &Traf
 }
 
 impl Counted {
-    fn of(status: &Status) -> Self {
+    pub(super) fn of(status: &Status) -> Self {
         Self {
             learning: status.learning.clone(),
             replication: status.replication.clone(),
-            lifeline: status.lifeline,
+            liveness: status.liveness,
             cpu_ns: status.usage.cpu_ns,
         }
     }
 
-    /// What was counted after `begin`. A status that is older than that has nothing to add.
-    fn since(&self, begin: &Self) -> Self {
+    /// Returns the counts since `begin`, or zeros if these counts are older.
+    pub(super) fn since(&self, begin: &Self) -> Self {
         Self {
             learning: since(&self.learning, &begin.learning),
             replication: since(&self.replication, &begin.replication),
-            lifeline: LifelineCount {
-                lifelines: self.lifeline.lifelines.saturating_sub(begin.lifeline.lifelines),
-                sent_bytes: self.lifeline.sent_bytes.saturating_sub(begin.lifeline.sent_bytes),
-                received_bytes: self.lifeline.received_bytes.saturating_sub(begin.lifeline.received_bytes),
+            liveness: LivenessCount {
+                connections: self.liveness.connections.saturating_sub(begin.liveness.connections),
+                sent_bytes: self.liveness.sent_bytes.saturating_sub(begin.liveness.sent_bytes),
+                received_bytes: self.liveness.received_bytes.saturating_sub(begin.liveness.received_bytes),
             },
             cpu_ns: self.cpu_ns.saturating_sub(begin.cpu_ns),
         }
@@ -144,7 +146,7 @@ fn since(last: &Traffic, begin: &Traffic) -> Traffic {
 }
 
 impl Sent {
-    /// What a node sent between the begin of its part of the job and its last status.
+    /// Returns the bytes that a node sent between the start of its part of the job and its last status.
     #[must_use]
     pub fn during_job(begin: Option<&Counted>, last: Option<&Status>) -> Self {
         let (Some(begin), Some(last)) = (begin, last) else { return Self::default() };
@@ -153,7 +155,7 @@ impl Sent {
             learning_bytes: job.learning.control.sent_bytes + job.learning.bulk.sent_bytes,
             replication_bytes: job.replication.control.sent_bytes
                 + job.replication.bulk.sent_bytes
-                + job.lifeline.sent_bytes,
+                + job.liveness.sent_bytes,
         }
     }
 }
@@ -182,11 +184,11 @@ mod tests {
     }
 
     #[test]
-    fn the_start_is_kept_apart_from_the_job() {
+    fn startup_and_job_traffic_are_counted_separately() {
         let begin = Counted { learning: traffic(10), replication: traffic(100), ..Counted::default() };
         let last = Status { learning: traffic(50), replication: traffic(1000), ..Status::default() };
         let rows = traffic_of(NodeId(3), Some(&begin), Some(&last));
-        // Two spans of two classes and five, and of two lanes on both planes.
+        // Two spans, each with 2 + 5 frame classes and two lanes per plane.
         assert_eq!(rows.len(), 2 * (2 + 5 + 2 * 2));
         let find = |span, plane, class| {
             let is = |row: &&rows::Traffic| (&*row.span, &*row.plane, &*row.class) == (span, plane, class);
@@ -204,19 +206,19 @@ mod tests {
     }
 
     #[test]
-    fn lifelines_have_a_row_where_there_are_any() {
-        let lifeline = LifelineCount { lifelines: 2, sent_bytes: 5000, received_bytes: 4000 };
-        let last = Status { lifeline, ..Status::default() };
+    fn liveness_connections_have_a_row_only_if_used() {
+        let liveness = LivenessCount { connections: 2, sent_bytes: 5000, received_bytes: 4000 };
+        let last = Status { liveness, ..Status::default() };
         let rows = traffic_of(NodeId(3), Some(&Counted::default()), Some(&last));
-        let lifelines: Vec<_> = rows.iter().filter(|row| row.class == "lifeline").collect();
-        assert_eq!(lifelines.len(), 1, "none in the span without any");
-        let row = lifelines[0];
+        let connections: Vec<_> = rows.iter().filter(|row| row.class == "lifeline").collect();
+        assert_eq!(connections.len(), 1, "none in the span without any");
+        let row = connections[0];
         assert_eq!((&*row.span, &*row.unit, row.sent, row.sent_bytes), ("job", "stream", 2, 5000));
         assert_eq!(Sent::during_job(Some(&Counted::default()), Some(&last)).replication_bytes, 5000);
     }
 
     #[test]
-    fn a_node_that_did_not_tell_has_sent_nothing_that_is_known() {
+    fn a_node_without_reports_has_no_job_traffic() {
         let status = Status { replication: traffic(7), ..Status::default() };
         assert!(traffic_of(NodeId(1), None, Some(&status)).iter().all(|row| row.span == "startup"));
         let begin = Counted { learning: traffic(10), replication: traffic(100), ..Counted::default() };

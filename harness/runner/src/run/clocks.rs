@@ -1,8 +1,8 @@
-//! The clocks of nodes on other hosts, asked again and again over the control streams, and what moments there are on the
-//! controller's clock.
+//! Probes the clocks of remote nodes periodically over the control streams, and translates their timestamps
+//! to the controller's clock.
 //!
-//! [`ClockBook`] is pure: questions and answers in, offsets out. An answer was given at some moment between question and
-//! arrival, so the quickest exchange tells most; but clocks drift, so an old one tells less with time.
+//! [`ClockBook`] computes offsets from probes and responses, without I/O. The fastest exchange bounds the
+//! offset best, but clocks drift, so the uncertainty of an exchange grows with its age.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,47 +10,49 @@ use replication::NodeId;
 use schema::rows;
 
 use super::Controller;
-use crate::clock::{self, Exchange, Offset};
+use crate::clock::{self, ClockSample, Offset};
 use crate::control::ToNode;
 use crate::record::ClockOffset;
 
-/// Exchanges before a node is told to start, and each time after that.
+/// Number of clock probes in the burst that is sent before a node starts.
 const FIRST_EXCHANGES: u32 = 8;
+/// Number of clock probes in each later burst.
 const EXCHANGES: u32 = 4;
-/// How often clocks are asked.
+/// Interval between two bursts of clock probes to a node.
 pub(super) const INTERVAL_NS: u64 = 2_000_000_000;
-/// Exchanges of a node that are kept: two minutes of them.
+/// Number of recent clock probes whose results are kept per node. They cover about two minutes.
 const KEPT: usize = 256;
-/// How far clocks may drift apart: 100 ns in a millisecond, more than crystals do.
+/// The assumed maximum drift between two clocks is 1 ns per this many ns, or 100 ppm. Real quartz clocks
+/// drift less.
 const DRIFT_PER_NS: u64 = 10_000;
 
-/// What was asked of a node and is not answered.
+/// An unanswered probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Asked {
     request_id: u64,
     at_ns: u64,
-    /// Questions that follow.
+    /// Probes remaining in this burst.
     left: u32,
-    /// Whether the node waits for the order to start.
+    /// Whether the node is waiting for the start command.
     starts: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Clock {
-    exchanges: VecDeque<Exchange>,
+    samples: VecDeque<ClockSample>,
     asked: Option<Asked>,
     /// When the last answer came.
     answered_ns: u64,
-    /// Largest uncertainty of a moment that was translated.
+    /// Largest uncertainty of any translated timestamp.
     worst_ns: u64,
 }
 
-/// What follows from an answer.
+/// What to do after a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     /// Ask again.
     Ask { left: u32, starts: bool },
-    /// That was the last of these; the node may wait for the order to start.
+    /// The burst is complete. `starts` is set if the node is waiting for the start command.
     Over { starts: bool },
 }
 
@@ -60,44 +62,45 @@ pub(super) struct ClockBook {
 }
 
 impl ClockBook {
-    /// Takes note of a question at `now_ns`, after which `left` follow.
+    /// Records a probe sent at `now_ns`, with `left` more to follow.
     fn asked(&mut self, node: NodeId, request_id: u64, now_ns: u64, left: u32, starts: bool) {
         self.nodes.entry(node).or_default().asked = Some(Asked { request_id, at_ns: now_ns, left, starts });
     }
 
-    /// Takes note of the answer to a question; none if nobody asked.
+    /// Records a response. Returns `None` if it matches no pending probe.
     fn answered(&mut self, node: NodeId, request_id: u64, shown_ns: u64, now_ns: u64) -> Option<Next> {
         let clock = self.nodes.get_mut(&node)?;
         let asked = clock.asked.take_if(|asked| asked.request_id == request_id)?;
-        if clock.exchanges.len() == KEPT {
-            clock.exchanges.pop_front();
+        if clock.samples.len() == KEPT {
+            clock.samples.pop_front();
         }
-        clock.exchanges.push_back(Exchange { asked_ns: asked.at_ns, shown_ns, answered_ns: now_ns });
+        clock.samples.push_back(ClockSample { asked_ns: asked.at_ns, shown_ns, answered_ns: now_ns });
         clock.answered_ns = now_ns;
         let starts = asked.starts;
         Some(asked.left.checked_sub(1).map_or(Next::Over { starts }, |left| Next::Ask { left, starts }))
     }
 
-    /// Whether `node` is to be asked at `now_ns`, and then whether it waits for the order to start: a question that is not
-    /// answered is repeated.
+    /// Returns `None` if `node` needs no clock probe at `now_ns`. Otherwise returns whether the node is still
+    /// waiting for the start command. A probe that was not answered is sent again.
     fn due(&self, node: NodeId, now_ns: u64) -> Option<bool> {
         let clock = self.nodes.get(&node)?;
         let last_ns = clock.asked.map_or(clock.answered_ns, |asked| asked.at_ns);
         (now_ns.saturating_sub(last_ns) >= INTERVAL_NS).then(|| clock.asked.is_some_and(|asked| asked.starts))
     }
 
-    /// How far the clock of `node` was ahead when it showed `shown_ns`.
+    /// Returns the offset of the clock of `node` at its time `shown_ns`.
     fn offset(&self, node: NodeId, shown_ns: u64) -> Option<Offset> {
-        let exchanges = self.nodes.get(&node)?.exchanges.iter();
-        let offsets = exchanges.filter_map(|exchange| {
-            let Offset { offset_ns, uncertainty_ns } = clock::offset(&[*exchange])?;
-            let age_ns = shown_ns.abs_diff(exchange.shown_ns);
+        let samples = self.nodes.get(&node)?.samples.iter();
+        let offsets = samples.filter_map(|sample| {
+            let Offset { offset_ns, uncertainty_ns } = clock::offset(&[*sample])?;
+            let age_ns = shown_ns.abs_diff(sample.shown_ns);
             Some(Offset { offset_ns, uncertainty_ns: uncertainty_ns + age_ns / DRIFT_PER_NS })
         });
         offsets.min_by_key(|offset| offset.uncertainty_ns)
     }
 
-    /// The moment on our clock when that of `node` showed `shown_ns`; the same, where nothing is known of it.
+    /// Translates the timestamp `shown_ns` of `node` to our clock. Returns it unchanged if the offset is
+    /// unknown.
     pub(super) fn here(&mut self, node: NodeId, shown_ns: u64) -> u64 {
         let Some(Offset { offset_ns, uncertainty_ns }) = self.offset(node, shown_ns) else { return shown_ns };
         if let Some(clock) = self.nodes.get_mut(&node) {
@@ -106,19 +109,19 @@ impl ClockBook {
         shown_ns.saturating_add_signed(offset_ns.saturating_neg())
     }
 
-    /// How wrong a moment of each node may be at most.
+    /// Returns the maximum timestamp error of each node.
     pub(super) fn uncertainties_ns(&self) -> BTreeMap<NodeId, u64> {
         self.nodes.iter().map(|(node, clock)| (*node, clock.worst_ns)).collect()
     }
 }
 
 impl Controller {
-    /// Asks a node that has said hello for the time, several times, before it is told to start.
+    /// Starts the first burst of probes, between a node's hello and the start command.
     pub(super) fn compare_clock_first(&mut self, node: NodeId) {
         self.ask_clock(node, FIRST_EXCHANGES - 1, true);
     }
 
-    /// Asks for the time again where it was not asked for a while.
+    /// Starts a burst for every node that is due.
     pub(super) fn compare_clocks(&mut self) {
         let now_ns = clock::monotonic_ns();
         for node in self.cluster.running() {
@@ -134,7 +137,8 @@ impl Controller {
         self.links.send(node, ToNode::ClockProbe { request_id: self.requests });
     }
 
-    /// Takes an answer.
+    /// Records a node's response to a clock probe, and sends the next probe of the burst. After the last
+    /// probe, records the node's clock offset and sends the start command if the node is waiting for it.
     pub(super) fn clock(&mut self, node: NodeId, request_id: u64, shown_ns: u64) -> anyhow::Result<()> {
         let now_ns = clock::monotonic_ns();
         let starts = match self.clocks.answered(node, request_id, shown_ns, now_ns) {
@@ -156,7 +160,7 @@ impl Controller {
         }
         if starts || self.placement.shares_clock() {
             if self.trial.plan.is_idle() {
-                // A node starts thousands of times.
+                // Keep only the latest offset, because election runs restart a node thousands of times.
                 self.manifest.clocks.retain(|clock| clock.node != node);
             }
             self.manifest.clocks.push(ClockOffset { node, offset_ns, uncertainty_ns });
@@ -164,12 +168,12 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks a node that shares our clock once, while it starts.
+    /// Sends a single probe to a starting node that shares our clock.
     pub(super) fn probe_clock(&mut self, node: NodeId) {
         self.ask_clock(node, 0, false);
     }
 
-    /// The moment on our clock when that of `node` showed `shown_ns`.
+    /// Translates the timestamp `shown_ns` of `node` to our clock.
     pub(super) fn here(&mut self, node: NodeId, shown_ns: u64) -> u64 {
         if self.placement.shares_clock() { shown_ns } else { self.clocks.here(node, shown_ns) }
     }
@@ -181,8 +185,8 @@ mod tests {
 
     const NODE: NodeId = NodeId(3);
 
-    /// A clock that is a day ahead, asked at `asked_ns` and answering after half of `span_ns`.
-    fn exchange(book: &mut ClockBook, asked_ns: u64, span_ns: u64) -> Option<Next> {
+    /// Records an exchange at `asked_ns` that takes `span_ns`, with a clock that is a day ahead.
+    fn sample(book: &mut ClockBook, asked_ns: u64, span_ns: u64) -> Option<Next> {
         book.asked(NODE, asked_ns, asked_ns, 1, false);
         book.answered(NODE, asked_ns, asked_ns + span_ns / 2 + DAY_NS, asked_ns + span_ns)
     }
@@ -190,23 +194,23 @@ mod tests {
     const DAY_NS: u64 = 86_400_000_000_000;
 
     #[test]
-    fn moments_of_a_wrong_clock_are_ours_within_the_uncertainty() {
+    fn remote_timestamps_are_translated_within_the_uncertainty() {
         let mut book = ClockBook::default();
         assert_eq!(book.here(NODE, 5), 5, "nothing is known of it");
-        exchange(&mut book, 1000, 400_000);
-        exchange(&mut book, 2000, 20_000);
-        exchange(&mut book, 3000, 600_000);
+        sample(&mut book, 1000, 400_000);
+        sample(&mut book, 2000, 20_000);
+        sample(&mut book, 3000, 600_000);
         assert_eq!(book.here(NODE, DAY_NS + 12_000), 12_000);
         assert_eq!(book.uncertainties_ns()[&NODE], 10_000, "half of the quickest");
-        // A minute later the quickest exchange tells less than a fresh one.
+        // A minute later, a fresh exchange is more accurate than the fastest one.
         let minute_ns = 60_000_000_000;
-        exchange(&mut book, minute_ns, 600_000);
+        sample(&mut book, minute_ns, 600_000);
         assert_eq!(book.here(NODE, DAY_NS + minute_ns), minute_ns);
         assert_eq!(book.uncertainties_ns()[&NODE], 300_000 + 300_000 / DRIFT_PER_NS);
     }
 
     #[test]
-    fn a_burst_asks_until_nothing_is_left_and_an_old_question_is_repeated() {
+    fn a_burst_sends_all_probes_and_repeats_unanswered_ones() {
         let mut book = ClockBook::default();
         assert_eq!(book.due(NODE, 5), None, "it has not said hello");
         book.asked(NODE, 1, 100, 1, true);

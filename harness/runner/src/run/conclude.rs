@@ -1,4 +1,5 @@
-//! The end of a run: ask the survivors, end the nodes in order, add up what they used and sent, write the results.
+//! The end of a run: queries the survivors, shuts the nodes down, totals their usage and traffic, and writes
+//! the results.
 
 use std::path::PathBuf;
 
@@ -19,22 +20,25 @@ use crate::record::{
 };
 
 impl Controller {
-    /// Ends what is left of the run and writes its results. What cannot be written fails the run, and is told all the same.
+    /// Shuts the run down and writes its results. A write error fails the run, but the summary is still
+    /// returned.
     pub(super) async fn conclude<W: Workload>(
         mut self,
         mut workload: W,
         ending: Ending,
     ) -> anyhow::Result<W::Summary> {
-        // What nodes say from now on is their last word.
+        // Statuses from now on are final.
         self.cluster.over(self.requests + 1);
-        // Both are tried, whatever comes of the first.
+        // Attempt both, even if the first fails.
         let (cut, repaired) = (self.end_power_cuts().await, self.repair());
-        // The survivors are asked while they can still answer; an error of recording must not keep nodes alive.
+        // Query the survivors while they can still answer. Defer errors, so that they cannot leave nodes
+        // running.
         let surveyed = match ending {
             Ending::Stopped(_) => Ok(()),
-            // Others' nodes tell nothing.
+            // Members of an external system report no status.
             _ if self.trial.plan.peer().is_some() => Ok(()),
-            // A completed run's as well: a node that does not end in order has its last word here.
+            // Ask after a completed run too. If a node then fails to shut down cleanly, this status is its
+            // final one.
             _ => self.survey().await,
         };
         let mut summary = workload.summary(&self, &ending);
@@ -48,8 +52,16 @@ impl Controller {
         self.placement.end_captures();
         let captured = self.take_captures();
         self.progress.clear();
-        for planned in self.timeline.remaining() {
-            self.progress.warn(&format!("{planned} did not happen: its moment did not come"));
+        match &self.timeline.remaining()[..] {
+            // Report only the number. Many entries remain when a run ends before its availability trace does.
+            many @ [_, _, _, _, ..] => {
+                self.progress.note(&format!("{} later faults and joins did not happen", many.len()))
+            }
+            few => {
+                for planned in few {
+                    self.progress.warn(&format!("{planned} did not happen: the run ended before it was due"));
+                }
+            }
         }
         let tables = self.write_tables(summary.as_mut());
         let written = workload.finish(&self, &mut summary).and(tables);
@@ -63,7 +75,8 @@ impl Controller {
         Ok(summary)
     }
 
-    /// Writes summary.json. That of a simulation does not say where it is: the same plan has the same files everywhere.
+    /// Writes summary.json. For a simulation it omits the results path, so that the same plan produces
+    /// identical files everywhere.
     fn write_summary<S: Serialize + AsMut<RunSummary>>(&mut self, summary: &mut S) -> anyhow::Result<()> {
         let simulated = self.trial.plan.placement == PlacementKind::Simulated;
         let shown = if simulated { PathBuf::from(".") } else { summary.as_mut().results.clone() };
@@ -73,7 +86,7 @@ impl Controller {
         written
     }
 
-    /// What every summary says, without what follows from the nodes' last words.
+    /// Builds the common summary, without the fields that depend on the nodes' final statuses.
     pub(crate) fn summary(&self, ending: &Ending, message: String) -> RunSummary {
         let (plan, cluster) = (&self.trial.plan, &self.cluster);
         let outcome = match ending {
@@ -118,7 +131,7 @@ impl Controller {
         self.entries.values().filter(|entry| wanted(**entry)).count() as u64
     }
 
-    /// Writes the tables that every run has, and adds to `summary` what follows from them.
+    /// Writes the tables common to all runs, and adds the figures derived from them to `summary`.
     fn write_tables(&mut self, summary: &mut RunSummary) -> anyhow::Result<()> {
         let lives = self.cluster.lives();
         let row = |(node, view): &(NodeId, &NodeView)| {
@@ -154,7 +167,7 @@ impl Controller {
         self.recorder.finish(&Last { nodes: &nodes, traffic: &traffic, failovers: &failovers })
     }
 
-    /// Says what makes figures doubtful.
+    /// Warns about anything that makes the figures unreliable.
     fn warn_of(&self, summary: &RunSummary) {
         if summary.events_lost > 0 {
             let lost = summary.events_lost;
@@ -168,12 +181,12 @@ impl Controller {
         if summary.failovers.uncertain > 0 {
             let (uncertain, share) = (summary.failovers.uncertain, UNCERTAIN_SHARE_PERCENT);
             self.progress.warn(&format!(
-                "{uncertain} fail-overs are uncertain by more than {share} % of the time until all agreed: see failovers.csv"
+                "{uncertain} failovers have a timing uncertainty above {share} %; see failovers.csv"
             ));
         }
     }
 
-    /// Three counts of each node's traffic, side by side.
+    /// Returns each node's traffic as counted by the capture, the interface and the transport.
     fn traffic_totals(&self) -> Vec<rows::CaptureTotal> {
         let plan = &self.trial.plan;
         let ports = (plan.learning_port, plan.replication_port);
@@ -181,7 +194,7 @@ impl Controller {
         nodes.flat_map(|(node, view)| self.captures.rows(node, ports, view.status.as_ref())).collect()
     }
 
-    /// Asks living nodes what they have, and waits for the answers.
+    /// Requests the status of all running nodes and waits for the responses.
     async fn survey(&mut self) -> anyhow::Result<()> {
         self.ask_all();
         let request = self.requests;
@@ -198,11 +211,11 @@ impl Controller {
         Ok(())
     }
 
-    /// Tells living nodes to finish and waits until they have; a second signal ends the waiting.
+    /// Asks live nodes to finish and waits for them to exit. A second signal cancels the wait.
     async fn finish(&mut self) -> anyhow::Result<()> {
         self.ending = true;
         self.leave_away();
-        // Members of another system heed no orders, and have no last word.
+        // Members of an external system accept no commands and send no final status.
         let others = self.trial.plan.peer().is_some();
         if others {
             self.ask_all();
@@ -212,7 +225,8 @@ impl Controller {
                 self.placement.kill(node)?;
                 continue;
             }
-            // Its stream stays open: the end of that says that its controller is gone. One that does not read is told by just that.
+            // Keep the node's stream open, because a node takes a closed stream to mean that the controller
+            // is gone. Close the stream only if the node is not reading commands.
             if !self.links.send(node, ToNode::Finish) {
                 self.links.close(node);
             }

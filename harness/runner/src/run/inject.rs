@@ -1,4 +1,4 @@
-//! Carries out what the timeline of faults decides: signals to nodes, impairments of their links.
+//! Executes the actions of the fault timeline: signals nodes and impairs their links.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::cluster::list;
 use crate::control::{Entry, ToNode};
 use crate::record::ControllerEvent;
 
-/// The end of a command that was to cut a host's power.
+/// The result of a command that cuts a host's power.
 #[derive(Debug)]
 pub(super) struct Cut {
     node: NodeId,
@@ -22,7 +22,7 @@ pub(super) struct Cut {
 }
 
 impl Controller {
-    /// Carries `actions` out, in order.
+    /// Executes `actions` in order.
     pub(super) fn carry_out(&mut self, actions: Vec<Action>) -> anyhow::Result<()> {
         actions.into_iter().try_for_each(|action| match action {
             Action::Inject { fault, nodes } => self.inject(fault, &nodes),
@@ -47,7 +47,7 @@ impl Controller {
     }
 
     pub(crate) fn inject(&mut self, fault: Fault, nodes: &[NodeId]) -> anyhow::Result<()> {
-        // Before anything is done: what follows from it must not be earlier.
+        // Take the timestamp first, so that it precedes all effects of the fault.
         let at_ns = clock::monotonic_ns();
         self.faults_injected += 1;
         for node in nodes {
@@ -78,11 +78,12 @@ impl Controller {
                 }
                 Kind::Stop => self.placement.stop(*node)?,
                 Kind::Partition
+                | Kind::Cut(_)
                 | Kind::Loss { .. }
                 | Kind::OmitSend
                 | Kind::OmitReceive
                 | Kind::Corrupt { .. }
-                | Kind::Lie { .. }
+                | Kind::Byzantine { .. }
                 | Kind::Delay { .. } => {}
             }
         }
@@ -95,16 +96,18 @@ impl Controller {
             Kind::PowerOff => "to be cut off from power",
             Kind::Stop => "stopped",
             Kind::Partition => "cut off from the others",
+            Kind::Cut(_) => "lost links",
             Kind::Loss { .. } => "given lossy links",
             Kind::OmitSend => "kept from sending",
             Kind::OmitReceive => "kept from receiving",
             Kind::Corrupt { .. } => "made to send corrupted frames",
-            Kind::Lie { .. } => "made to lie",
+            Kind::Byzantine { .. } => "made Byzantine",
             Kind::Delay { .. } => "given slow links",
         };
         self.progress.detail(&format!("fault {fault}: {} {done}", list(nodes)));
         let mut survivors = self.timeline.well();
-        // The timeline knows of its own faults only, not of those that a workload asks for.
+        // Remove the affected nodes explicitly. The timeline does not know about faults that a workload
+        // injects itself, and would list those nodes as healthy.
         if fault.kind.ends_processes() || fault.kind == Kind::Stop {
             survivors.retain(|node| !nodes.contains(node));
         }
@@ -115,7 +118,8 @@ impl Controller {
         })
     }
 
-    /// The power of a host was cut, or not. When exactly it was gone is not known better than from what it took.
+    /// Records that the command to cut a host's power has finished. The power went off at some time while the
+    /// command ran, so the command's duration is the uncertainty of the fault's time.
     pub(super) fn power_is_cut(&mut self, cut: Cut) -> anyhow::Result<()> {
         let Cut { node, took_ns, done } = cut;
         done?;
@@ -129,7 +133,7 @@ impl Controller {
         self.faults_injected > 0
     }
 
-    /// Waits for power cuts that have begun: a board must not be left with half of one.
+    /// Waits for pending power cuts, so that none is interrupted halfway.
     pub(super) async fn end_power_cuts(&mut self) -> anyhow::Result<()> {
         let mut outcome = Ok(());
         while let Some(cut) = self.power_cuts.join_next().await {
@@ -153,29 +157,31 @@ impl Controller {
         })
     }
 
-    /// Ends every fault that is in force, so that the cluster can settle.
+    /// Ends all active faults, so that the cluster can settle.
     pub(crate) fn repair(&mut self) -> anyhow::Result<()> {
         let actions = self.timeline.repair();
         self.carry_out(actions)
     }
 
-    /// Tells every living node what its links do to what it sends now. Another program's nodes are cut off by their network.
+    /// Sends every live node the network faults that it must apply to its outgoing traffic. Members of an
+    /// external system cannot do that, so their links are cut in the virtual network instead.
     fn impair(&self) -> anyhow::Result<()> {
         for node in self.cluster.alive() {
             let impair = self.timeline.impairment(node);
             if self.trial.plan.peer().is_some() {
-                // All is lost on these links: the plan allows no other faults of them.
+                // Loss on these links is total, because the plan allows no other link faults for an external
+                // system.
                 let others: Vec<NodeId> = impair.losses.iter().map(|loss| loss.to).collect();
                 self.placement.cut(node, &others)?;
             } else if !self.links.send(node, ToNode::Impair(impair)) {
-                self.progress.warn(&format!("node {node} does not read: its links stay as they were"));
+                self.progress.warn(&format!("cannot update link faults: node {node} is not reading"));
             }
         }
         Ok(())
     }
 }
 
-/// Waits until `at_ns` on CLOCK_MONOTONIC; for ever, if there is none.
+/// Waits until `at_ns` on CLOCK_MONOTONIC, or forever if it is `None`.
 pub(super) async fn until(at_ns: Option<u64>) {
     match at_ns {
         None => std::future::pending().await,

@@ -1,21 +1,21 @@
-//! How long a run was without an aggregator: a pure function of events, whose times are of one clock.
+//! Computes how long a run had no aggregator, from events with timestamps on a common clock.
 //!
-//! A span begins when an aggregator decides to hand over, or when a fault kills it; it ends when the aggregator of a
-//! later epoch accepts its first worker. Events of different nodes may arrive in any order.
+//! A span starts when an aggregator begins a leadership transfer or is killed by a fault. It ends when the
+//! aggregator of a later epoch accepts its first worker. Events of different nodes may arrive in any order.
 
 use std::collections::BTreeMap;
 
 use replication::{Epoch, NodeId};
 use workloads::federated::Event;
 
-/// When aggregators left and served.
+/// When each aggregator started and stopped serving.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeaderlessSpans {
-    /// Epochs that hand over, since when.
-    handing_over: BTreeMap<Epoch, u64>,
-    /// Epochs whose node was killed, when.
+    /// When each epoch began its leadership transfer.
+    transferring_leadership: BTreeMap<Epoch, u64>,
+    /// When each epoch's aggregator was killed.
     crashed: BTreeMap<Epoch, u64>,
-    /// Of these, by node: whose kill was ordered, and is not known to have reached it.
+    /// Kills that were requested but not yet confirmed, by node.
     ordered: BTreeMap<NodeId, Epoch>,
     /// When each epoch accepted its first worker.
     serving: BTreeMap<Epoch, u64>,
@@ -24,11 +24,11 @@ pub(crate) struct LeaderlessSpans {
 impl LeaderlessSpans {
     pub(super) fn observe(&mut self, at_ns: u64, event: &Event) {
         match *event {
-            Event::HandingOver { epoch, .. } => {
-                self.handing_over.insert(epoch, at_ns);
+            Event::TransferringLeadership { epoch, .. } => {
+                self.transferring_leadership.insert(epoch, at_ns);
             }
-            Event::HandOverFailed { epoch, .. } => {
-                self.handing_over.remove(&epoch);
+            Event::LeadershipTransferFailed { epoch, .. } => {
+                self.transferring_leadership.remove(&epoch);
             }
             Event::Serving { epoch, .. } => {
                 self.serving.entry(epoch).or_insert(at_ns);
@@ -37,19 +37,20 @@ impl LeaderlessSpans {
         }
     }
 
-    /// Takes note that the aggregator of `epoch` is asked to leave, and hands over.
-    pub(super) fn hands_over(&mut self, at_ns: u64, epoch: Epoch) {
-        self.handing_over.insert(epoch, at_ns);
+    /// Records that the aggregator of `epoch` was asked to leave, which starts a leadership transfer.
+    pub(super) fn transfers_leadership(&mut self, at_ns: u64, epoch: Epoch) {
+        self.transferring_leadership.insert(epoch, at_ns);
     }
 
-    /// Takes note of the kill of the node that aggregates in `epoch`.
+    /// Records that the aggregator of `epoch` was killed.
     pub(super) fn crashed(&mut self, at_ns: u64, epoch: Epoch) {
-        self.handing_over.remove(&epoch);
+        self.transferring_leadership.remove(&epoch);
         self.crashed.insert(epoch, at_ns);
         self.ordered.insert(epoch.node, epoch);
     }
 
-    /// Takes note that the kill of `node` reached it at `at_ns`, not when it was ordered. Only the kill of an aggregator matters.
+    /// Corrects the time of the kill of `node` to `at_ns`, when it took effect. Only kills of aggregators
+    /// matter.
     pub(super) fn reached(&mut self, at_ns: u64, node: NodeId) {
         let epoch = self.ordered.remove(&node);
         if let Some(from_ns) = epoch.and_then(|epoch| self.crashed.get_mut(&epoch)) {
@@ -57,15 +58,15 @@ impl LeaderlessSpans {
         }
     }
 
-    /// How long each planned hand-over took that ended, in the order of epochs.
+    /// Returns the duration of each completed leadership transfer, in epoch order.
     #[must_use]
-    pub(crate) fn hand_overs_ns(&self) -> Vec<u64> {
-        self.ended(&self.handing_over)
+    pub(crate) fn leadership_transfers_ns(&self) -> Vec<u64> {
+        self.ended(&self.transferring_leadership)
     }
 
-    /// How long each span after a crash lasted that ended, in the order of epochs.
+    /// Returns the duration of each completed failover, in epoch order.
     #[must_use]
-    pub(crate) fn take_overs_ns(&self) -> Vec<u64> {
+    pub(crate) fn crash_failovers_ns(&self) -> Vec<u64> {
         self.ended(&self.crashed)
     }
 
@@ -94,32 +95,39 @@ mod tests {
     fn a_span_lasts_until_a_later_epoch_serves() {
         let mut leaderless = LeaderlessSpans::default();
         leaderless.observe(5, &serving(1));
-        // News of the successor may be heard first.
+        // The successor's event may arrive first.
         leaderless.observe(130, &serving(4));
-        leaderless.observe(100, &Event::HandingOver { epoch: epoch(1), to: NodeId(2) });
+        leaderless.observe(100, &Event::TransferringLeadership { epoch: epoch(1), to: NodeId(2) });
         leaderless.crashed(200, epoch(4));
-        assert_eq!((leaderless.hand_overs_ns(), leaderless.take_overs_ns()), (vec![30], vec![]));
+        assert_eq!(
+            (leaderless.leadership_transfers_ns(), leaderless.crash_failovers_ns()),
+            (vec![30], vec![])
+        );
         leaderless.reached(190, NodeId(7));
         leaderless.reached(201, NodeId(1));
-        // Another kill, of a worker by then.
+        // A later kill, when the node is only a worker.
         leaderless.reached(5000, NodeId(1));
         leaderless.observe(1201, &serving(7));
         leaderless.observe(1300, &serving(7));
-        assert_eq!(leaderless.take_overs_ns(), [1000]);
+        assert_eq!(leaderless.crash_failovers_ns(), [1000]);
     }
 
     #[test]
-    fn a_hand_over_that_fails_or_ends_in_a_crash_is_none() {
+    fn a_leadership_transfer_that_fails_or_crashes_is_not_counted() {
         let mut leaderless = LeaderlessSpans::default();
-        let handing_over = Event::HandingOver { epoch: epoch(1), to: NodeId(2) };
-        leaderless.observe(100, &handing_over);
-        let failed = Event::HandOverFailed { epoch: epoch(1), to: NodeId(2), reason: "it is away".into() };
+        let transferring_leadership = Event::TransferringLeadership { epoch: epoch(1), to: NodeId(2) };
+        leaderless.observe(100, &transferring_leadership);
+        let failed =
+            Event::LeadershipTransferFailed { epoch: epoch(1), to: NodeId(2), reason: "it is away".into() };
         leaderless.observe(110, &failed);
         leaderless.observe(500, &serving(2));
-        assert!(leaderless.hand_overs_ns().is_empty());
-        leaderless.observe(600, &Event::HandingOver { epoch: epoch(2), to: NodeId(3) });
+        assert!(leaderless.leadership_transfers_ns().is_empty());
+        leaderless.observe(600, &Event::TransferringLeadership { epoch: epoch(2), to: NodeId(3) });
         leaderless.crashed(610, epoch(2));
         leaderless.observe(900, &serving(3));
-        assert_eq!((leaderless.hand_overs_ns(), leaderless.take_overs_ns()), (vec![], vec![290]));
+        assert_eq!(
+            (leaderless.leadership_transfers_ns(), leaderless.crash_failovers_ns()),
+            (vec![], vec![290])
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The controller's ends of every node's control streams, joined into one queue of news. A node that does not read or
-//! write (a stopped one) delays nobody else.
+//! The controller's side of all control streams, merged into one queue. A node that does not read or write,
+//! such as a stopped one, does not block the others.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use crate::control::codec::{LineReader, LineWriter};
 use crate::control::{FromNode, ToNode};
 use crate::place::Pipes;
 
-/// News that wait for the controller; beyond that, nodes wait.
+/// Capacity of the incoming queue. When it is full, nodes block.
 const WAITING_NEWS: usize = 1024;
-/// Orders that wait for a node to read them; beyond that, orders are refused.
+/// Capacity of each node's command queue. When it is full, commands are rejected.
 const WAITING_ORDERS: usize = 64;
 
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Links {
         tokio::spawn(async move {
             let mut writer = LineWriter::new(pipes.stdin);
             while let Some(order) = waiting.recv().await {
-                // A broken stream shows up as the end of the other one.
+                // The reader task reports the broken connection.
                 if writer.send(&order).await.is_err_and(|error| !error.is_skippable()) {
                     return;
                 }
@@ -68,17 +68,17 @@ impl Links {
         });
     }
 
-    /// Sends an order, unless the node is gone or does not read.
+    /// Queues a command. Returns false if the node is gone or not reading.
     pub(crate) fn send(&self, node: NodeId, order: ToNode) -> bool {
         self.orders.get(&node).is_some_and(|orders| orders.try_send(order).is_ok())
     }
 
-    /// Closes the stream to a node, once every order is written.
+    /// Closes the stream to a node after all queued commands are written.
     pub(crate) fn close(&mut self, node: NodeId) {
         self.orders.remove(&node);
     }
 
-    /// The next news of any node. Cancel safe.
+    /// Returns the next message from any node. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<(NodeId, News)> {
         self.news.recv().await
     }

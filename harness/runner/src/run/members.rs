@@ -1,5 +1,5 @@
-//! Nodes that come and go while a run is under way: who joins is told to the others and started, who leaves is asked to, and a
-//! node that lost its memory comes back under a new id, in its own place.
+//! Membership changes during a run. A joining node is announced to the others and then started. A leaving
+//! node is asked to leave. A node that lost its state is replaced by one with a new id.
 
 use replication::NodeId;
 use tokio::time::Instant;
@@ -10,21 +10,22 @@ use crate::control::{Entry, ToNode};
 use crate::disk::Folder;
 
 impl Controller {
-    /// Starts `node`, which enters the cluster that runs.
+    /// Starts `node` and adds it to the running cluster.
     pub(super) fn enter(&mut self, node: NodeId, entry: Entry) -> anyhow::Result<()> {
         self.cluster.joined(node);
         self.entries.insert(node, entry);
         self.members_change()?;
-        // Before it calls, so that nobody refuses it.
+        // Announce the node before it connects, so that its peers accept it.
         self.tell_peers(None);
         self.launch(node, 1)
     }
 
-    /// A client asked `node` for one more node: starts one, if there is one left.
+    /// Called when a client has asked `node` to add a node to the cluster. Starts a new node if the plan has
+    /// an unused node left.
     pub(crate) fn admit(&mut self, node: NodeId) -> anyhow::Result<()> {
         let free = |newcomer: &NodeId| !self.entries.contains_key(newcomer);
         let Some(newcomer) = self.trial.plan.newcomers().into_iter().find(free) else {
-            // What it knows already: nobody came.
+            // An unchanged member list tells the node that none was added.
             self.links.send(node, ToNode::Peers { nodes: self.peers(), asked_by: Some(node) });
             return Ok(());
         };
@@ -37,7 +38,7 @@ impl Controller {
         self.launch(newcomer, 1)
     }
 
-    /// Later runs cannot tell from the stores who belongs to the cluster.
+    /// Marks the store folder as not reusable, because later runs could not derive the membership from it.
     fn members_change(&self) -> anyhow::Result<()> {
         self.folder.as_ref().map_or(Ok(()), Folder::members_change)
     }
@@ -45,17 +46,17 @@ impl Controller {
     /// Asks `node` to leave.
     pub(super) fn let_leave(&mut self, node: NodeId) {
         if let Some(epoch) = self.cluster.aggregator.filter(|epoch| epoch.node == node) {
-            // Nobody has to be suspected: it hands over.
+            // An aggregator that leaves transfers leadership, so this is not a failover.
             let at_ns = clock::monotonic_ns();
-            self.leaderless.hands_over(at_ns, epoch);
-            self.failovers.hands_over(at_ns, epoch);
+            self.leaderless.transfers_leadership(at_ns, epoch);
+            self.failovers.transfers_leadership(at_ns, epoch);
         }
         if !self.links.send(node, ToNode::Leave) {
-            self.progress.warn(&format!("node {node} does not read: it is not asked to leave"));
+            self.progress.warn(&format!("cannot ask node {node} to leave: it is not reading"));
         }
     }
 
-    /// A node has left, and is about to end.
+    /// Records that a node has left and is about to exit.
     pub(super) fn left(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.cluster.departed(node);
         self.leavers += 1;
@@ -63,13 +64,13 @@ impl Controller {
         self.members_change()
     }
 
-    /// A node was not let go, and goes on.
+    /// Records that a node failed to leave and remains a member.
     pub(super) fn stays(&mut self, node: NodeId, reason: &str) {
         self.timeline.stays(node);
         self.progress.warn(&format!("node {node} did not leave: {reason}"));
     }
 
-    /// Starts nodes in the place of those that lost their memory, if they were away long enough.
+    /// Starts replacements for nodes that lost their state, once their downtime is over.
     pub(super) fn replace(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         let due: Vec<NodeId> =
@@ -79,33 +80,34 @@ impl Controller {
             let Some(node) = self.spares.pop_front() else { continue };
             self.cluster.departed(dead);
             self.timeline.replaced(dead, node);
-            self.progress.note(&format!("node {dead} comes back without its memory, as node {node}"));
+            self.progress.note(&format!("node {dead} lost its state and rejoins as node {node}"));
             self.enter(node, Entry::Replaces { node: dead, device: self.device(dead) })?;
         }
         Ok(())
     }
 
-    /// The node whose data `node` has.
+    /// Returns the node whose training data `node` uses.
     fn device(&self, node: NodeId) -> NodeId {
         self.entry(node).device(node)
     }
 
     pub(super) fn entry(&self, node: NodeId) -> Entry {
-        self.entries.get(&node).copied().unwrap_or(Entry::Founds)
+        self.entries.get(&node).copied().unwrap_or(Entry::Bootstraps)
     }
 
-    /// Nodes that may be reached: all that belong to the cluster.
+    /// Returns the current members.
     pub(crate) fn peers(&self) -> Vec<NodeId> {
         self.cluster.membership().members
     }
 
-    /// Tells running nodes whom they can reach; `asked_by` has it for an answer.
+    /// Sends the member list to all running nodes. If `asked_by` names a node, the list also answers that
+    /// node's request to add a member.
     pub(super) fn tell_peers(&self, asked_by: Option<NodeId>) {
         let nodes = self.peers();
-        // Whoever has not said hello yet is told with the order to start.
+        // Nodes that have not sent their hello yet get the list with the start command.
         for node in self.cluster.running().into_iter().filter(|node| self.introduced.contains(node)) {
             if !self.links.send(node, ToNode::Peers { nodes: nodes.clone(), asked_by }) {
-                self.progress.warn(&format!("node {node} does not read: it is not told who is there"));
+                self.progress.warn(&format!("cannot send the member list: node {node} is not reading"));
             }
         }
     }

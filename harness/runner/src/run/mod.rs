@@ -1,14 +1,14 @@
-//! One run: start the nodes, follow them, inject faults, end the nodes in order, and write down what happened.
+//! One run: starts the nodes, monitors them, injects faults, shuts them down and records the results.
 //!
 //! ```text
-//!   Controller      nodes of any placement: starts them, hears them, injects and repairs faults, records, ends them
+//!   Controller      starts, monitors and stops nodes, injects and repairs faults, records events
 //!      ^
-//!   Workload        what a run is for: when it is over, what came of it, its own tables
-//!                   (each is in `workload`)
+//!   Workload        decides when the run is over, builds its summary, writes its own tables
+//!                   (implementations are in `workload`)
 //! ```
 //!
-//! The controller decides by what it is told ([`cluster`](crate::cluster)) and by bounded waiting ([`Timeouts`]). It does not know where
-//! nodes run ([`Placement`]).
+//! The controller acts on node reports ([`cluster`](crate::cluster)) and on [`Timeouts`]. It does not know
+//! where nodes run ([`Placement`]).
 
 mod clocks;
 
@@ -62,10 +62,10 @@ use crate::record::{
     AnySummary, CaptureBook, ControllerEvent, Failovers, Manifest, Recorder, RunSummary, make_folder,
 };
 
-/// How often the controller looks at its timeouts.
+/// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
-/// How long an ended process may take to be seen as ended, after its stream was; and how often it is looked at meanwhile.
+/// Timeout and polling interval for a process to exit after its stream has ended.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 const REAP_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -91,21 +91,21 @@ impl fmt::Display for Stop {
 #[derive(Debug)]
 pub struct Setup {
     pub trial: Trial,
-    /// The results folder, empty; none: one named after time and host.
+    /// An empty results folder. If `None`, one is created and named after the time and the host.
     pub dir: Option<PathBuf>,
-    /// The results folder of the run that this one continues.
+    /// The results folder of the run that this one resumes.
     pub resumed_from: Option<PathBuf>,
-    /// The newest round that it, and those before it, have finished; 0: none.
+    /// The last round that earlier runs finished, or 0.
     pub rounds_before: u64,
     /// The command line, as it was given.
     pub command: String,
-    /// Makes the nodes' credentials.
+    /// Creates the nodes' credentials.
     pub issue: Issue,
     pub timeouts: Timeouts,
 }
 
 impl Setup {
-    /// A run of its own, for which `command` was given.
+    /// Creates the setup of a new, standalone run. `command` is its command line.
     #[must_use]
     pub fn new(trial: Trial, command: String) -> Self {
         let timeouts = Timeouts::of(&trial.plan);
@@ -122,64 +122,65 @@ impl Setup {
     }
 }
 
-/// What a run is for.
+/// The workload-specific part of a run.
 pub trait Workload {
-    /// What came of it: summary.json.
+    /// The contents of summary.json.
     type Summary: AnySummary + Serialize + AsMut<RunSummary>;
 
-    /// Starts the nodes, and follows them until the run is over.
+    /// Starts the nodes and monitors them until the run is over.
     ///
     /// # Errors
-    /// What keeps the run from going on.
+    /// If the run cannot continue.
     fn follow(&mut self, run: &mut Controller) -> impl Future<Output = anyhow::Result<Ending>>;
 
-    /// The nodes still live.
+    /// Builds the summary. Called while the nodes are still running.
     fn summary(&mut self, run: &Controller, ending: &Ending) -> Self::Summary;
 
-    /// Adds what follows from the nodes' last words, and writes the workload's own tables.
+    /// Adds the figures from the nodes' final statuses, and writes the workload's own tables.
     ///
     /// # Errors
     /// If something cannot be written.
     fn finish(&mut self, run: &Controller, summary: &mut Self::Summary) -> anyhow::Result<()>;
 }
 
+/// Why a run ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ending {
     Completed,
     /// Too few nodes are alive for anything more to be acknowledged.
     TooFewNodes(Shortfall),
     Failed(String),
-    /// Its user ended it.
+    /// The user stopped the run with a signal.
     Stopped(Stop),
 }
 
-/// What a step of the controller heard.
+/// The result of one controller step.
 #[derive(Debug)]
 pub enum Heard {
     Stop(Stop),
-    /// The controller has taken note of it.
+    /// A node event, which the controller has already processed.
     Event {
         node: NodeId,
         /// When, on the controller's clock.
         at_ns: u64,
         event: Box<NodeEvent>,
     },
-    /// Nothing that concerns a workload.
+    /// The step produced nothing that the workload has to react to.
     Nothing,
 }
 
-/// Has `run` do what `workload` is for, to its end, whatever that is, and writes its results.
+/// Runs `workload` on the controller `run` until it ends, and writes the results.
 ///
 /// # Errors
-/// If the manifest cannot be written. A run that fails is no error: its summary says so.
+/// If the manifest cannot be written. A failed run is reported in the summary, not as an error.
 pub async fn carry_out<W: Workload>(mut run: Controller, mut workload: W) -> anyhow::Result<W::Summary> {
     let ending = workload.follow(&mut run).await;
     let ending = ending.unwrap_or_else(|error| Ending::Failed(format!("{error:#}")));
     run.conclude(workload, ending).await
 }
 
-/// Makes the results folder of a trial, unless there is one, and opens its stores, so that its first manifest names them: a run
-/// that is killed from then on can be continued.
+/// Creates the results folder of a trial if necessary, and opens its stores. The first manifest can then name
+/// the stores, so a run that is killed at any later point can be resumed.
 fn open_folders(trial: &mut Trial, dir: Option<PathBuf>) -> anyhow::Result<(PathBuf, Option<Folder>)> {
     let make = || make_folder(&trial.out, clock::utc_of_names(), &Machine::this().host);
     let dir = dir.map_or_else(make, Ok)?;
@@ -193,13 +194,13 @@ fn open_folders(trial: &mut Trial, dir: Option<PathBuf>) -> anyhow::Result<(Path
     }
 }
 
-/// Whether something is learned that nodes can write to this machine's disk.
+/// Returns whether the trial trains a model that the nodes can write to this machine's disk.
 fn learns_here(trial: &Trial) -> bool {
     let here = matches!(trial.plan.placement, PlacementKind::Process | PlacementKind::Netns);
     here && trial.plan.workload.settings().learns_model(trial)
 }
 
-/// The nodes of a run, and what was heard of them.
+/// Controls the nodes of a run and tracks their state.
 #[derive(Debug)]
 pub struct Controller {
     pub(crate) trial: Trial,
@@ -209,9 +210,9 @@ pub struct Controller {
     pub(crate) recorder: Recorder,
     pub(crate) progress: Progress,
     pub(crate) placement: Box<dyn Placement>,
-    /// Held until the nodes are gone.
+    /// The locked store folder. The lock is held until all nodes have exited.
     folder: Option<Folder>,
-    /// The file for what is learned.
+    /// The output file for the trained model.
     model: Option<PathBuf>,
     stops: mpsc::Receiver<Stop>,
     ticks: Interval,
@@ -219,23 +220,23 @@ pub struct Controller {
     pub(crate) cluster: Cluster,
     pub(crate) timeline: Timeline,
     pub(crate) leaderless: LeaderlessSpans,
-    /// Nodes that said hello in this life.
+    /// Nodes whose current process has sent `Hello`, the first message of the control protocol.
     introduced: BTreeSet<NodeId>,
-    /// Nodes whose stream has ended, and until when their process may take to end.
+    /// Nodes whose stream has ended, with the deadline for their process to exit.
     reaping: BTreeMap<NodeId, Instant>,
     /// When killed nodes are started again.
     returning: BTreeMap<NodeId, Instant>,
     /// Killed nodes whose store is deleted before they start again.
     to_wipe: BTreeSet<NodeId>,
-    /// How nodes came that did not found the cluster.
+    /// How each node entered the cluster, except for the initial members.
     entries: BTreeMap<NodeId, Entry>,
-    /// When others are started in the place of nodes that were killed with their memory.
+    /// When to start replacements for killed nodes that lost their state.
     pub(crate) replacing: BTreeMap<NodeId, Instant>,
-    /// Ids for these.
+    /// Unused node ids, for nodes that replace a node that lost its state.
     spares: VecDeque<NodeId>,
-    /// Nodes whose death is a fault's doing.
+    /// Nodes that were killed by a fault.
     affected: BTreeSet<NodeId>,
-    /// Commands that cut the power of hosts now.
+    /// Power-off commands in progress.
     power_cuts: JoinSet<inject::Cut>,
     faults_injected: u64,
     /// How many nodes have left on purpose.
@@ -249,15 +250,15 @@ pub struct Controller {
     asked: Instant,
     /// How long it took until all nodes were ready.
     pub(crate) start_ns: Option<u64>,
-    /// Nodes were told to finish: their ends are expected.
+    /// Set once nodes were asked to finish, so their exits are expected.
     ending: bool,
 }
 
 impl Controller {
-    /// Everything but the nodes: credentials, the results folder, the stores.
+    /// Prepares the credentials, the results folder and the stores. Starts no nodes.
     ///
     /// # Errors
-    /// If one of them cannot be made.
+    /// If any of them cannot be created.
     pub fn prepare(
         setup: Setup,
         placement: Box<dyn Placement>,
@@ -267,8 +268,8 @@ impl Controller {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut everyone = trial.plan.nodes();
         everyone.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
-        let identities = issue(&everyone).context("cannot make the nodes' credentials")?;
-        // The trials of an experiment may be thousands.
+        let identities = issue(&everyone).context("cannot create the nodes' credentials")?;
+        // Only a standalone run saves its model, because an experiment may have thousands of trials.
         let is_alone = dir.is_none();
         let (dir, folder) = open_folders(&mut trial, dir)?;
         let model = (is_alone && learns_here(&trial)).then(|| path::absolute(dir.join(MODEL)));
@@ -286,15 +287,15 @@ impl Controller {
         if let Some(folder) = &folder {
             progress.note(&format!("stores are in {}", folder.disk().dir.display()));
         }
-        let mut cluster = Cluster::new(&trial.plan.founders());
+        let mut cluster = Cluster::new(&trial.plan.initial_members());
         cluster.rounds_before = rounds_before;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let plan = &trial.plan;
-        let (founders, newcomers) = (plan.founders(), plan.newcomers());
+        let (initial_members, newcomers) = (plan.initial_members(), plan.newcomers());
         Ok(Self {
             cluster,
-            timeline: Timeline::new(&trial.faults, &trial.changes, &founders, &newcomers, plan.seed()),
+            timeline: Timeline::new(&trial.faults, &trial.changes, &initial_members, &newcomers, plan.seed()),
             entries: BTreeMap::new(),
             replacing: BTreeMap::new(),
             spares: plan.spare_nodes().into(),
@@ -334,8 +335,8 @@ impl Controller {
         self.identities.get(&CLIENT).cloned().context("no credentials for clients")
     }
 
-    /// How long the run will take, in words; empty where that cannot be told: on hosts of unknown speed, in virtual time, of a service that
-    /// goes on until it is ended, and of what is left of an earlier run.
+    /// Describes the expected duration of the run. Returns an empty string if it cannot be estimated: for
+    /// remote hosts, simulations, services that run until stopped, and resumed runs.
     fn expected(&self) -> String {
         let plan = &self.trial.plan;
         let here = matches!(plan.placement, PlacementKind::Process | PlacementKind::Netns);
@@ -350,12 +351,12 @@ impl Controller {
         }
     }
 
-    /// Starts the nodes that found the cluster.
+    /// Starts the initial members.
     pub(crate) fn start_nodes(&mut self) -> anyhow::Result<()> {
         if let Some(folder) = &self.folder {
             folder.make_stores(&self.trial.plan)?;
         }
-        let nodes = self.trial.plan.founders();
+        let nodes = self.trial.plan.initial_members();
         self.progress.note(&self.trial.plan.describe_server());
         let (count, seed, takes) = (nodes.len(), self.manifest.seed, self.expected());
         self.progress.note(&format!("starting {count} nodes, seed {seed}{takes}"));
@@ -373,10 +374,10 @@ impl Controller {
         Ok(())
     }
 
-    /// Waits for the next thing that happens, and does what follows from it for the nodes. Cancel safe.
+    /// Waits for the next message, timer or signal and handles it. Cancel safe.
     ///
     /// # Errors
-    /// What keeps the run from going on.
+    /// If the run cannot continue.
     pub(crate) async fn step(&mut self) -> anyhow::Result<Heard> {
         self.reap()?;
         self.bring_back()?;
@@ -418,7 +419,8 @@ impl Controller {
             News::Message(FromNode::Signalled { signal, at_ns, usage }) => {
                 let at_ns = self.here(node, at_ns);
                 tracing::debug!("node {node} was sent {signal:?}");
-                // This suite's nodes say it themselves.
+                // Record this usage only for members of an external system. The harness's own nodes report
+                // their usage in their status.
                 if let Some(usage) = usage.filter(|_| self.trial.plan.peer().is_some()) {
                     self.cluster.uses(node, usage);
                 }
@@ -431,7 +433,7 @@ impl Controller {
             }
             News::Message(FromNode::Board { board, throttled }) => self.board(node, *board, throttled),
             News::Unreadable(reason) => {
-                self.progress.warn(&format!("node {node} said something that was not understood: {reason}"));
+                self.progress.warn(&format!("node {node} sent an invalid message: {reason}"));
                 self.recorder.controller_event(&ControllerEvent::UnreadableLine { target: node, reason })?;
             }
             News::Gone => {
@@ -451,7 +453,8 @@ impl Controller {
             bail!("node {node} introduced itself twice");
         }
         if self.placement.shares_clock() {
-            // The probe comes first: a node that starts is too busy to answer at once.
+            // Send the clock probe before the start command, because a starting node is too busy to respond
+            // promptly.
             self.probe_clock(node);
             self.order_start(node)
         } else {
@@ -460,7 +463,7 @@ impl Controller {
         }
     }
 
-    /// Tells a node that has said hello to start.
+    /// Sends the start command to a node after its hello.
     fn order_start(&mut self, node: NodeId) -> anyhow::Result<()> {
         let identity = self.identities.get(&node).cloned();
         let identity = identity.with_context(|| format!("there are no credentials for node {node}"))?;
@@ -499,7 +502,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Takes note of an event of `node`. It happened at `at_ns` on this clock, when that of whoever saw it showed `shown_ns`.
+    /// Records an event of `node`, updates the controller's view of the cluster, and injects any faults that
+    /// the event triggers. `at_ns` is the event's time on the controller's clock, and `shown_ns` its time on
+    /// the reporting node's clock.
     pub(crate) fn event(
         &mut self,
         node: NodeId,
@@ -518,7 +523,7 @@ impl Controller {
         }
         self.note_if_ready()?;
         self.progress.event(node, event, &self.cluster, aggregator);
-        // When the job is over, nothing is broken any more.
+        // No faults are injected after the job is over.
         if !(self.cluster.completed || self.cluster.is_over()) {
             let actions = self.timeline.observe(clock::monotonic_ns(), node, event);
             self.carry_out(actions)?;
@@ -526,7 +531,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Notes the moment when every living node is ready, unless the run was over before.
+    /// Records the time at which all live nodes are ready, unless the run is already over.
     fn note_if_ready(&mut self) -> anyhow::Result<()> {
         if self.start_ns.is_some() || self.cluster.is_over() || !self.cluster.starting().is_empty() {
             return Ok(());
@@ -540,7 +545,8 @@ impl Controller {
         self.recorder.controller_event(&ControllerEvent::AllReady { start_ns })
     }
 
-    /// Takes note of nodes whose stream has ended once their process has, too. One whose process does not end is of no use.
+    /// Marks nodes as gone once both their stream and their process have ended. Kills a process that outlives
+    /// its stream for too long.
     fn reap(&mut self) -> anyhow::Result<()> {
         for (node, deadline) in self.reaping.clone() {
             let how = match self.placement.ended(node) {
@@ -569,13 +575,13 @@ impl Controller {
         if !expected {
             let reason =
                 self.cluster.failure_of(node).map(|reason| format!(" ({reason})")).unwrap_or_default();
-            self.progress.warn(&format!("node {node} is gone, and no fault is the reason: {how}{reason}"));
+            self.progress.warn(&format!("node {node} exited unexpectedly: {how}{reason}"));
         }
         self.recorder.controller_event(&ControllerEvent::NodeGone { target: node, how, expected })?;
         if self.cluster.has_departed(node) && !self.ending {
             self.tell_peers(None);
         }
-        // Only a death that was wanted leaves the others to be waited for.
+        // After an unexpected death the cluster must not count as ready.
         if expected && !self.ending {
             self.note_if_ready()?;
         }
@@ -589,7 +595,7 @@ impl Controller {
             self.compare_clocks();
         }
         self.progress.update(&self.cluster);
-        // An election is not to wait for an answer.
+        // No periodic status requests in election runs, because they could delay an election.
         let due = !self.trial.plan.is_idle() && self.asked.elapsed() >= STATUS_INTERVAL;
         if self.cluster.completed || due {
             self.ask_all();
@@ -597,18 +603,19 @@ impl Controller {
         Ok(())
     }
 
-    /// Takes what captures of the placement have counted.
+    /// Collects the counts of the placement's captures.
     fn take_captures(&mut self) -> anyhow::Result<()> {
         let captured = self.placement.captured();
         captured.iter().try_for_each(|(node, captured)| self.captured(*node, captured))
     }
 
-    /// Sends an order, unless the node is gone or does not read.
+    /// Queues a command. Returns false if the node is gone or not reading.
     pub(crate) fn send(&self, node: NodeId, order: ToNode) -> bool {
         self.links.send(node, order)
     }
 
-    /// Asks every node for its status. Members of another system have none, and are looked at where they can be seen.
+    /// Requests every node's status. For members of an external system, samples their resource usage from
+    /// outside instead.
     pub(crate) fn ask_all(&mut self) {
         self.asked = Instant::now();
         self.requests += 1;
@@ -621,7 +628,7 @@ impl Controller {
         }
     }
 
-    /// Why the nodes will not all be ready; none: they are, or may be yet.
+    /// Returns why startup has failed, or `None` if all nodes are ready or may still become ready.
     pub(crate) fn start_failure(&self) -> Option<String> {
         if self.start_ns.is_some() {
             return None;
@@ -629,7 +636,7 @@ impl Controller {
         if let Some((node, view)) = self.cluster.unexpectedly_gone().first() {
             let why = view.failure.clone().unwrap_or_else(|| view.state());
             let log = self.recorder.node_log(*node);
-            return Some(format!("node {node} ended while starting: {why}; see {}", log.display()));
+            return Some(format!("node {node} exited during startup: {why}; see {}", log.display()));
         }
         (self.started.elapsed() > self.timeouts.start).then(|| {
             let (waiting, timeout) =

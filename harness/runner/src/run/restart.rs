@@ -1,5 +1,5 @@
-//! Nodes that are started again after a fault killed them: same id, same plan, same credentials, same store, a new process
-//! with new streams. After a wipe the store is empty.
+//! Restarts nodes that a fault killed. The new process has the same id, plan, credentials and store. After a
+//! wipe the store is empty.
 
 use std::time::Duration;
 
@@ -11,18 +11,19 @@ use super::Controller;
 
 /// Longer than any run.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// What is said of a node whose return the end of the run came before.
+/// The state of a node whose restart was still pending at the end of the run.
 const NOT_AGAIN: &str = "killed, not started again";
 
 impl Controller {
-    /// Notes that a killed node is started again after a pause: as what it was if that is on its disk, else as another one.
+    /// Schedules the restart of a killed node. It keeps its id if its store is on disk, and is replaced by a
+    /// new node otherwise.
     pub(super) fn comes_back(&mut self, node: NodeId, after: Duration) {
         let remembers = self.trial.plan.disk.is_some();
         let waiting = if remembers { &mut self.returning } else { &mut self.replacing };
         waiting.insert(node, Instant::now() + after);
     }
 
-    /// Kills `node` for as long as it takes until [`start_again`](Self::start_again) is called.
+    /// Kills `node` and keeps it down until [`start_again`](Self::start_again) is called.
     pub(crate) fn kill_for_a_while(&mut self, node: NodeId) -> anyhow::Result<()> {
         self.returning.insert(node, Instant::now() + NEVER);
         self.inject(
@@ -31,22 +32,22 @@ impl Controller {
         )
     }
 
-    /// Has nodes that were to return later return now.
+    /// Makes all pending restarts due now.
     pub(crate) fn return_now(&mut self) {
         let now = Instant::now();
         self.returning.values_mut().for_each(|at| *at = now.min(*at));
     }
 
-    /// Starts a node that was killed for a while, once its process is seen to be gone.
+    /// Restarts a killed node as soon as its old process has exited.
     pub(crate) fn start_again(&mut self, node: NodeId) {
         self.returning.insert(node, Instant::now());
     }
 
-    /// Starts nodes again that were away long enough.
+    /// Restarts the nodes whose downtime is over.
     pub(super) fn bring_back(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         let due = |node: &NodeId| self.returning.get(node).is_some_and(|at| *at <= now);
-        // Only nodes whose old process is seen to be gone, and with it its sockets and the lock on its store.
+        // The old process must have exited, to release its sockets and the lock on its store.
         let due: Vec<NodeId> = self.cluster.returning().into_iter().filter(due).collect();
         for node in due {
             if self.to_wipe.remove(&node)
@@ -65,7 +66,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Gives up nodes that are still away: the run is over.
+    /// Cancels pending restarts at the end of the run.
     pub(super) fn leave_away(&mut self) {
         for node in self.cluster.returning() {
             self.cluster.gone(node, NOT_AGAIN.into(), true);

@@ -13,7 +13,7 @@ use workloads::federated::Event;
 
 use super::*;
 use crate::control::node_end::{self, Command, Outbox};
-use crate::control::{Held, Status};
+use crate::control::{HeldCheckpoint, Status};
 use crate::place::{Pipes, PowerCut};
 use crate::record::{Outcome, Summary};
 use crate::workload::federated::Federated;
@@ -21,38 +21,37 @@ use crate::workload::federated::Federated;
 /// Long enough for a kill to arrive in the middle of a round.
 const ROUND_STEPS: u32 = 5;
 
-/// So many that the controller, late as it may be on a busy machine, hears of some round's start and of a worker in it
-/// before its end.
+/// Enough rounds for the controller to see some round in progress before it ends, even on a busy machine.
 const ROUNDS_WITH_A_MIDDLE: u64 = 40;
 
-/// In a run whose plug fails.
+/// Rounds in the run whose power-off command fails.
 const ROUNDS_WITH_A_PLUG: u64 = 3;
 
 /// How a fake node misbehaves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Quirk {
     None,
-    /// Ends before it is ready.
+    /// Exits before it is ready.
     FailsToStart,
     NeverReady,
-    /// Says something else than the protocol.
+    /// Writes a line that is not a protocol message.
     Garbage,
-    /// Never shows the final checkpoint.
+    /// Never reports the final checkpoint.
     Lags,
-    /// Ignores the order to finish.
+    /// Ignores the finish command.
     Lingers,
 }
 
-/// What fake nodes share: the truth about who lives and what is acknowledged.
+/// State shared by the fake nodes: which nodes are alive and what is acknowledged.
 #[derive(Debug, Default)]
 struct World {
     alive: BTreeMap<NodeId, AbortHandle>,
     epoch: Epoch,
-    held: Option<Held>,
+    held: Option<HeldCheckpoint>,
     rounds: u64,
     trained: Vec<u64>,
     stopped: BTreeSet<NodeId>,
-    /// What each node was told to lose, as shares by node, in order.
+    /// The loss rates per destination that each node received, in order.
     impaired: BTreeMap<NodeId, Vec<Vec<(u64, f64)>>>,
 }
 
@@ -63,9 +62,9 @@ struct Fakes {
     min_fit_clients: u32,
     stuck: bool,
     quirks: BTreeMap<NodeId, Quirk>,
-    /// What commands that cut power wait for: each other.
+    /// Makes the power-off commands wait for each other.
     plugs: Arc<Barrier>,
-    /// Such a command fails instead, after the last round.
+    /// Makes the power-off command fail after the last round instead.
     plug_fails: bool,
 }
 
@@ -199,7 +198,8 @@ impl Fakes {
         }
     }
 
-    /// The living node with the lowest id leads; a round takes it [`ROUND_STEPS`].
+    /// Advances the job by one step. The live node with the lowest id leads, and a round takes
+    /// [`ROUND_STEPS`].
     fn step(&self, node: NodeId, rounds: u64, seen: &mut (Epoch, u64, u32), outbox: &Outbox) {
         let mut world = self.world.lock().unwrap();
         let well: Vec<NodeId> =
@@ -222,7 +222,7 @@ impl Fakes {
                 let id = CheckpointId { epoch, round, phase: Phase::AggregateFit, slot: Slot::Global };
                 world.rounds = round;
                 world.trained.push(round);
-                world.held = Some(Held { id, digest });
+                world.held = Some(HeldCheckpoint { id, digest });
                 outbox.federated(put(id, digest));
                 outbox.federated(finished(epoch, round, digest));
                 if round == rounds {
@@ -243,7 +243,7 @@ fn put(id: CheckpointId, digest: Digest) -> Event {
         bytes: 248_024,
         put_ns: 1_000_000,
         guarantee,
-        holders: vec![NodeId(1)],
+        replicas: vec![NodeId(1)],
     }
 }
 
@@ -275,7 +275,7 @@ impl Ran {
         std::fs::read_to_string(self.summary.run.results.join(name)).unwrap()
     }
 
-    /// No task of a node is left.
+    /// Asserts that no node task is left.
     fn assert_nothing_is_left(&self) {
         assert!(self.world.lock().unwrap().alive.is_empty());
         assert!(self.dir.path().exists());
@@ -289,7 +289,7 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     (job.rounds, job.min_fit_clients) = (rounds, fakes.min_fit_clients);
     let job = job.clone();
     let faults = faults.iter().map(|text| text.parse().unwrap()).collect();
-    // A fake that misbehaves is waited for in vain; one that does not gets the time a busy machine needs.
+    // Misbehaving fakes always hit the timeout, so keep it short. Others need enough time for a busy machine.
     let within = if fakes.stuck || !fakes.quirks.is_empty() { 700 } else { 10_000 };
     let within = Duration::from_millis(within);
     let setup = Setup {
@@ -332,7 +332,7 @@ async fn a_run_completes_and_every_file_is_written() {
         summary.run.message
     );
     assert_eq!((summary.rounds_finished, summary.run.nodes_alive, summary.run.epochs), (3, 4, 1));
-    assert_eq!(summary.checkpoint.as_ref().unwrap().holders, [1, 2, 3, 4]);
+    assert_eq!(summary.checkpoint.as_ref().unwrap().replicas, [1, 2, 3, 4]);
     assert_eq!(summary.loss, Some(1.0 / 3.0));
     assert_eq!(ran.file("rounds.csv").lines().count(), 4);
     assert_eq!(ran.file("checkpoints.csv").lines().count(), 4);
@@ -356,7 +356,7 @@ async fn a_run_completes_and_every_file_is_written() {
 
 /// Each of the two commands ends only if the other runs at the same time.
 #[tokio::test]
-async fn hosts_lose_their_power_side_by_side_while_the_run_goes_on() {
+async fn power_cuts_run_concurrently_while_the_run_continues() {
     let faults = ["power-off@node:4,round:2", "power-off@node:5,round:2"];
     let ran = Box::pin(ran(Fakes::new(5), 4, &faults, None));
     let ran = tokio::time::timeout(Duration::from_secs(60), ran).await.expect("one waits for the other");
@@ -384,7 +384,7 @@ async fn a_run_whose_power_cut_fails_after_the_last_round_is_not_completed() {
 }
 
 #[tokio::test]
-async fn two_aggregators_are_killed_in_a_row_and_the_job_ends_all_the_same() {
+async fn the_job_completes_after_two_aggregators_are_killed_in_a_row() {
     let faults = ["kill@aggregator,round:2", "kill@aggregator,round:2"];
     let ran = ran(Fakes::new(5), 4, &faults, None).await;
     let summary = &ran.summary;
@@ -407,7 +407,7 @@ async fn two_aggregators_are_killed_in_a_row_and_the_job_ends_all_the_same() {
 }
 
 #[tokio::test]
-async fn without_a_majority_the_run_ends_and_says_what_the_survivors_have() {
+async fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
     let ran = ran(Fakes::new(4), 9, &["kill@worker,round:2", "kill@aggregator,round:3"], None).await;
     let summary = &ran.summary;
     assert_eq!(
@@ -426,7 +426,7 @@ async fn without_a_majority_the_run_ends_and_says_what_the_survivors_have() {
     );
     assert!(summary.run.message.starts_with(&expected), "{}\n{expected}", summary.run.message);
     let checkpoint = summary.checkpoint.as_ref().unwrap();
-    assert_eq!((checkpoint.round, checkpoint.holders.len()), (id.round, 2));
+    assert_eq!((checkpoint.round, checkpoint.replicas.len()), (id.round, 2));
     ran.assert_nothing_is_left();
 }
 
@@ -448,11 +448,11 @@ async fn with_too_few_workers_for_a_round_the_run_ends() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_start_fails_the_run_with_its_own_words() {
+async fn a_node_that_cannot_start_fails_the_run_with_its_error() {
     let ran = ran(Fakes::new(3).with(2, Quirk::FailsToStart), 2, &[], None).await;
     let message = &ran.summary.run.message;
     assert_eq!((ran.summary.run.outcome, ran.summary.run.exit_code), (Outcome::Failed, 1));
-    assert!(message.contains("node 2 ended while starting: cannot bind 127.0.0.12:5000; see "), "{message}");
+    assert!(message.contains("node 2 exited during startup: cannot bind 127.0.0.12:5000; see "), "{message}");
     assert!(!ran.file("events.jsonl").contains("all_ready"), "not even when the others are");
     ran.assert_nothing_is_left();
 }
@@ -470,13 +470,13 @@ async fn a_node_that_is_never_ready_is_named() {
 }
 
 #[tokio::test]
-async fn a_run_that_stalls_tells_every_node_s_last_state() {
+async fn a_stalled_run_reports_the_last_state_of_every_node() {
     let mut fakes = Fakes::new(3);
     fakes.stuck = true;
     let ran = ran(fakes, 2, &[], None).await;
     let message = &ran.summary.run.message;
-    assert!(message.starts_with("nothing was heard of the job for 700 ms"), "{message}");
-    assert!(message.contains("\n  node 3: alive, last heard: Ready"), "{message}");
+    assert!(message.starts_with("the job made no progress for 700 ms"), "{message}");
+    assert!(message.contains("\n  node 3: alive, last event: ready"), "{message}");
 }
 
 #[tokio::test]
@@ -484,10 +484,7 @@ async fn a_node_that_does_not_show_the_final_checkpoint_is_named() {
     let ran = ran(Fakes::new(3).with(2, Quirk::Lags), 2, &[], None).await;
     let message = &ran.summary.run.message;
     assert_eq!(ran.summary.run.outcome, Outcome::Failed);
-    assert!(
-        message.starts_with("700 ms after the last round node 2 did not show its checkpoint"),
-        "{message}"
-    );
+    assert!(message.starts_with("node 2 still lacked the final checkpoint after 700 ms"), "{message}");
 }
 
 #[tokio::test]
@@ -495,7 +492,7 @@ async fn garbage_and_a_node_that_does_not_finish_are_survived() {
     let ran = ran(Fakes::new(3).with(1, Quirk::Garbage).with(2, Quirk::Lingers), 2, &[], None).await;
     assert_eq!(ran.summary.run.outcome, Outcome::Completed, "{}", ran.summary.run.message);
     assert!(ran.file("events.jsonl").contains("Segmentation fault"));
-    // What it has counts all the same.
+    // The killed node's last status still counts.
     let nodes = ran.file("nodes.csv");
     assert!(nodes.contains("\n2,1,did not finish in time: killed,end,2,aggregate_fit,"), "{nodes}");
     ran.assert_nothing_is_left();
@@ -513,7 +510,7 @@ async fn a_signal_ends_the_run_and_keeps_the_results_so_far() {
 }
 
 #[tokio::test]
-async fn a_node_that_dies_without_a_fault_is_counted_and_the_run_goes_on() {
+async fn a_node_that_dies_without_a_fault_is_counted_and_the_run_continues() {
     let fakes = Fakes::new(3);
     let mut killer = fakes.clone();
     tokio::spawn(async move {
@@ -526,7 +523,7 @@ async fn a_node_that_dies_without_a_fault_is_counted_and_the_run_goes_on() {
 }
 
 #[tokio::test]
-async fn a_stopped_aggregator_is_replaced_and_goes_on_in_time_or_at_the_end() {
+async fn a_stopped_aggregator_is_replaced_and_resumes_on_schedule_or_at_the_end() {
     for fault in ["stop@aggregator,round:2,for:100ms", "stop@aggregator,round:2"] {
         let ran = ran(Fakes::new(4), ROUNDS_WITH_A_MIDDLE, &[fault], None).await;
         let summary = &ran.summary;

@@ -1,4 +1,5 @@
-//! When faults are injected and repaired, and on which nodes, and when members come and go: events, time and a seed in, actions out.
+//! Decides when and on which nodes faults are injected and repaired, and when members join and leave. The
+//! actions depend only on events, time and a seed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
@@ -12,12 +13,12 @@ use workloads::federated::Event;
 
 use crate::control::{Impair, LinkLoss, NodeEvent};
 
-/// Sets the generator of faults apart from others that have the trial's seed.
+/// Combined with the trial's seed, so that faults use other random numbers than the rest of the trial.
 const STREAM: u64 = u64::from_be_bytes(*b"faults  ");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Carry `fault` out on `nodes`, in ascending order, at least one.
+    /// Inject `fault` on `nodes`, which is sorted and not empty.
     Inject {
         fault: Fault,
         nodes: Vec<NodeId>,
@@ -29,14 +30,15 @@ pub(crate) enum Action {
     Leave {
         node: NodeId,
     },
-    /// It was due, but its nodes were dead or affected already.
+    /// A fault or membership change was due, but its target nodes were dead or already affected by another
+    /// fault.
     Missed {
         planned: Planned,
     },
     /// `fault` is over.
     Repair {
         fault: Fault,
-        /// The nodes that it affected and that are not dead since.
+        /// The affected nodes that are still alive.
         nodes: Vec<NodeId>,
     },
 }
@@ -55,7 +57,7 @@ impl Planned {
         }
     }
 
-    /// Whom it concerns, of those that are there.
+    /// Returns the target among the existing nodes, or `None` for a join.
     const fn who(self) -> Option<Who> {
         match self {
             Self::Fault(fault) => Some(fault.who),
@@ -73,14 +75,14 @@ impl fmt::Display for Planned {
     }
 }
 
-/// What is planned one after the other.
+/// A sequence of planned faults or membership changes.
 #[derive(Debug, Clone, Default)]
 struct Lane {
-    /// The last one first.
+    /// The faults or changes that have not happened yet, in reverse order, so that the next is last.
     waiting: Vec<Planned>,
-    /// When the next one is due, once its random moment is drawn; and whom, by that time.
+    /// When the next entry is due, once its random time has been sampled.
     drawn_ns: Option<u64>,
-    /// Whether a voter was replaced since the last one.
+    /// Whether a voter has been replaced since the previous fault or change of this sequence.
     voters_changed: bool,
 }
 
@@ -90,7 +92,7 @@ impl Lane {
     }
 }
 
-/// A round between its start and its end, as far as it was seen.
+/// The round in progress, as far as it was observed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Motion {
     epoch: Epoch,
@@ -108,7 +110,7 @@ struct ActiveFault {
     ends_ns: Option<u64>,
 }
 
-/// A fault that is injected again and again, each time at a moment drawn from the first half of its interval.
+/// A recurring fault. Each injection happens at a random time in the first half of its interval.
 #[derive(Debug, Clone)]
 struct Repeated {
     fault: Fault,
@@ -117,29 +119,30 @@ struct Repeated {
     due_ns: Option<u64>,
 }
 
-/// What is still to happen or to end, and what decides its moments.
+/// The pending and active faults and membership changes, and the state that triggers them.
 #[derive(Debug, Clone)]
 pub(crate) struct Timeline {
-    /// Who belongs to the cluster, in ascending order.
+    /// The current members, in ascending order.
     nodes: Vec<NodeId>,
-    /// Who joins next.
+    /// The nodes that will join, in order.
     newcomers: VecDeque<NodeId>,
-    /// Faults, and changes of the nodes: neither waits for the other.
+    /// Two sequences that advance independently: the planned faults and the planned membership changes.
     lanes: [Lane; 2],
-    /// Faults that come again: one at a time, and only while no other fault is in force.
+    /// Recurring faults. They are injected one at a time, and only while no other fault is active.
     repeated: Vec<Repeated>,
     active: Vec<ActiveFault>,
     motion: Option<Motion>,
     dead: BTreeSet<NodeId>,
     /// Dead nodes that are to be started again.
     away: BTreeSet<NodeId>,
-    /// The newest aggregator that a store told of, where there are no rounds.
+    /// The newest aggregator that a store reported. Used when there are no rounds.
     aggregator: Option<Epoch>,
     /// When the load began, or all nodes were ready.
     begun_ns: Option<u64>,
-    /// Nothing begins any more.
+    /// Once set, no further faults or changes start.
     job_is_over: bool,
-    /// The newest epoch whose aggregator died: late news of it must not count once its node is back.
+    /// The newest epoch whose aggregator died. Events of this epoch that arrive late are ignored, even if the
+    /// node has restarted by then.
     over: Option<Epoch>,
     /// How long the last finished round took.
     round_ns: Option<u64>,
@@ -147,7 +150,7 @@ pub(crate) struct Timeline {
 }
 
 impl Timeline {
-    /// These faults and these changes, in this order, among `nodes`; `newcomers` join, in this order.
+    /// Creates a timeline that applies `faults` and `changes` to `nodes` in order. `newcomers` join in order.
     #[must_use]
     pub(crate) fn new(
         faults: &[Fault],
@@ -181,7 +184,7 @@ impl Timeline {
         }
     }
 
-    /// Takes note of an event of `node`, heard of at `now_ns`; returns what is to be done now, in order.
+    /// Processes an event of `node` received at `now_ns`. Returns the actions that are due, in order.
     pub(crate) fn observe(&mut self, now_ns: u64, node: NodeId, event: &NodeEvent) -> Vec<Action> {
         match event {
             NodeEvent::Store(StoreEvent::VotersChanged { joined: Some(_), .. }) => {
@@ -216,7 +219,7 @@ impl Timeline {
         }
     }
 
-    /// Takes note that times count from `now_ns` on: the load begins, or all nodes are ready.
+    /// Sets the origin for timed faults to `now_ns`, when the load starts or all nodes are ready.
     pub(crate) fn begin_load(&mut self, now_ns: u64) {
         self.begun_ns = Some(now_ns);
         for index in 0..self.repeated.len() {
@@ -224,8 +227,8 @@ impl Timeline {
         }
     }
 
-    /// Draws when a repeated fault is due in the interval that begins at `from_ns`. The end of the interval leaves nodes time to
-    /// recover.
+    /// Picks a random time for the next injection of a recurring fault, in the first half of the interval
+    /// that starts at `from_ns`. The second half is left for the nodes to recover.
     fn draw_next(&mut self, index: usize, from_ns: u64) {
         let Repeated { fault, every_ns, .. } = self.repeated[index];
         let slack_ns = every_ns.saturating_sub(fault.duration_ns());
@@ -233,12 +236,12 @@ impl Timeline {
         self.repeated[index].due_ns = Some(due_ns);
     }
 
-    /// Whether no fault is in force, and no node is away that will be back.
+    /// Returns whether no fault is active and no restart is pending.
     fn is_calm(&self) -> bool {
         self.active.is_empty() && self.away.is_empty()
     }
 
-    /// Repeated faults that are due.
+    /// Returns the injections of recurring faults that are due.
     fn repeat(&mut self, now_ns: u64) -> Vec<Action> {
         let mut actions = Vec::new();
         for index in 0..self.repeated.len() {
@@ -249,7 +252,7 @@ impl Timeline {
             let begun_ns = self.begun_ns.unwrap_or(now_ns);
             let intervals = now_ns.saturating_sub(begun_ns) / every_ns.max(1) + 1;
             self.draw_next(index, begun_ns + intervals * every_ns);
-            let nodes = self.whom(fault.who);
+            let nodes = self.targets_of(Planned::Fault(fault));
             if !nodes.is_empty() {
                 self.injection(fault, &nodes, now_ns);
                 actions.push(Action::Inject { fault, nodes });
@@ -258,7 +261,7 @@ impl Timeline {
         actions
     }
 
-    /// What is to be done at `now_ns`, in order.
+    /// Returns the actions that are due at `now_ns`, in order.
     pub(crate) fn advance(&mut self, now_ns: u64) -> Vec<Action> {
         let mut actions = self.end(|fault| fault.ends_ns.is_some_and(|ends_ns| ends_ns <= now_ns));
         if self.job_is_over {
@@ -279,9 +282,9 @@ impl Timeline {
         actions
     }
 
-    /// What `planned` is, now that it is due.
+    /// Turns `planned`, which is now due, into an action.
     fn begin(&mut self, planned: Planned, now_ns: u64) -> Action {
-        let nodes = planned.who().map(|who| self.whom(who)).unwrap_or_default();
+        let nodes = self.targets_of(planned);
         match (planned, nodes.first().copied()) {
             (Planned::Fault(fault), Some(_)) => {
                 self.injection(fault, &nodes, now_ns);
@@ -303,7 +306,7 @@ impl Timeline {
         }
     }
 
-    /// When [`advance`](Self::advance) has something to do even if nothing is heard until then.
+    /// Returns when [`advance`](Self::advance) next has work to do if no event arrives.
     #[must_use]
     pub(crate) fn next_ns(&self) -> Option<u64> {
         let ends = self.active.iter().filter_map(|fault| fault.ends_ns);
@@ -320,13 +323,13 @@ impl Timeline {
         ends.chain(begins).min()
     }
 
-    /// Ends every fault that is in force, because the job is over. None begins any more.
+    /// Ends all active faults because the job is over. No further faults start.
     pub(crate) fn repair(&mut self) -> Vec<Action> {
         self.job_is_over = true;
         self.end(|_| true)
     }
 
-    /// Takes note of a node's death, by a fault or not.
+    /// Records a node's death, whether or not a fault caused it.
     pub(crate) fn died(&mut self, node: NodeId) {
         self.dead.insert(node);
         let led = self.motion.as_ref().map(|motion| motion.epoch).filter(|epoch| epoch.node == node);
@@ -337,7 +340,7 @@ impl Timeline {
         }
     }
 
-    /// Takes note that a dead node was started again.
+    /// Records that a dead node was restarted.
     pub(crate) fn returned(&mut self, node: NodeId) {
         self.dead.remove(&node);
         self.away.remove(&node);
@@ -349,12 +352,12 @@ impl Timeline {
         self.comes(new);
     }
 
-    /// Takes note that `node` joined, although no change planned it.
+    /// Records that `node` joined without a planned change.
     pub(crate) fn joined(&mut self, node: NodeId) {
         self.comes(node);
     }
 
-    /// Takes note that `node`, which was to leave, is still a member.
+    /// Records that `node` failed to leave and is still a member.
     pub(crate) fn stays(&mut self, node: NodeId) {
         self.comes(node);
     }
@@ -364,7 +367,7 @@ impl Timeline {
         self.nodes.sort_unstable();
     }
 
-    /// What has not happened, in order; faults first.
+    /// Returns the entries that have not happened yet, in order, faults first.
     #[must_use]
     pub(crate) fn remaining(&self) -> Vec<Planned> {
         self.lanes.iter().flat_map(|lane| lane.waiting.iter().rev().copied()).collect()
@@ -376,7 +379,8 @@ impl Timeline {
         self.lanes.iter().flat_map(|lane| &lane.waiting).any(joins)
     }
 
-    /// What the faults in force do to what `from` sends. Peers that nothing is lost to are left out; delays add up.
+    /// Returns the combined effect of all active faults on traffic sent by `from`. Omits peers without loss.
+    /// Delays add up.
     #[must_use]
     pub(crate) fn impairment(&self, from: NodeId) -> Impair {
         let share = |to: NodeId| {
@@ -389,24 +393,25 @@ impl Timeline {
             losses: losses.filter(|loss| loss.share > 0.0).collect(),
             delay_ns: self.active.iter().map(|fault| fault.delay_ns(from)).sum(),
             corrupt: 1.0 - self.active.iter().map(|fault| 1.0 - fault.corruption(from)).product::<f64>(),
-            lie: 1.0 - self.active.iter().map(|fault| 1.0 - fault.lies(from)).product::<f64>(),
+            byzantine: 1.0
+                - self.active.iter().map(|fault| 1.0 - fault.byzantine_share(from)).product::<f64>(),
         }
     }
 
-    /// Nodes that are neither dead nor kept from the others' work by a fault in force.
+    /// Returns the healthy nodes: those that are neither dead nor disabled by an active fault.
     #[must_use]
     pub(crate) fn well(&self) -> Vec<NodeId> {
         self.nodes.iter().copied().filter(|node| self.is_well(*node)).collect()
     }
 
-    /// Whether a node is stopped: what it is asked, it answers when it goes on.
+    /// Returns whether a node is stopped. It answers requests only after it resumes.
     #[must_use]
     pub(crate) fn is_stopped(&self, node: NodeId) -> bool {
         let stops = |fault: &ActiveFault| fault.fault.kind == Kind::Stop && fault.nodes.contains(&node);
         self.active.iter().any(stops)
     }
 
-    /// A node's part in the current round is over.
+    /// Removes a node from the current round.
     fn lost(&mut self, node: NodeId) {
         self.motion.take_if(|motion| motion.epoch.node == node);
         if let Some(motion) = &mut self.motion {
@@ -414,14 +419,14 @@ impl Timeline {
         }
     }
 
-    /// Whether a node is neither dead nor kept from its work by a fault.
+    /// Returns whether a node is a member that is neither dead nor disabled by a fault.
     fn is_well(&self, node: NodeId) -> bool {
         let disabled = |fault: &ActiveFault| fault.disables(node, self.nodes.len());
         self.nodes.contains(&node) && !self.dead.contains(&node) && !self.active.iter().any(disabled)
     }
 
-    /// The round in motion that an event belongs to; none if the event is of an older round or of an aggregator that was
-    /// affected.
+    /// Returns the round in progress that an event belongs to, or `None` if the event is from an older round
+    /// or a failed aggregator.
     fn motion_of(&mut self, epoch: Epoch, round: u64) -> Option<&mut Motion> {
         if !self.is_well(epoch.node) || Some(epoch) <= self.over {
             return None;
@@ -433,7 +438,8 @@ impl Timeline {
         self.motion.as_mut().filter(|motion| (motion.epoch, motion.round) == (epoch, round))
     }
 
-    /// Whether the moment of the next one in a lane has come; draws it, if it is random and can be drawn.
+    /// Returns whether `planned`, the next fault or change in the sequence `lane`, is due. If its time is
+    /// random, picks that time as soon as possible.
     fn is_due(&mut self, lane: usize, planned: Planned, now_ns: u64) -> bool {
         if let When::Time(after_ns) = planned.when() {
             let due = self.begun_ns.is_some_and(|begun_ns| begun_ns + after_ns <= now_ns);
@@ -456,27 +462,28 @@ impl Timeline {
         }
     }
 
-    /// Whether it can be said whom it concerns. Between two rounds no aggregator is at work: the next start of a round
-    /// ends the waiting. Where times count, whoever the stores follow is the aggregator.
+    /// Returns whether the nodes that `planned` targets can be identified now. A target that depends on the
+    /// aggregator needs a round in progress, so between rounds the fault or change waits. If it is triggered
+    /// by time, the aggregator that the stores report is sufficient.
     fn has_target(&self, planned: Planned) -> bool {
         let anyone = matches!(planned.who(), None | Some(Who::Node(_) | Who::Random | Who::All));
         let timed = matches!(planned.when(), When::Time(_) | When::Every(_));
         anyone || self.motion.is_some() || timed && self.leader().is_some()
     }
 
-    /// The aggregator that the stores follow, if it is well.
+    /// Returns the aggregator that the stores report, if it is healthy.
     fn leader(&self) -> Option<NodeId> {
         self.aggregator.map(|epoch| epoch.node).filter(|node| self.is_well(*node))
     }
 
-    /// Those affected, of those that are well, in ascending order.
+    /// Resolves `who` to healthy nodes, in ascending order.
     fn whom(&mut self, who: Who) -> Vec<NodeId> {
         let well = self.well();
         let aggregator = self.motion.as_ref().map(|motion| motion.epoch.node).or_else(|| self.leader());
         let worker = self.motion.as_ref().and_then(|motion| motion.training.first().copied());
         let mut nodes: Vec<NodeId> = match who {
             Who::Aggregator => aggregator.into_iter().collect(),
-            // Under a random moment nobody may have begun to train.
+            // At a random time, no worker may have started training yet.
             Who::Worker => worker.or_else(|| self.draw(&well, aggregator, 1).pop()).into_iter().collect(),
             Who::Random => self.draw(&well, None, 1),
             Who::Node(node) => vec![node],
@@ -493,12 +500,20 @@ impl Timeline {
         nodes
     }
 
-    /// At most `count` of `well`, without one.
+    /// Picks up to `count` random nodes from `well`, excluding `without`.
     fn draw(&mut self, well: &[NodeId], without: Option<NodeId>, count: usize) -> Vec<NodeId> {
         let mut others: Vec<NodeId> = well.iter().copied().filter(|node| Some(*node) != without).collect();
         others.shuffle(&mut self.rng);
         others.truncate(count);
         others
+    }
+
+    fn targets_of(&mut self, planned: Planned) -> Vec<NodeId> {
+        let mut nodes = planned.who().map(|who| self.whom(who)).unwrap_or_default();
+        if let Planned::Fault(Fault { kind: Kind::Cut(links), .. }) = planned {
+            nodes.retain(|node| links.nodes().any(|end| end == *node));
+        }
+        nodes
     }
 
     fn injection(&mut self, fault: Fault, nodes: &[NodeId], now_ns: u64) {
@@ -520,7 +535,7 @@ impl Timeline {
         self.active.push(active);
     }
 
-    /// Ends the faults in force that `is_over` names, the earliest first.
+    /// Ends the active faults that match `is_over`, earliest first.
     fn end(&mut self, is_over: impl Fn(&ActiveFault) -> bool) -> Vec<Action> {
         let mut over: Vec<ActiveFault> = self.active.extract_if(.., |fault| is_over(fault)).collect();
         over.sort_by_key(|fault| fault.ends_ns.unwrap_or(u64::MAX));
@@ -529,8 +544,8 @@ impl Timeline {
 }
 
 impl ActiveFault {
-    /// Whether this keeps `node`, one of `size`, from the others' work: it is stopped or not heard, or on the side of a
-    /// partition that is no majority.
+    /// Returns whether this fault keeps `node` from taking part in a cluster of `size` nodes: it is stopped,
+    /// cannot send or receive, or is on a side of a partition without a majority.
     fn disables(&self, node: NodeId, size: usize) -> bool {
         let affected = self.nodes.contains(&node);
         match self.fault.kind {
@@ -545,11 +560,15 @@ impl ActiveFault {
                 let side = if affected { self.nodes.len() } else { size - self.nodes.len() };
                 side * 2 <= size
             }
-            Kind::Loss { .. } | Kind::Corrupt { .. } | Kind::Lie { .. } | Kind::Delay { .. } => false,
+            Kind::Cut(_)
+            | Kind::Loss { .. }
+            | Kind::Corrupt { .. }
+            | Kind::Byzantine { .. }
+            | Kind::Delay { .. } => false,
         }
     }
 
-    /// How much later this lets leave what `from` sends.
+    /// Returns the delay that this fault adds to traffic from `from`.
     fn delay_ns(&self, from: NodeId) -> u64 {
         match self.fault.kind {
             Kind::Delay { by_ns } if self.nodes.contains(&from) => by_ns,
@@ -557,7 +576,7 @@ impl ActiveFault {
         }
     }
 
-    /// Share of the frames of `from` in which this fault flips a bit.
+    /// Returns the fraction of frames from `from` in which this fault flips a bit.
     fn corruption(&self, from: NodeId) -> f64 {
         match self.fault.kind {
             Kind::Corrupt { percent } if self.nodes.contains(&from) => f64::from(percent) / 100.0,
@@ -565,20 +584,21 @@ impl ActiveFault {
         }
     }
 
-    /// Share of the messages of `from` to other stores that are lies.
-    fn lies(&self, from: NodeId) -> f64 {
+    /// Returns the fraction of messages from `from` to other stores that this fault falsifies.
+    fn byzantine_share(&self, from: NodeId) -> f64 {
         match self.fault.kind {
-            Kind::Lie { percent } if self.nodes.contains(&from) => f64::from(percent) / 100.0,
+            Kind::Byzantine { percent } if self.nodes.contains(&from) => f64::from(percent) / 100.0,
             _ => 0.0,
         }
     }
 
-    /// Share of the datagrams from one node to another that this fault loses.
+    /// Returns the fraction of datagrams from `from` to `to` that this fault drops.
     fn loss(&self, from: NodeId, to: NodeId) -> f64 {
         let affected = [from, to].map(|node| self.nodes.contains(&node));
         match self.fault.kind {
             Kind::Partition if affected[0] != affected[1] => 1.0,
             Kind::Loss { percent } if affected[0] || affected[1] => f64::from(percent) / 100.0,
+            Kind::Cut(links) if links.separates(from, to) => 1.0,
             Kind::OmitSend if affected[0] => 1.0,
             Kind::OmitReceive if affected[1] => 1.0,
             _ => 0.0,

@@ -33,7 +33,7 @@ fn finished(epoch: Epoch, round: u64, round_ns: u64) -> NodeEvent {
     })
 }
 
-/// Among five nodes.
+/// Creates a timeline for five nodes.
 fn timeline(faults: &[&str]) -> Timeline {
     seeded(faults, 7)
 }
@@ -43,7 +43,7 @@ fn seeded(faults: &[&str], seed: u64) -> Timeline {
     Timeline::new(&faults, &[], &[1, 2, 3, 4, 5].map(NodeId), &[], seed)
 }
 
-/// Nodes affected, one after the other; 0: missed.
+/// Returns the affected nodes in order, with 0 for a missed fault.
 fn affected(actions: &[Action]) -> Vec<u64> {
     let nodes = |action: &Action| match action {
         Action::Inject { nodes, .. } => nodes.iter().map(|node| node.0).collect(),
@@ -53,7 +53,7 @@ fn affected(actions: &[Action]) -> Vec<u64> {
     actions.iter().flat_map(nodes).collect()
 }
 
-/// The first round of node 1, in its middle at 100 ns.
+/// Starts round 1 with node 1 as aggregator. Training begins at 100 ns.
 fn begin(faults: &mut Timeline) -> Vec<Action> {
     faults.observe(90, NodeId(1), &started(epoch(1, 1), 1));
     faults.observe(100, NodeId(2), &fit(epoch(1, 1), 1))
@@ -109,12 +109,12 @@ fn a_fault_can_wait_for_a_voter_to_be_replaced_since_the_one_before() {
     assert_eq!(affected(&faults.observe(0, NodeId(2), &fit(epoch(1, 1), 1))), [1]);
     faults.observe(0, NodeId(3), &started(epoch(2, 3), 1));
     assert!(faults.observe(0, NodeId(2), &fit(epoch(2, 3), 1)).is_empty());
-    assert!(faults.observe(0, NodeId(3), &voters(None)).is_empty(), "founding is no replacement");
+    assert!(faults.observe(0, NodeId(3), &voters(None)).is_empty(), "bootstrapping is not a replacement");
     assert_eq!(affected(&faults.observe(0, NodeId(3), &voters(Some(4)))), [3]);
 }
 
 #[test]
-fn after_its_end_a_round_has_no_middle() {
+fn a_late_event_of_a_dead_worker_triggers_no_fault() {
     let e = epoch(1, 1);
     let mut faults = timeline(&["kill@node:4,round:1", "kill@worker,round:1"]);
     faults.died(NodeId(2));
@@ -124,7 +124,7 @@ fn after_its_end_a_round_has_no_middle() {
 }
 
 #[test]
-fn what_does_not_kill_ends_in_time_or_with_the_job() {
+fn non_fatal_faults_end_on_schedule_or_with_the_job() {
     let mut faults = timeline(&["stop@aggregator,round:1,for:50ms", "partition@worker,round:2"]);
     assert_eq!(affected(&begin(&mut faults)), [1]);
     let ends_ns = 100 + 50_000_000;
@@ -137,7 +137,7 @@ fn what_does_not_kill_ends_in_time_or_with_the_job() {
         "{repaired:?}"
     );
     assert_eq!((faults.next_ns(), faults.advance(ends_ns)), (None, Vec::new()));
-    // Its round has ended with it; it may lead another one.
+    // The fault ended node 1's round, but the node may lead another one.
     faults.observe(ends_ns, NodeId(1), &started(epoch(3, 1), 2));
     assert_eq!(affected(&faults.observe(ends_ns, NodeId(3), &fit(epoch(3, 1), 2))), [3]);
     assert_eq!(faults.next_ns(), None);
@@ -176,11 +176,11 @@ fn a_partition_cuts_both_ways_and_losses_add_up() {
 }
 
 #[test]
-fn an_omission_goes_one_way_and_corruption_is_the_sender_s() {
+fn omission_is_one_way_and_corruption_applies_to_the_sender() {
     let mut faults =
         timeline(&["omit-send@node:2,round:1", "omit-receive@node:3,round:1", "corrupt:25@node:4,round:1"]);
     begin(&mut faults);
-    // Node 2 is not well any more: the next fault waits for another worker.
+    // Node 2 is no longer healthy, so the next fault waits for another worker.
     faults.observe(101, NodeId(5), &fit(epoch(1, 1), 1));
     let losses = |from: u64| -> Vec<(u64, f64)> {
         faults.impairment(NodeId(from)).losses.iter().map(|loss| (loss.to.0, loss.share)).collect()
@@ -191,13 +191,13 @@ fn an_omission_goes_one_way_and_corruption_is_the_sender_s() {
     let corrupt = |from| (faults.impairment(NodeId(from)).corrupt * 100.0).round() as u64;
     assert_eq!((corrupt(3), corrupt(4)), (0, 25));
     assert_eq!(faults.well(), [1, 4, 5].map(NodeId));
-    let mut faults = timeline(&["lie:20@node:4,round:1"]);
+    let mut faults = timeline(&["byzantine:20@node:4,round:1"]);
     begin(&mut faults);
-    assert_eq!([3, 4].map(|node| faults.impairment(NodeId(node)).lie > 0.19), [false, true]);
+    assert_eq!([3, 4].map(|node| faults.impairment(NodeId(node)).byzantine > 0.19), [false, true]);
 }
 
 #[test]
-fn what_a_slow_node_sends_leaves_later_until_it_is_over() {
+fn a_slow_node_is_delayed_until_the_fault_ends() {
     let delays = |faults: &Timeline| [1, 2].map(|node| faults.impairment(NodeId(node)).delay_ns);
     let mut faults = timeline(&["delay:40ms@aggregator,round:1,for:1ms", "delay:2ms@node:1,round:1"]);
     assert_eq!(delays(&faults), [0, 0]);
@@ -208,22 +208,23 @@ fn what_a_slow_node_sends_leaves_later_until_it_is_over() {
 }
 
 #[test]
-fn sides_have_the_size_that_their_name_says_and_the_aggregator() {
+fn majority_and_minority_have_the_right_size_and_include_the_aggregator() {
     for seed in 0..20 {
         for (who, size) in [("majority", 3), ("minority", 2)] {
             let mut faults = seeded(&[&format!("partition@{who},round:1"), "kill@aggregator,round:1"], seed);
             let actions = begin(&mut faults);
             let Action::Inject { nodes, .. } = &actions[0] else { panic!("{actions:?}") };
             assert_eq!((nodes.len(), nodes.contains(&NodeId(1))), (size, true), "{actions:?}");
-            // An aggregator with a majority goes on, so that it can be killed next; one without is as good as gone.
-            let goes_on = faults.motion_of(epoch(1, 1), 2).is_some() || actions.len() == 2;
-            assert_eq!(goes_on, who == "majority", "{actions:?}");
+            // An aggregator with a majority continues and can be killed next. One without a majority counts
+            // as gone.
+            let continues = faults.motion_of(epoch(1, 1), 2).is_some() || actions.len() == 2;
+            assert_eq!(continues, who == "majority", "{actions:?}");
         }
     }
 }
 
 #[test]
-fn random_nodes_are_the_seed_s_choice_among_the_well() {
+fn the_seed_picks_random_targets_among_healthy_nodes() {
     let pick = |seed| affected(&begin(&mut seeded(&["kill@node:3,round:1", "kill@random,round:1"], seed)));
     let picked: BTreeSet<u64> = (0..100).map(|seed| pick(seed)[1]).collect();
     assert_eq!(picked, BTreeSet::from([1, 2, 4, 5]));
@@ -231,13 +232,13 @@ fn random_nodes_are_the_seed_s_choice_among_the_well() {
 }
 
 #[test]
-fn members_come_and_go_at_the_moments_of_faults_and_have_faults_while_they_are_there() {
+fn members_join_and_leave_on_schedule_and_only_members_get_faults() {
     let changes = ["join@round:1", "join@round:2", "leave@aggregator,round:2"];
     let changes = changes.map(|text| text.parse().unwrap());
     let faults = ["kill@node:6,round:1", "kill@node:1,round:3"].map(|text| text.parse().unwrap());
     let (nodes, newcomers) = ([1, 2, 3].map(NodeId), [6, 7].map(NodeId));
     let mut timeline = Timeline::new(&faults, &changes, &nodes, &newcomers, 7);
-    // A fault does not find who is not there yet.
+    // A fault misses a node that has not joined yet.
     let first = begin(&mut timeline);
     assert!(matches!(&first[..], [Action::Missed { .. }, Action::Join { node: NodeId(6) }]), "{first:?}");
     timeline.observe(0, NodeId(1), &finished(epoch(1, 1), 1, 5));
@@ -246,7 +247,7 @@ fn members_come_and_go_at_the_moments_of_faults_and_have_faults_while_they_are_t
     let expected = [Action::Join { node: NodeId(7) }, Action::Leave { node: NodeId(1) }];
     assert_eq!(second, expected);
     assert_eq!(timeline.well(), [2, 3, 6, 7].map(NodeId));
-    // Who has left aggregates no more, and no fault affects it.
+    // A node that has left is no longer the aggregator, and faults miss it.
     timeline.observe(0, NodeId(1), &started(epoch(1, 1), 3));
     assert!(timeline.observe(0, NodeId(6), &fit(epoch(1, 1), 3)).is_empty());
     timeline.observe(0, NodeId(2), &started(epoch(2, 2), 3));
@@ -258,7 +259,7 @@ fn members_come_and_go_at_the_moments_of_faults_and_have_faults_while_they_are_t
 }
 
 #[test]
-fn a_random_moment_is_a_share_of_the_round_before() {
+fn a_random_time_is_a_fraction_of_the_previous_round() {
     let moment = |seed| {
         let mut faults = seeded(&["kill@aggregator,random:2"], seed);
         let e = epoch(1, 1);
@@ -282,7 +283,7 @@ fn a_random_moment_is_a_share_of_the_round_before() {
 }
 
 #[test]
-fn a_moment_between_two_rounds_waits_for_the_next_one() {
+fn a_fault_due_between_rounds_waits_for_the_next_round() {
     let mut faults = timeline(&["kill@aggregator,random:2"]);
     let e = epoch(1, 1);
     begin(&mut faults);

@@ -1,4 +1,4 @@
-//! How long the controller waits for nodes, by what they have to do. Pure.
+//! The controller's timeouts, derived from the plan.
 
 use std::time::Duration;
 
@@ -8,16 +8,18 @@ use tokio::time::Instant;
 
 use crate::record::Timers;
 
-/// What a node may take to start and to end among many, when all share few cores.
+/// Time allowed per node for startup and shutdown, when many nodes share few cores.
 const START_PER_NODE: Duration = Duration::from_secs(4);
 const FINISH_PER_NODE: Duration = Duration::from_millis(250);
-/// What all links together carry at least, when nodes settle.
+/// The lowest total throughput of all links that is assumed when computing how long the final checkpoint may
+/// take to reach all nodes.
 const SLOWEST_BYTES_PER_MS: u64 = 5000;
 
-/// More than passes between two looks at the time of a controller that runs.
+/// A longer gap between two clock reads means that the controller was suspended.
 const LONGEST_LOOK: Duration = Duration::from_secs(1);
 
-/// The time that this process has spent awake. While it is stopped it hears nothing, so that time is nobody's silence.
+/// Measures the time that this process was not suspended, so that a suspension is not mistaken for silent
+/// nodes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Awake {
     looked: Instant,
@@ -29,7 +31,7 @@ impl Awake {
         Self { looked: now, spent: Duration::ZERO }
     }
 
-    /// Has to be asked more often than every [`LONGEST_LOOK`].
+    /// Returns the time spent awake. Must be called at least every [`LONGEST_LOOK`].
     pub(crate) fn at(&mut self, now: Instant) -> Duration {
         self.spent += now.saturating_duration_since(self.looked).min(LONGEST_LOOK);
         self.looked = now;
@@ -40,33 +42,33 @@ impl Awake {
 /// How long the controller waits before it gives up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// Until every node is ready.
+    /// How long to wait until every node is ready.
     pub start: Duration,
-    /// Until something is heard of the job.
+    /// How long to wait for the job to make progress.
     pub stall: Duration,
-    /// After the last round, until every living node has the final checkpoint.
+    /// How long to wait, after the last round, until every live node has the final checkpoint.
     pub settle: Duration,
-    /// For survivors to say what they have.
+    /// How long to wait for the surviving nodes to report their status at the end of the run.
     pub survey: Duration,
-    /// For nodes to end in order.
+    /// How long to wait for the nodes to shut down cleanly.
     pub finish: Duration,
 }
 
 impl Timeouts {
-    /// For a plan: a round may use up its deadline twice (fit and evaluate), an election may fail a few times, many nodes
-    /// take long to find each other, and large parameters long to reach all of them.
+    /// Derives the timeouts from `plan`. They allow for a round that uses its deadline twice (fit and
+    /// evaluate), a few failed elections, slow startup of many nodes, and the transfer of large parameters.
     #[must_use]
     pub fn of(plan: &Plan) -> Self {
         let (deadline, parameter_bytes) = plan.job().map_or((Duration::ZERO, 0), |job| {
             (Duration::from_millis(job.round_deadline_ms), job.parameter_bytes)
         });
-        let window = Duration::from_nanos(plan.backend.detection_ns().1);
+        let detection = Duration::from_nanos(plan.backend.detection_ns().1);
         let nodes = plan.members.len() as u32;
         let spread_ms = parameter_bytes * u64::from(nodes) / SLOWEST_BYTES_PER_MS;
         Self {
             start: Duration::from_secs(120).max(START_PER_NODE * nodes),
-            stall: deadline * 2 + window * 10 + Duration::from_secs(30),
-            settle: window * 5 + Duration::from_secs(30) + Duration::from_millis(spread_ms),
+            stall: deadline * 2 + detection * 10 + Duration::from_secs(30),
+            settle: detection * 5 + Duration::from_secs(30) + Duration::from_millis(spread_ms),
             survey: Duration::from_secs(3),
             finish: Duration::from_secs(5).max(FINISH_PER_NODE * nodes),
         }

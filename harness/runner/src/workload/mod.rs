@@ -1,11 +1,11 @@
-//! What runs over the store. This file is the list: each workload is a folder, with what the controller makes of a run and what a
-//! node does in it.
+//! The workloads that run on top of the store. Each has a folder with its controller side and its node side;
+//! this file dispatches to them.
 //!
 //! ```text
 //!   federated   rounds of federated learning
 //!   flower      a Flower app
-//!   kv          clients of a key-value store, of a leaderboard, or of another system
-//!   elections   an idle cluster, whose aggregator is killed or stopped again and again
+//!   kv          clients of a key-value store, a leaderboard, or an external system
+//!   elections   an idle cluster whose aggregator is repeatedly killed or stopped
 //! ```
 
 pub mod elections;
@@ -31,18 +31,19 @@ use crate::progress::Progress;
 use crate::record::AnySummary;
 use crate::run::{Controller, Setup, Stop};
 
-/// Runs a trial to its end, whatever that is, and writes its results. The file `cluster` receives what clients from outside need of
-/// a key-value store.
+/// Runs a trial and writes its results. For a key-value store, writes the connection details for external
+/// clients to the file `cluster`.
 ///
 /// # Errors
-/// If it cannot be begun, or its results cannot be written. A run that fails is no error: its summary says so.
+/// If the run cannot be started or its results cannot be written. A run that fails is not an error; its
+/// summary reports the failure.
 pub fn run(
     setup: Setup,
     cluster: Option<PathBuf>,
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> LocalBoxFuture<'static, anyhow::Result<Box<dyn AnySummary>>> {
-    // Boxed, so that it is compiled here, and not once more by each crate that awaits it.
+    // Boxed, so that the future is compiled once here and not in every crate that awaits it.
     Box::pin(async move {
         let summary: Box<dyn AnySummary> = match setup.trial.plan.workload.clone() {
             WorkloadPlan::Federated(job) => Box::new(federated::run(setup, job, progress, stops).await?),
@@ -54,31 +55,31 @@ pub fn run(
     })
 }
 
-/// The nodes of a trial where its plan has them, not started yet.
+/// Prepares the controller and the placement of a trial, without starting the nodes.
 ///
 /// # Errors
-/// If they cannot be there, or the results folder cannot be made.
+/// If the placement cannot be prepared or the results folder cannot be created.
 async fn nodes_of(
     setup: Setup,
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Controller> {
     if setup.trial.plan.placement == PlacementKind::Simulated {
-        let nodes = Tasks::new(&setup.trial.plan, |orders, told| serve_over(orders, told));
+        let nodes = Tasks::new(&setup.trial.plan, |orders, told| serve_over(orders, told))?;
         return Controller::prepare(setup, Box::new(nodes), progress, stops);
     }
     prepare(setup, Processes::of_this_program()?, progress, stops).await
 }
 
-/// Runs a node as its controller says over standard input and output, to its end.
+/// Runs a node that is controlled over standard input and output.
 ///
 /// # Errors
-/// What keeps it from running, in words for the controller's user; nothing secret.
+/// If the node fails. The message is shown to the user and contains no secrets.
 pub fn serve_controller() -> LocalBoxFuture<'static, anyhow::Result<()>> {
     serve_over(tokio::io::BufReader::new(tokio::io::stdin()), tokio::io::stdout())
 }
 
-/// Runs a node as whoever speaks the control protocol over these streams says.
+/// Runs a node that is controlled over the given streams.
 ///
 /// # Errors
 /// As [`serve_controller`].
@@ -89,13 +90,13 @@ fn serve_over(
     Box::pin(node_end::serve(stdin, stdout, take_part))
 }
 
-/// Runs a node until it is told to finish, or its command channel closes.
+/// Runs a node until it is told to finish or its command channel closes.
 ///
 /// # Errors
-/// What keeps it from running, in words for the controller's user; nothing secret.
+/// If the node fails. The message is shown to the user and contains no secrets.
 async fn take_part(start: Start, outbox: Outbox, commands: mpsc::Receiver<Command>) -> anyhow::Result<()> {
     if start.plan.peer().is_some() {
-        return kv::etcd::take_over(&start, &outbox).await;
+        return kv::etcd::exec_etcd(&start, &outbox).await;
     }
     let capture = node::capture(&start, &outbox)?;
     let outcome = match start.plan.workload {
@@ -110,7 +111,8 @@ async fn take_part(start: Start, outbox: Outbox, commands: mpsc::Receiver<Comman
     outcome
 }
 
-/// A summary that has every part that some run with this workload has: what a table of many runs needs a column for.
+/// Returns a summary of this workload with all optional parts present. It defines the columns of a table of
+/// many runs.
 #[must_use]
 pub fn full_summary(workload: &WorkloadPlan) -> Box<dyn AnySummary> {
     match workload {

@@ -1,5 +1,6 @@
-//! Members that come or go on purpose: how that is written. `join@WHEN` or `leave@WHO,WHEN`, where WHEN and WHO are those of
-//! faults, for example `join@round:3` or `leave@worker,round:6`. Who the next one to join is, the run decides.
+//! Planned membership changes and their syntax: `join@WHEN` or `leave@WHO,WHEN`, for example `join@round:3`
+//! or `leave@worker,round:6`. WHEN and WHO are the same as for faults. The controller picks the node that
+//! joins.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{When, Who};
 
-/// One change of the set of nodes.
+/// One membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
@@ -30,7 +31,7 @@ impl Change {
         }
     }
 
-    /// Who leaves; none: nobody.
+    /// Returns the node that leaves, or `None` for a join.
     #[must_use]
     pub const fn leaver(self) -> Option<Who> {
         match self {
@@ -60,7 +61,9 @@ impl FromStr for Change {
             ("leave", Some((who, when))) => {
                 let who: Who = who.parse()?;
                 if matches!(who, Who::Majority | Who::Minority | Who::All) {
-                    return Err("nodes leave one by one: use aggregator, worker, random or node:ID".into());
+                    return Err(
+                        "nodes must leave one by one; use aggregator, worker, random or node:ID".into()
+                    );
                 }
                 Ok(Self::Leave { who, when: when.parse()? })
             }
@@ -74,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_read_and_written_alike() {
+    fn changes_round_trip_through_text() {
         for text in ["join@round:3", "join@random:2", "leave@worker,round:6", "leave@node:7,voters-changed"] {
             assert_eq!(text.parse::<Change>().unwrap().to_string(), text);
         }
@@ -84,7 +87,7 @@ mod tests {
             ("join@worker,round:1", "write join@WHEN"),
             ("leave@round:1", "write join@WHEN"),
             ("merge@round:1", "write join@WHEN"),
-            ("join@round:0", "unknown moment"),
+            ("join@round:0", "unknown trigger"),
             ("leave@boss,round:1", "unknown node"),
             ("leave@all,round:1", "one by one"),
         ] {

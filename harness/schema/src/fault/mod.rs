@@ -1,13 +1,21 @@
-//! Faults, and how they are written. When they are injected and repaired is the controller's business (`run/timeline.rs`).
+//! Faults and their syntax. The controller schedules their injection and repair (`run/timeline.rs`).
 //!
-//! A fault is written `KIND@WHO,WHEN[,for:DURATION|,after:DURATION]`, for example `kill@aggregator,round:2` or
-//! `restart@all,round:2,after:3s`. `round:N` is the middle of the first round from N on: its `RoundStarted` was seen, and a
-//! `FitStarted` of a worker. `random:N` is a moment of round N drawn from the seed, `time:T` a time after the load began. These
-//! faults are injected once each, in the order given. `every:T` is injected again and again, at drawn moments, while no other
-//! fault lasts. A [`Change`] is a member that joins or leaves, at the same moments. A fault that does not kill ends after its
-//! duration, at the latest when the job is over.
+//! A fault is written `KIND@WHO,WHEN[,for:DURATION|,after:DURATION]`, for example `kill@aggregator,round:2`
+//! or `restart@all,round:2,after:3s`. WHEN is the trigger:
+//!
+//! - `round:N`: the middle of the first round from N on, that is, after its `RoundStarted` and a worker's
+//!   `FitStarted`.
+//! - `random:N`: a random time in round N, derived from the seed.
+//! - `time:T`: T after the load started.
+//! - `every:T`: repeatedly, at random times, while no other fault is active.
+//!
+//! Faults other than `every:T` are injected once each, in the order given. A fault that does not kill is
+//! repaired after its duration, or at the latest when the job finishes. A [`Change`] adds or removes a member
+//! and uses the same triggers.
 
 mod change;
+mod cut;
+pub mod replay;
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,62 +25,69 @@ use replication::NodeId;
 use serde::{Deserialize, Serialize};
 
 pub use change::Change;
+pub use cut::CutLinks;
 
 use crate::units::{Bare, exact_ms, nanoseconds, parse_duration};
 
-/// What is done to a node.
+/// The type of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     /// SIGKILL.
     Kill,
-    /// SIGKILL, and the same node is started again.
+    /// SIGKILL, followed by a restart of the same node.
     Restart {
-        /// How long after the kill.
+        /// Delay between the kill and the restart.
         after_ns: u64,
     },
     /// Like a restart, but the node's store is deleted before it starts again under the same id.
     Wipe {
-        /// How long after the kill.
+        /// Delay between the kill and the restart.
         after_ns: u64,
     },
     /// The power of the host is cut.
     PowerOff,
-    /// SIGSTOP, at the end SIGCONT.
+    /// Suspends the node's process with SIGSTOP. SIGCONT ends the fault.
     Stop,
-    /// No datagram passes between those affected and the others.
+    /// No datagram passes between the affected nodes and the others.
     Partition,
-    /// Datagrams to and from those affected are lost.
+    /// Blocks all datagrams on single links. Written `cut:1-3+1-4,WHEN`, without `@WHO`.
+    Cut(CutLinks),
+    /// A percentage of the datagrams to and from the affected nodes is lost.
     Loss { percent: u8 },
-    /// What those affected send is lost.
+    /// All datagrams from the affected nodes are lost.
     OmitSend,
-    /// What is sent to those affected is lost.
+    /// All datagrams to the affected nodes are lost.
     OmitReceive,
-    /// A bit of the frames that those affected send flips, between codec and connection.
+    /// One bit is flipped in a percentage of the frames that the affected nodes send, after encoding and
+    /// before they reach the connection.
     Corrupt { percent: u8 },
-    /// Those affected lie to others' stores: they sign two votes, tell each node something else and serve wrong bytes.
-    Lie {
-        /// In how many of a hundred messages.
+    /// The affected nodes are Byzantine: they sign two votes, send conflicting messages to different nodes
+    /// and serve wrong bytes.
+    #[serde(alias = "lie")]
+    Byzantine {
+        /// Percentage of the messages that are affected.
         percent: u8,
     },
-    /// What those affected send leaves later.
+    /// Datagrams from the affected nodes are delayed.
     Delay { by_ns: u64 },
 }
 
-/// Longest delay: beyond it a node would be taken for dead.
+/// The longest delay that a `delay` fault may add. With a longer delay, the other nodes would consider the
+/// node dead.
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a node that is restarted stays away, where the fault does not say it.
+/// Default delay between a kill and the restart.
 const DEFAULT_AFTER_NS: u64 = 1_000_000_000;
 
 impl Kind {
-    /// Whether the processes of those affected end.
+    /// Returns whether the fault terminates the affected processes.
     #[must_use]
     pub const fn ends_processes(self) -> bool {
         matches!(self, Self::Kill | Self::Restart { .. } | Self::Wipe { .. } | Self::PowerOff)
     }
 
-    /// How long after the kill the node is started again; `None` if this fault restarts nothing.
+    /// Returns the delay between the kill and the restart, or `None` if this fault restarts nothing.
     #[must_use]
     pub const fn restart_after_ns(self) -> Option<u64> {
         match self {
@@ -81,49 +96,51 @@ impl Kind {
         }
     }
 
-    /// Whether the stores of the affected nodes are deleted.
+    /// Returns whether the stores of the affected nodes are deleted.
     #[must_use]
     pub const fn wipes(self) -> bool {
         matches!(self, Self::Wipe { .. })
     }
 
-    /// Whether it is done by the nodes, to what they send.
+    /// Returns whether the nodes inject the fault themselves, into their outgoing traffic.
     #[must_use]
     pub const fn affects_links(self) -> bool {
         matches!(
             self,
             Self::Partition
+                | Self::Cut(_)
                 | Self::Loss { .. }
                 | Self::OmitSend
                 | Self::OmitReceive
                 | Self::Corrupt { .. }
-                | Self::Lie { .. }
+                | Self::Byzantine { .. }
                 | Self::Delay { .. }
         )
     }
 }
 
+/// The nodes that a fault affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Who {
     /// The node that leads the round.
     Aggregator,
-    /// The first worker that was seen to train in the round.
+    /// The first worker that starts training in the round.
     Worker,
-    /// A node drawn from the seed, of those that are well.
+    /// A random healthy node, chosen with the seed.
     Random,
-    /// The aggregator and others drawn from the seed, together just a majority of all nodes.
+    /// The aggregator and random other nodes that together form the smallest majority.
     Majority,
-    /// The aggregator and others drawn from the seed, together just no majority, nor half, of all nodes.
+    /// The aggregator and random other nodes that together form the largest group below half of all nodes.
     Minority,
-    /// One node, whatever it does.
+    /// A specific node, regardless of its role.
     Node(NodeId),
-    /// Every node that is well.
+    /// Every healthy node.
     All,
 }
 
 impl Who {
-    /// How many it can be, of so many nodes.
+    /// Returns the maximum number of affected nodes in a cluster of `nodes`.
     #[must_use]
     pub fn most_of(self, nodes: usize) -> usize {
         match self {
@@ -135,33 +152,36 @@ impl Who {
     }
 }
 
+/// The trigger of a fault or a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum When {
-    /// In the middle of the first round from this one on.
+    /// In the middle of the round with this number or, if that is not possible, of the next round that runs.
     Round(u64),
-    /// A share of a round after the start of the first round from this one on. The share is drawn from the seed; a
-    /// round is as long as the one before it was.
+    /// At a random time in the round with this number or, if that is not possible, in the next round that
+    /// runs. The offset from the round's start is a fraction of the previous round's duration. The seed
+    /// determines the fraction.
     Random(u64),
-    /// In the middle of a round, once a voter was replaced since the fault before.
+    /// In the middle of a round, once a voter has been replaced since the previous fault.
     VotersChanged,
-    /// So long after the load began; of federated learning, after all nodes were ready.
+    /// This many nanoseconds after the load started or, in federated learning, after all nodes were ready.
     Time(u64),
-    /// Again and again, once in each interval of this length, while no other fault is in force.
+    /// Repeatedly, once per interval of this many nanoseconds, while no other fault is active.
     Every(u64),
 }
 
+/// A fault to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     pub kind: Kind,
     pub who: Who,
     pub when: When,
-    /// How long it lasts; none: until the job is over. What is killed stays dead.
+    /// Duration of the fault; `None` means until the job finishes. A killed node stays dead.
     pub lasts_ns: Option<u64>,
 }
 
 impl Fault {
-    /// How long it keeps nodes from their work; 0 where that has no end.
+    /// Returns how long the fault disrupts the nodes, or 0 if it is permanent.
     #[must_use]
     pub const fn duration_ns(&self) -> u64 {
         match (self.kind, self.lasts_ns) {
@@ -181,11 +201,12 @@ impl fmt::Display for Kind {
             Self::PowerOff => f.write_str("power-off"),
             Self::Stop => f.write_str("stop"),
             Self::Partition => f.write_str("partition"),
+            Self::Cut(links) => write!(f, "cut:{links}"),
             Self::Loss { percent } => write!(f, "loss:{percent}"),
             Self::OmitSend => f.write_str("omit-send"),
             Self::OmitReceive => f.write_str("omit-receive"),
             Self::Corrupt { percent } => write!(f, "corrupt:{percent}"),
-            Self::Lie { percent } => write!(f, "lie:{percent}"),
+            Self::Byzantine { percent } => write!(f, "byzantine:{percent}"),
             Self::Delay { by_ns } => write!(f, "delay:{}", exact_ms(*by_ns)),
         }
     }
@@ -219,7 +240,10 @@ impl fmt::Display for When {
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{},{}", self.kind, self.who, self.when)?;
+        match self.kind {
+            Kind::Cut(_) => write!(f, "{},{}", self.kind, self.when)?,
+            _ => write!(f, "{}@{},{}", self.kind, self.who, self.when)?,
+        }
         if let Some(after_ns) = self.kind.restart_after_ns() {
             write!(f, ",after:{}", exact_ms(after_ns))?;
         }
@@ -231,14 +255,20 @@ impl FromStr for Kind {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(links) = text.strip_prefix("cut:") {
+            return links.parse().map(Self::Cut);
+        }
         if let Some(by) = text.strip_prefix("delay:") {
             let by = parse_duration(by, Bare::Milliseconds)?;
             if by.is_zero() || by > MAX_DELAY {
-                return Err(format!("a delay is above 0 and at most {MAX_DELAY:?}, for example delay:40ms"));
+                return Err(format!(
+                    "the delay must be above 0 and at most {MAX_DELAY:?}, for example delay:40ms"
+                ));
             }
             return Ok(Self::Delay { by_ns: nanoseconds(by) });
         }
-        for kind in ["loss", "corrupt", "lie"] {
+        // `lie` is the former name of `byzantine`.
+        for kind in ["loss", "corrupt", "byzantine", "lie"] {
             if let Some(percent) = text.strip_prefix(kind).and_then(|rest| rest.strip_prefix(':')) {
                 let Ok(percent @ 1..=99) = percent.parse() else {
                     return Err(format!("use {kind}:P, P from 1 to 99 percent"));
@@ -246,7 +276,7 @@ impl FromStr for Kind {
                 return Ok(match kind {
                     "loss" => Self::Loss { percent },
                     "corrupt" => Self::Corrupt { percent },
-                    _ => Self::Lie { percent },
+                    _ => Self::Byzantine { percent },
                 });
             }
         }
@@ -260,7 +290,7 @@ impl FromStr for Kind {
             "omit-send" => Ok(Self::OmitSend),
             "omit-receive" => Ok(Self::OmitReceive),
             _ => Err(format!(
-                "unknown kind '{text}'; use kill, restart, wipe, power-off, stop, partition, omit-send, omit-receive, loss:P, corrupt:P or lie:P, P from 1 to 99 percent, or delay:DURATION"
+                "unknown kind '{text}'; use kill, restart, wipe, power-off, stop, partition, cut:A-B+C-D, omit-send, omit-receive, loss:P, corrupt:P or byzantine:P, P from 1 to 99 percent, or delay:DURATION"
             )),
         }
     }
@@ -295,7 +325,7 @@ impl FromStr for When {
         if let Some(interval) = text.strip_prefix("every:") {
             let interval = parse_duration(interval, Bare::Seconds)?;
             return match interval.is_zero() {
-                true => Err("an interval lasts some time: use for example every:10s".into()),
+                true => Err("the interval must be above 0; use for example every:10s".into()),
                 false => Ok(Self::Every(nanoseconds(interval))),
             };
         }
@@ -305,7 +335,7 @@ impl FromStr for When {
             (_, Some(Ok(round @ 1..)), _) => Ok(Self::Round(round)),
             (_, _, Some(Ok(round @ 2..))) => Ok(Self::Random(round)),
             _ => Err(format!(
-                "unknown moment '{text}'; use round:N, N from 1, random:N, N from 2, voters-changed, time:T or every:T"
+                "unknown trigger '{text}'; use round:N (N from 1), random:N (N from 2), voters-changed, time:T or every:T"
             )),
         }
     }
@@ -316,28 +346,35 @@ impl FromStr for Fault {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let form = "write KIND@WHO,WHEN[,for:DURATION], for example kill@aggregator,round:2";
-        let (kind, rest) = text.split_once('@').ok_or(form)?;
-        let mut parts = rest.split(',');
-        let (who, when) = parts.next().zip(parts.next()).ok_or(form)?;
-        let mut fault = Self { kind: kind.parse()?, who: who.parse()?, when: when.parse()?, lasts_ns: None };
+        let mut parts = text.split(',');
+        let (what, when) = parts.next().zip(parts.next()).ok_or(form)?;
+        let (kind, who) = match (what.split_once('@'), what.starts_with("cut:")) {
+            (Some((kind, who)), false) => (kind.parse()?, who.parse()?),
+            (None, true) => (what.parse()?, Who::All),
+            (Some(_), true) => {
+                return Err("a cut names its nodes itself; use for example cut:1-3+1-4,round:2".into());
+            }
+            (None, false) => return Err(form.into()),
+        };
+        let mut fault = Self { kind, who, when: when.parse()?, lasts_ns: None };
         for part in parts {
             if let Some(after) = part.strip_prefix("after:") {
                 let (Kind::Restart { after_ns } | Kind::Wipe { after_ns }) = &mut fault.kind else {
-                    return Err("only a restarted node comes back: leave 'after:' out".into());
+                    return Err("'after:' applies only to restart and wipe; remove it".into());
                 };
                 *after_ns = nanoseconds(parse_duration(after, Bare::Seconds)?);
                 continue;
             }
             let lasts = part.strip_prefix("for:").ok_or(form)?;
             if matches!(fault.kind, Kind::Kill | Kind::PowerOff) {
-                return Err("what is killed stays dead: leave 'for:' out".into());
+                return Err("a killed node stays dead; remove 'for:'".into());
             }
             if fault.kind.restart_after_ns().is_some() {
-                return Err("a restarted node comes back 'after:' a time: leave 'for:' out".into());
+                return Err("'for:' does not apply to restart and wipe; use 'after:'".into());
             }
             let lasts = parse_duration(lasts, Bare::Seconds)?;
             if lasts.is_zero() {
-                return Err("a fault that lasts no time is none: use for example for:3s".into());
+                return Err("the duration must be above 0; use for example for:3s".into());
             }
             fault.lasts_ns = Some(nanoseconds(lasts));
         }
@@ -350,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_are_read_and_written_alike() {
+    fn faults_round_trip_through_text() {
         for text in [
             "kill@aggregator,round:2",
             "kill@worker,round:1",
@@ -368,7 +405,8 @@ mod tests {
             "omit-send@aggregator,round:2,for:4000ms",
             "omit-receive@worker,round:2",
             "corrupt:1@all,round:1",
-            "lie:20@random,round:1",
+            "byzantine:20@random,round:1",
+            "cut:1-3+12-4,round:2,for:3000ms",
         ] {
             assert_eq!(text.parse::<Fault>().unwrap().to_string(), text);
         }
@@ -378,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_in_words() {
+    fn invalid_faults_are_rejected_with_a_reason() {
         for (text, expected) in [
             ("", "write KIND@WHO,WHEN"),
             ("kill", "write KIND@WHO,WHEN"),
@@ -390,20 +428,22 @@ mod tests {
             ("loss:100@worker,round:1", "from 1 to 99"),
             ("corrupt:0@worker,round:1", "from 1 to 99"),
             ("corrupt:some@worker,round:1", "from 1 to 99"),
-            ("lie:100@worker,round:1", "use lie:P"),
+            ("byzantine:100@worker,round:1", "use byzantine:P"),
+            ("cut:1-1,round:1", "not a link between two nodes"),
+            ("cut:1-2@all,round:1", "names its nodes itself"),
             ("delay:0@worker,round:1", "above 0"),
             ("delay:6s@worker,round:1", "at most 5s"),
             ("delay@worker,round:1", "delay:DURATION"),
             ("kill@node:x,round:1", "unknown node"),
-            ("kill@worker,round:0", "unknown moment"),
+            ("kill@worker,round:0", "unknown trigger"),
             ("kill@worker,random:1", "N from 2"),
             ("kill@worker,time:soon", "not a duration"),
             ("kill@worker,round:1,for:2s", "stays dead"),
             ("power-off@worker,round:1,for:2s", "stays dead"),
-            ("kill@worker,round:1,after:2s", "comes back"),
+            ("kill@worker,round:1,after:2s", "only to restart and wipe"),
             ("restart@worker,round:1,for:2s", "'after:'"),
             ("restart@worker,round:1,after:soon", "not a duration"),
-            ("stop@worker,round:1,for:0", "lasts no time"),
+            ("stop@worker,round:1,for:0", "duration must be above 0"),
             ("stop@worker,round:1,for:soon", "not a duration"),
         ] {
             let error = text.parse::<Fault>().unwrap_err();
@@ -412,7 +452,7 @@ mod tests {
     }
     proptest::proptest! {
         #[test]
-        fn what_is_read_is_written_alike(
+        fn any_parsed_fault_round_trips(
             text in "(kill|stop|restart|wipe|loss:[0-9]{1,2}|delay:[0-9.]{1,4}(ms)?)@(all|worker|node:[0-9]),(round:[0-9]|random:[0-9]|time:[0-9.]{1,3}s?)(,(for|after):[0-9.]{1,3}(s|ms|m)?)?",
         ) {
             match text.parse::<Fault>() {

@@ -1,7 +1,8 @@
-//! Asks Ansible what an inventory says: `ansible-inventory --list`, which takes it about a second.
+//! Reads an inventory with `ansible-inventory --list`, which takes about a second.
 //!
-//! Its answer is right by definition, with `group_vars/`, `host_vars/` and the user's own configuration of Ansible. Templates in
-//! values are not worked out, and of inventories only files are allowed: a program that lists hosts is not run.
+//! Ansible's output is authoritative and includes `group_vars/`, `host_vars/` and the user's Ansible
+//! configuration. Templates in values are not evaluated. Only static files are allowed: dynamic inventory
+//! scripts are not run.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -22,22 +23,22 @@ const SETTINGS: [(&str, &str); 7] = [
     ("ANSIBLE_DEPRECATION_WARNINGS", "0"),
     ("ANSIBLE_NOCOLOR", "1"),
     ("PYTHONWARNINGS", "ignore"),
-    // It refuses to start in a locale without UTF-8.
+    // Ansible refuses to start in a locale without UTF-8.
     ("LC_ALL", "C.UTF-8"),
 ];
-/// What its warnings and errors begin with, in its versions.
+/// Prefixes of Ansible's warnings and errors, across versions.
 const WARNING: &str = "[WARNING]: ";
 const ERRORS: [&str; 2] = ["ERROR! ", "[ERROR]: "];
 
-/// What an inventory says, or none if Ansible is not installed. A process asks once for each file: an experiment needs its
-/// inventory at every trial.
+/// Returns the listing of an inventory, or `None` if Ansible is not installed. The result is cached per file,
+/// because an experiment needs the inventory for every trial.
 pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, InventoryError> {
     static KNOWN: Mutex<BTreeMap<PathBuf, Listing>> = Mutex::new(BTreeMap::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(listing) = known.get(path) {
         return Ok(Some(listing.clone()));
     }
-    // One word, so that no name is taken for an option.
+    // A single argument, so that the path cannot be mistaken for an option.
     let mut inventory = OsString::from("--inventory=");
     inventory.push(path);
     let mut command = Command::new(PROGRAM);
@@ -49,7 +50,7 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
     };
     let said = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
-        return Err(error(format!("{PROGRAM} refuses it: {}", complaint(&said, is_yaml))));
+        return Err(error(format!("{PROGRAM} rejected it: {}", complaint(&said, is_yaml))));
     }
     for warning in warnings(&said) {
         print_warning(&format!("{PROGRAM} of {}: {warning}", path.display()));
@@ -61,10 +62,10 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
 
 pub(super) fn parse(listing: &[u8]) -> Result<Listing, InventoryError> {
     serde_json::from_slice(listing)
-        .map_err(|cause| error(format!("{PROGRAM} says what is not understood ({cause})")))
+        .map_err(|cause| error(format!("cannot parse the output of {PROGRAM} ({cause})")))
 }
 
-/// Its warnings, each on a line.
+/// Extracts the warnings from Ansible's standard error, each as a single line.
 fn warnings(said: &str) -> Vec<String> {
     let words: Vec<&str> = said.split_whitespace().collect();
     let line = words.join(" ");
@@ -75,12 +76,12 @@ fn warnings(said: &str) -> Vec<String> {
     line.split(WARNING).skip(1).map(until_error).collect()
 }
 
-/// Why it refuses an inventory. It tries to read it as YAML, unless its name says otherwise, then as INI, and warns of each failure
-/// before it gives up.
+/// Extracts the reason why Ansible rejected an inventory. Ansible tries YAML (unless the file name rules it
+/// out), then INI, and prints a warning for each failure.
 fn complaint(said: &str, is_yaml: bool) -> String {
     let mut failures = warnings(said).into_iter().filter_map(|warning| {
         let (_, why) = warning.split_once("Failed to parse ")?.1.split_once(" plugin: ")?;
-        // Newer versions say it several times.
+        // Newer versions repeat the message.
         Some(why.split(" Failed to parse ").next().unwrap_or(why).to_owned())
     });
     let failure = if is_yaml { failures.next() } else { failures.next_back() };
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_it_complains_of_is_told_in_a_line() {
+    fn ansible_errors_are_reduced_to_one_line() {
         // Versions 2.14 and 2.19.
         let older = "[WARNING]:  * Failed to parse /x/a.ini with ini plugin:\n/x/a.ini:3: Expected key=value host variable \
                      assignment, got: x\nERROR! Completely failed to parse inventory source /x/a.ini\n";

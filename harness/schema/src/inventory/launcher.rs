@@ -1,17 +1,15 @@
-//! A command that starts programs on hosts, in place of ssh. Pure.
+//! A command that replaces ssh for starting programs on hosts. No I/O.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::ini;
-
-/// What stands for the name of the host.
+/// Placeholder for the host name.
 const HOST: &str = "{host}";
 
-/// A command that starts a program on a host and passes its standard streams on, such as `srun` or `kubectl exec -i`. It is run
-/// without a shell.
+/// A command that starts a program on a host and forwards its standard streams, such as `srun` or `kubectl
+/// exec -i`. It is run without a shell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Launcher {
@@ -20,7 +18,7 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// The words that start a program on `host`; those of the program follow.
+    /// Returns the command line for `host`. The caller appends the program and its arguments.
     #[must_use]
     pub fn words(&self, host: &str) -> Vec<String> {
         self.words.iter().map(|word| word.replace(HOST, host)).collect()
@@ -31,11 +29,11 @@ impl FromStr for Launcher {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let words = ini::words(text)?;
-        // A name that the program itself is chosen by would be no launcher.
+        let words = shlex::split(text).ok_or("it has an unclosed quote")?;
+        // The placeholder must be in an argument; the first word names the launcher itself.
         if !words.iter().skip(1).any(|word| word.contains(HOST)) {
             return Err(format!(
-                "it does not say which host; write {HOST} where its name belongs, as in 'srun --overlap -N1 -n1 -w {HOST}'"
+                "no argument contains {HOST}; add it, as in 'srun --overlap -N1 -n1 -w {HOST}'"
             ));
         }
         Ok(Self { text: text.to_owned(), words })
@@ -67,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_the_host_takes_its_place() {
+    fn the_host_name_replaces_the_placeholder() {
         let launcher: Launcher = "sh -c 'exec ip netns exec \"n-{host}\" \"$@\"' {host}".parse().unwrap();
         assert_eq!(launcher.words("a"), ["sh", "-c", "exec ip netns exec \"n-a\" \"$@\"", "a"]);
         let written = serde_json::to_string(&launcher).unwrap();

@@ -1,31 +1,28 @@
-//! Which hosts there are, what is said of each, and how they are reached: from Ansible inventories, or by name.
+//! The hosts of a run, their variables, and how they are reached. Hosts come from an Ansible inventory or
+//! from a list of names.
 //!
 //! ```text
-//!   ansible     where Ansible is installed, it reads the file
-//!   ini, yaml   elsewhere: the common forms, read as Ansible reads them; all others are refused with their line
-//!   listing     what either says: groups, hosts in order, the variables that hold for each: pure
-//!   host        what these variables mean to us: pure
-//!   launcher    what starts programs on hosts in place of ssh: pure
+//!   ansible     runs `ansible-inventory`, which reads the file
+//!   listing     parses its output: groups, hosts in order, and each host's variables
+//!   host        interprets the variables of a host
+//!   launcher    a command that replaces ssh for starting programs on hosts
 //! ```
 //!
-//! Only files are read, INI or YAML: no program or plugin that lists hosts is run. It does not know what is done with a host.
+//! Only static INI and YAML files are read; inventory scripts and plugins are not run.
 
 mod ansible;
 mod host;
-mod ini;
 mod launcher;
 mod listing;
-mod yaml;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
 use crate::resources::Override;
+use host::is_host_name;
 pub use host::{DEFAULT_PROGRAM, Host};
-use host::{is_heeded, is_host_name, plain};
 pub use launcher::Launcher;
 use listing::Listing;
 use replication::NodeId;
@@ -33,16 +30,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::exit::Usage;
-use crate::files;
 
 /// The group that every host is in.
 const ALL: &str = "all";
-/// Hosts of an inventory, as many as there can be nodes.
+/// Maximum number of hosts in an inventory, equal to the maximum number of nodes.
 pub const MAX_HOSTS: usize = 244;
 
 /// Variables of a host or a group.
 type Variables = BTreeMap<String, Value>;
 
+/// The reason why an inventory is invalid or unreadable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InventoryError(String);
@@ -51,34 +48,29 @@ fn error(text: impl Into<String>) -> InventoryError {
     InventoryError(text.into())
 }
 
-/// Why a line is refused that Ansible may well read.
-fn unread(line: usize, what: String) -> InventoryError {
-    error(format!("line {line}: {what} (install ansible-core, which reads more)"))
-}
-
 /// Where the hosts of a run are listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Source {
-    /// In a file of Ansible.
+    /// In an Ansible inventory file.
     File {
         file: PathBuf,
-        /// The group of it; none: all hosts.
+        /// The group to use; `None` means all hosts.
         group: Option<String>,
     },
     Names {
-        /// `NAME` or `NAME=ADDRESS` of each, separated by commas.
+        /// Comma-separated `NAME` or `NAME=ADDRESS` entries.
         names: String,
-        /// Path of the program on each.
+        /// Path of the program on every host.
         program: String,
     },
 }
 
 impl Source {
-    /// The hosts that it lists now.
+    /// Reads the current list of hosts.
     ///
     /// # Errors
-    /// If it cannot be read, or what is wrong with it.
+    /// If the source is unreadable or invalid.
     pub fn hosts(&self) -> Result<Vec<Host>, Usage> {
         match self {
             Self::File { file, group } => load(file, group.as_deref()),
@@ -89,14 +81,14 @@ impl Source {
         }
     }
 
-    /// Hosts that are named one by one, by whatever separates them.
+    /// Creates a source from host names separated by commas or whitespace.
     #[must_use]
     pub fn names(text: &str, program: String) -> Self {
         let names = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|name| !name.is_empty());
         Self::Names { names: names.collect::<Vec<_>>().join(","), program }
     }
 
-    /// The option that names it, and its value.
+    /// Returns the command-line option and value that select this source.
     #[must_use]
     pub fn option(&self) -> (&'static str, String) {
         match self {
@@ -106,27 +98,27 @@ impl Source {
     }
 }
 
-/// The hosts of a run, node i on the i-th, and how they are reached.
+/// The hosts of a run and how they are reached. Node i runs on the i-th host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
     #[serde(flatten)]
     pub source: Source,
-    /// Configuration of ssh; none: ssh's own.
+    /// The ssh configuration file; `None` uses ssh's default.
     #[serde(default)]
     pub ssh_config: Option<PathBuf>,
-    /// What starts programs on them; none: ssh.
+    /// The command that starts programs on the hosts; `None` uses ssh.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub launcher: Option<Launcher>,
-    /// In the order of the list. They are read from there, never written: an inventory may hold secrets.
+    /// The hosts, in the order of the source. Never serialized, because an inventory may contain secrets.
     #[serde(skip)]
     pub hosts: Vec<Host>,
 }
 
 impl Inventory {
-    /// Reads which hosts there are now.
+    /// Reloads the hosts from the source.
     ///
     /// # Errors
-    /// If that cannot be read, what is wrong with it, or a host that is reached in another way.
+    /// If the source is unreadable or invalid, or if a host does not use ssh and there is no launcher.
     pub fn list(&mut self) -> Result<(), Usage> {
         let hosts = self.source.hosts()?;
         if let (None, Some(host)) = (&self.launcher, hosts.iter().find(|host| host.connection.is_some())) {
@@ -147,7 +139,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// What the inventory says that nodes have to offer.
+    /// Returns the resource overrides that the inventory sets.
     #[must_use]
     pub fn resources(&self) -> Vec<Override> {
         let given = (1..).map(NodeId).zip(&self.hosts).map(|(node, host)| Override {
@@ -161,25 +153,10 @@ impl Inventory {
     }
 }
 
-/// The hosts of `group` (all, if none is named) that an inventory's `text` lists, in Ansible's order, without Ansible.
+/// Returns the hosts of `group` (default: all) in the output of `ansible-inventory --list`, in Ansible's order.
 ///
 /// # Errors
-/// What is wrong, with its line or host; also what only Ansible reads.
-pub fn parse(text: &str, is_yaml: bool, group: Option<&str>) -> Result<Vec<Host>, InventoryError> {
-    // Python ends lines at more characters than others do, and its YAML has views on tabs.
-    let is_special =
-        |c: char| c.is_control() && (is_yaml || c != '\t') || ['\u{2028}', '\u{2029}'].contains(&c);
-    if let Some((number, _)) = (1..).zip(text.lines()).find(|(_, line)| line.contains(is_special)) {
-        return Err(unread(number, "a tab or another control character".into()));
-    }
-    let listing = if is_yaml { yaml::read(text)? } else { ini::read(text)? };
-    hosts(&listing, group)
-}
-
-/// As [`parse`], from what `ansible-inventory --list` says.
-///
-/// # Errors
-/// What is wrong, with its host.
+/// If the listing is invalid. The error names the host.
 pub fn of_ansible(listing: &[u8], group: Option<&str>) -> Result<Vec<Host>, InventoryError> {
     hosts(&ansible::parse(listing)?, group)
 }
@@ -188,7 +165,7 @@ fn hosts(listing: &Listing, group: Option<&str>) -> Result<Vec<Host>, InventoryE
     checked(&listing.hosts(group.unwrap_or(ALL))?)
 }
 
-/// Hosts by name and variables, none of them twice.
+/// Builds hosts from their names and variables, and rejects duplicate addresses.
 fn checked(listed: &[(&str, Variables)]) -> Result<Vec<Host>, InventoryError> {
     if listed.len() > MAX_HOSTS {
         return Err(error(format!("more than {MAX_HOSTS} hosts")));
@@ -208,13 +185,13 @@ fn checked(listed: &[(&str, Variables)]) -> Result<Vec<Host>, InventoryError> {
     Ok(hosts)
 }
 
-/// Hosts that are named one by one. A name without an address is looked up.
+/// Builds hosts from a list of names. Resolves names that have no address.
 fn by_name(names: &str, program: &str) -> Result<Vec<Host>, InventoryError> {
     let mut listing = Vec::new();
     for word in names.split(',').filter(|word| !word.is_empty()) {
         let (name, address) = word.split_once('=').unwrap_or((word, ""));
         if !is_host_name(name) {
-            return Err(error(format!("{name:?} is no name of a host")));
+            return Err(error(format!("{name:?} is not a valid host name")));
         }
         let address = if address.is_empty() { look_up(name)?.to_string() } else { address.to_owned() };
         let known = [("harness_address", address), ("harness_program", program.to_owned())];
@@ -224,178 +201,60 @@ fn by_name(names: &str, program: &str) -> Result<Vec<Host>, InventoryError> {
 }
 
 fn look_up(name: &str) -> Result<Ipv4Addr, InventoryError> {
-    let found = (name, 0)
-        .to_socket_addrs()
-        .map_err(|cause| error(format!("{name} has no address here ({cause})")))?;
+    let found =
+        (name, 0).to_socket_addrs().map_err(|cause| error(format!("cannot resolve {name} ({cause})")))?;
     let addresses = found.map(|found| found.ip());
     let mut usable = addresses.filter_map(|ip| if let IpAddr::V4(ip) = ip { Some(ip) } else { None });
-    // Many systems know their own name by an address that no other host can reach.
+    // Many systems resolve their own name to a loopback address, which other hosts cannot reach.
     let found = usable.find(|ip| !ip.is_loopback());
-    found.ok_or_else(|| error(format!("{name} has no IPv4 address here that other hosts could reach")))
+    found.ok_or_else(|| error(format!("{name} resolves to no IPv4 address that other hosts can reach")))
 }
 
-/// Lets Ansible read an inventory file, if it is installed, and reads it without otherwise.
+/// Reads an inventory file with `ansible-inventory`.
 ///
 /// # Errors
-/// If it cannot be read, or what is wrong with it.
+/// If the file cannot be read or is invalid, or if Ansible is not installed.
 pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
-    let load = || {
-        // Ansible takes folders, too, and has no word for a file that is not there.
-        if !fs::metadata(path).map_err(unreadable)?.is_file() {
-            return Err(error("is no file"));
-        }
-        match ansible::list(path, is_yaml(path))? {
-            Some(listing) => hosts(&listing, group),
-            None => read(path, group),
-        }
-    };
     let remedy = if path.exists() {
-        "correct the file; docs/BOARDS.md explains it"
+        "correct the file (see docs/BOARDS.md)"
     } else {
-        "begin with a copy of scripts/pi/inventory.example.ini"
+        "start from a copy of scripts/pi/inventory.example.ini"
     };
-    load().map_err(|error| Usage::option("--inventory", path.display(), error, remedy))
-}
-
-fn unreadable(cause: io::Error) -> InventoryError {
-    error(format!("cannot be read ({cause})"))
-}
-
-/// Reads an inventory file without Ansible.
-///
-/// # Errors
-/// If it cannot be read, or as [`parse`].
-pub fn read(path: &Path, group: Option<&str>) -> Result<Vec<Host>, InventoryError> {
-    // Ansible looks for them beside the inventory and where it is started.
-    for folder in [path.parent().unwrap_or(Path::new("")), Path::new("")] {
-        for name in ["group_vars", "host_vars"] {
-            let beside = folder.join(name);
-            if beside.exists() {
-                let beside = beside.display();
-                return Err(error(format!(
-                    "{beside} has more variables (install ansible-core, which reads them)"
-                )));
-            }
-        }
+    let invalid = |error: InventoryError| Usage::option("--inventory", path.display(), error, remedy);
+    // Ansible also accepts folders, and reports no clear error for a missing file.
+    let metadata = fs::metadata(path).map_err(|cause| invalid(error(format!("cannot be read ({cause})"))))?;
+    if !metadata.is_file() {
+        return Err(invalid(error("is no file")));
     }
-    let text = files::text(path).map_err(unreadable)?;
-    parse(&text, is_yaml(path), group)
+    let listing = ansible::list(path, is_yaml(path)).map_err(invalid)?.ok_or_else(|| {
+        let remedy = "install Ansible (apt-get install ansible-core), or list the hosts with --hosts";
+        Usage::option("--inventory", path.display(), "ansible-inventory was not found", remedy)
+    })?;
+    hosts(&listing, group).map_err(invalid)
 }
 
-/// Whether an inventory's name is that of a YAML file, of which JSON is a kind.
+/// Returns whether the file extension indicates YAML, which includes JSON.
 fn is_yaml(path: &Path) -> bool {
     path.extension().is_some_and(|ending| ["yml", "yaml", "json"].iter().any(|known| ending == *known))
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use serde_json::json;
 
     use super::*;
 
-    const INI: &str = "\
-# A shelf.
-lonely ansible_host=10.0.0.9
-
-[boards]
-pi[01:03] harness_interface=wlan0   # three of a kind
-pi04 ansible_host=10.0.0.4 ansible_user=pi ansible_port=2222 harness_power_off='curl -s \"http://plug/4 off\"'
-
-[boards:vars]
-harness_program = /opt/harness
-harness_mains_power=yes
-
-[slow]
-pi04 harness_cpu_mb_per_s=100 harness_memory_bytes=1000000000
-
-[shelf:children]
-boards
-
-[shelf:vars]
-harness_program=/never
-harness_bandwidth_bits_per_s=1000000
-
-[all:vars]
-ansible_user=root
-";
-
-    const YAML: &str = "\
-all:
-  vars: {ansible_user: root}
-  hosts:
-    lonely: {ansible_host: 10.0.0.9}
-  children:
-    shelf:
-      vars: {harness_program: /never, harness_bandwidth_bits_per_s: 1000000}
-      children:
-        boards:
-          hosts:
-            pi01: {harness_interface: wlan0, harness_address: 10.0.0.1}
-            pi02: {harness_interface: wlan0, harness_address: 10.0.0.2}
-            pi03: {harness_interface: wlan0, harness_address: 10.0.0.3}
-            pi04:
-              ansible_host: 10.0.0.4
-              ansible_user: pi
-              ansible_port: 2222
-              harness_power_off: curl -s 'http://plug/4 off'
-              some_list: [1, 2]
-          vars:
-            harness_program: /opt/harness
-            harness_mains_power: true
-    slow:
-      hosts:
-        pi04: {harness_cpu_mb_per_s: 100, harness_memory_bytes: 1000000000}
-    empty:
-";
-
-    fn ini_with_addresses() -> String {
-        let addresses = (1..=3).map(|n| format!("pi0{n} harness_address=10.0.0.{n}\n"));
-        format!("{INI}[addresses]\n{}", addresses.collect::<String>())
-    }
-
     #[test]
-    fn ini_and_yaml_say_the_same() {
-        let ini = parse(&ini_with_addresses(), false, None).unwrap();
-        let yaml = parse(YAML, true, None).unwrap();
-        assert_eq!(ini, yaml);
-        let names: Vec<&str> = ini.iter().map(|host| host.name.as_str()).collect();
-        assert_eq!(names, ["lonely", "pi04", "pi01", "pi02", "pi03"], "level by level");
-        let pi04 = &ini[1];
-        assert_eq!(pi04.program, "/opt/harness", "the inner group's word holds");
-        assert_eq!((pi04.user.as_deref(), pi04.port), (Some("pi"), Some(2222)));
-        assert_eq!((pi04.cpu_mb_per_s, pi04.mains_power), (Some(100), Some(true)));
-        assert_eq!(pi04.power_off.as_ref().unwrap().last().unwrap(), "http://plug/4 off");
-        assert_eq!((ini[0].user.as_deref(), ini[0].program.as_str()), (Some("root"), DEFAULT_PROGRAM));
-        assert_eq!(ini[2].bandwidth_bits_per_s, Some(1_000_000));
-    }
-
-    #[test]
-    fn how_ansible_reaches_a_host_matters_to_ssh_alone() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        fs::write(file.path(), "box ansible_connection=docker harness_address=10.0.0.1\n").unwrap();
-        let source = Source::File { file: file.path().into(), group: None };
-        let mut inventory = Inventory { source, ssh_config: None, launcher: None, hosts: Vec::new() };
-        let error = inventory.list().unwrap_err().to_string();
-        assert!(
-            error.contains("host box: ansible_connection is docker, but nodes are reached over ssh"),
-            "{error}"
-        );
-        inventory.launcher = Some("docker exec -i {host}".parse().unwrap());
-        inventory.list().unwrap();
-        assert_eq!(inventory.hosts[0].name, "box");
-    }
-
-    #[test]
-    fn hosts_are_named_one_by_one() {
+    fn hosts_can_be_listed_by_name() {
         let named = |names| Source::names(names, "/h".into()).hosts().map_err(|error| error.to_string());
         let hosts = named("a=10.0.0.1\nb=10.0.0.2 ").unwrap();
         let found: Vec<_> = hosts.iter().map(|host| (host.name.as_str(), host.address.octets()[3])).collect();
         assert_eq!((found, hosts[1].program.as_str()), (vec![("a", 1), ("b", 2)], "/h"));
         for (names, wrong) in [
-            ("-a=10.0.0.1", "\"-a\" is no name of a host"),
+            ("-a=10.0.0.1", "\"-a\" is not a valid host name"),
             ("a=b", "\"b\" is not an IPv4 address"),
             ("a=10.0.0.1,b=10.0.0.1", "have the same address"),
-            ("localhost", "localhost has no IPv4 address here that other hosts could reach"),
+            ("localhost", "localhost resolves to no IPv4 address that other hosts can reach"),
             (",", "it lists no host"),
         ] {
             let error = named(names).unwrap_err();
@@ -405,105 +264,43 @@ all:
 
     #[test]
     fn a_group_can_be_chosen() {
+        let variables = |last: u8| json!({ "ansible_host": format!("10.0.0.{last}") });
+        let listing = json!({
+            "_meta": { "hostvars": { "a": variables(1), "b": variables(2), "c": variables(3) } },
+            "all": { "children": ["ungrouped", "shelf", "slow", "empty"] },
+            "ungrouped": { "hosts": ["c"] },
+            "shelf": { "children": ["boards"] },
+            "boards": { "hosts": ["a", "b"] },
+            "slow": { "hosts": ["b"] },
+        });
         let names = |group| {
-            let hosts = parse(YAML, true, Some(group));
-            hosts.map(|hosts| hosts.iter().map(|host| host.name.clone()).collect::<Vec<_>>())
+            let hosts = of_ansible(listing.to_string().as_bytes(), Some(group));
+            hosts.map(|hosts| hosts.into_iter().map(|host| host.name).collect::<Vec<_>>())
         };
-        assert_eq!(names("shelf").unwrap(), ["pi01", "pi02", "pi03", "pi04"]);
-        assert_eq!(names("slow").unwrap(), ["pi04"]);
+        assert_eq!(names("all").unwrap(), ["c", "b", "a"], "level by level");
+        assert_eq!(names("shelf").unwrap(), ["a", "b"]);
         assert_eq!(names("empty").unwrap_err().to_string(), "it lists no host");
         assert_eq!(names("fast").unwrap_err().to_string(), "there is no group fast");
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
-        for (text, expected) in [
-            (
-                "a harness_adress=10.0.0.1",
-                "host a: unknown variable harness_adress; there are harness_address,",
-            ),
-            ("a", "host a: no address of its node; give harness_address=A.B.C.D"),
-            ("a harness_address=x", "host a: harness_address \"x\" is not an IPv4 address"),
-            (
-                "{all: {hosts: {a: {ansible_host: '-oProxyCommand=x'}}}}",
-                "host a: ansible_host \"-oProxyCommand=x\" is no name or address",
-            ),
-            ("{all: {hosts: {a: {ansible_ssh_host: 'a b'}}}}", "host a: ansible_ssh_host \"a b\" is no name"),
-            ("{all: {hosts: {a: {ansible_user: '-x y'}}}}", "host a: ansible_user \"-x y\" is no user name"),
-            (
-                "{all: {hosts: {a: {ansible_host: '{{ ip }}'}}}}",
-                "host a: ansible_host \"{{ ip }}\" is a template",
-            ),
-            ("10.0.0.1 ansible_port=http", "host 10.0.0.1: ansible_port \"http\" is not a port"),
-            (
-                "a ansible_host=10.0.0.1\nb ansible_host=10.0.0.1",
-                "hosts a and b have the same address 10.0.0.1",
-            ),
-            ("10.0.0.1 harness_mains_power=maybe", "is not yes or no"),
-            ("10.0.0.1 harness_power_off=''", "harness_power_off is empty"),
-            (
-                "10.0.0.[1:300]",
-                "line 1: 10.0.0.[1:300]: not one range [FIRST:LAST] in numbers, of at most 244 hosts",
-            ),
-            ("[a\n", "line 1: [a is no section"),
-            ("[a:friends]\n", "line 1: [a:friends] is neither a group, its vars nor its children"),
-            ("[a]\n[a:vars]\nx\n", "line 3: not NAME=VALUE"),
-            ("a x", "line 1: not NAME=VALUE"),
-            ("a x='y", "line 1: a quotation mark is missing"),
-            ("[a]\n[b:children]\na\n[a:children]\nb\n", "line 5: group b would be within itself"),
-            (
-                "[a:children]\nb\n",
-                "line 2: group b is not declared above (install ansible-core, which reads more)",
-            ),
-            ("[pi]\npi ansible_host=10.0.0.1\n", "line 2: pi is a group, too"),
-            ("", "it lists no host"),
+    fn errors_name_the_line_or_host() {
+        for (key, value, expected) in [
+            ("harness_adress", "10.0.0.1", "unknown variable harness_adress; use one of harness_address,"),
+            ("ansible_host", "a", "no node address; set harness_address=A.B.C.D"),
+            ("harness_address", "x", "harness_address \"x\" is not an IPv4 address"),
+            ("ansible_host", "-oProxyCommand=x", "ansible_host \"-oProxyCommand=x\" is not a valid host"),
+            ("ansible_ssh_host", "a b", "ansible_ssh_host \"a b\" is not a valid host name"),
+            ("ansible_user", "-x y", "ansible_user \"-x y\" is not a valid user name"),
+            ("ansible_host", "{{ ip }}", "ansible_host \"{{ ip }}\" is a template"),
+            ("ansible_port", "http", "ansible_port \"http\" is not a port"),
+            ("harness_mains_power", "maybe", "is not yes or no"),
+            ("harness_power_off", "", "harness_power_off is empty"),
+            ("harness_power_off", "plug 'off", "harness_power_off has an unclosed quote"),
         ] {
-            let message = parse(text, text.starts_with('{'), None).unwrap_err().to_string();
-            assert!(message.contains(expected), "{text:?}: {message}");
-        }
-        for text in ["all: [", "all:\n  host:\n    a:\n", "- a\n", "all: {hosts: {a: 7}}"] {
-            let message = parse(text, true, None).unwrap_err().to_string();
-            assert!(!message.is_empty(), "{text:?}");
-        }
-    }
-
-    #[test]
-    fn groups_that_many_ways_lead_to_are_looked_at_once() {
-        let level = |level: u32| {
-            let children = ["a", "b"].map(|side| format!("{side}{}\n", level + 1)).concat();
-            ["a", "b"].map(|side| format!("[{side}{level}:children]\n{children}")).concat()
-        };
-        let levels: String = (0..30).rev().map(level).collect();
-        let hosts =
-            parse(&format!("[a30]\n10.0.0.1 ansible_user=pi\n[b30]\n{levels}"), false, Some("b0")).unwrap();
-        assert_eq!(hosts[0].user.as_deref(), Some("pi"));
-    }
-
-    proptest! {
-        #[test]
-        fn any_text_is_taken_or_refused(text in "[a-z0-9\\[\\]:=#;'\" \n.{}-]{0,200}") {
-            let _ = parse(&text, false, None);
-            let _ = parse(&text, true, None);
-        }
-
-        #[test]
-        fn what_is_written_is_read(
-            hosts in prop::collection::btree_map(1_u8..250, ("[a-z][a-z0-9]{0,8}", 1_u16..), 1..20)
-        ) {
-            let line = |(last, (user, port)): (&u8, &(String, u16))| {
-                format!("h{last} ansible_host=10.1.1.{last} ansible_user={user} ansible_port={port}\n")
-            };
-            let ini: String = hosts.iter().map(line).collect();
-            let line = |(last, (user, port)): (&u8, &(String, u16))| {
-                format!("    h{last}: {{ansible_host: 10.1.1.{last}, ansible_user: '{user}', ansible_port: {port}}}\n")
-            };
-            let yaml: String = hosts.iter().map(line).collect();
-            let read = parse(&ini, false, None).unwrap();
-            prop_assert_eq!(&read, &parse(&format!("all:\n  hosts:\n{yaml}"), true, None).unwrap());
-            let expected: Vec<(String, u16)> = hosts.into_values().collect();
-            let found: Vec<(String, u16)> =
-                read.into_iter().map(|host| (host.user.unwrap(), host.port.unwrap())).collect();
-            prop_assert_eq!(found, expected);
+            let message =
+                Host::of("10.0.0.1", &[(key.to_owned(), value.into())].into()).unwrap_err().to_string();
+            assert!(message.starts_with("host 10.0.0.1: ") && message.contains(expected), "{message}");
         }
     }
 }

@@ -1,29 +1,29 @@
-//! How long a trial takes beside its workload, roughly. Pure.
+//! Estimates the overhead of a trial on top of its workload. No I/O.
 //!
-//! The constants are of the machine that the shipped experiments were sized on (two cores, release build); what they are
-//! wrong by elsewhere cancels out as soon as trials have been measured.
+//! The constants were measured on the machine that the shipped experiments were sized on (two cores, release
+//! build). On other machines the error cancels out once some trials have been measured.
 
 use super::{Plan, Trial};
 
-/// From the start of a trial until its nodes are ready and have elected, and from its last round to its end.
+/// Time for start-up and the first election, plus the shutdown after the last round.
 const AROUND_NS: u64 = 1_000_000_000;
-/// The same, for each node.
+/// Additional start-up and shutdown time per node.
 const PER_NODE_NS: u64 = 150_000_000;
-/// From a fault until the next round goes on, beside the time until it is suspected.
+/// Time from a fault until rounds resume, excluding failure detection.
 const RECOVERY_NS: u64 = 1_500_000_000;
 
-/// The beginning and the end.
+/// Returns the estimated start-up and shutdown time.
 pub(super) fn around_ns(plan: &Plan) -> u64 {
-    AROUND_NS + plan.founders * PER_NODE_NS
+    AROUND_NS + plan.initial_members * PER_NODE_NS
 }
 
-/// Until the run goes on after each fault.
+/// Returns the estimated total recovery time of all faults.
 pub(super) fn faults_ns(trial: &Trial) -> u64 {
     trial.faults.len() as u64 * (trial.plan.backend.detection_ns().1 + RECOVERY_NS)
 }
 
 impl Trial {
-    /// Roughly how long the trial will take on a machine of so many cores.
+    /// Estimates the duration of the trial on a machine with `cores` cores.
     #[must_use]
     pub fn estimate_ns(&self, cores: usize) -> u64 {
         self.plan.workload.settings().estimate_ns(self, cores)

@@ -1,4 +1,4 @@
-//! A trial from a file: the manifest.json of a run, or a copy of it that was changed.
+//! Reads a trial from the manifest.json of a run, or from an edited copy.
 
 use std::path::Path;
 
@@ -9,28 +9,29 @@ use super::{Durability, PlacementKind, Trial, spares_for, validate_nodes};
 use crate::exit::Usage;
 use crate::files;
 
-/// What helps against a file that describes no trial.
+/// The remedy for an invalid plan file.
 const REMEDY: &str = "use the manifest.json of a run, or a copy of it";
 
-/// What a manifest says a second time.
+/// Values that a manifest repeats outside of the plan.
 #[derive(Deserialize)]
 struct Stated {
     seed: Option<u64>,
 }
 
 impl Trial {
-    /// The trial that `file` describes, from its beginning: with new stores, and with the hosts that its inventory lists now.
+    /// Reads the trial in `file` for a fresh run: with new stores, and with the hosts that its inventory
+    /// lists now.
     ///
     /// # Errors
-    /// If the file cannot be read or describes no trial, or the first contradiction in it.
+    /// If the file is unreadable or does not describe a valid trial.
     pub fn read(file: &Path) -> Result<Self, Usage> {
         let refuse = |wrong: String| Usage::option("--plan", file.display(), wrong, REMEDY);
         let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
         let mut trial: Self = serde_json::from_slice(&text)
-            .map_err(|error| refuse(format!("it describes no run ({error})")))?;
+            .map_err(|error| refuse(format!("it does not describe a run ({error})")))?;
         let stated: Stated = serde_json::from_slice(&text).map_err(|error| refuse(error.to_string()))?;
         if stated.seed.is_some_and(|seed| seed != trial.plan.seed()) {
-            return Err(refuse("it has different seeds: leave them as they were, and use --seed".into()));
+            return Err(refuse("it contains different seeds (restore them, and use --seed)".into()));
         }
         trial.plan.disk = None;
         if let Durability::Disk { dir } = &mut trial.durability {
@@ -44,36 +45,36 @@ impl Trial {
         Ok(trial)
     }
 
-    /// What options always make right: nodes are numbered, and there is one for everybody who comes.
+    /// Checks the invariants that hold by construction for a plan built from options: members are numbered
+    /// from 1, and there are enough of them for all joins and restarts.
     pub fn check_members(&self) -> Result<(), String> {
         let plan = &self.plan;
-        validate_nodes(plan.founders, plan.placement).map_err(|error| error.to_string())?;
+        validate_nodes(plan.initial_members, plan.placement).map_err(|error| error.to_string())?;
         let count = plan.members.len() as u64;
         let numbered = plan.members.iter().zip(1..).all(|(member, place)| member.node == NodeId(place));
         let most = plan.placement.most_nodes();
         if !numbered || count > most {
-            return Err(format!("plan.members are not numbered from 1 to {most} at most"));
+            return Err(format!("plan.members are not numbered consecutively from 1, or exceed {most}"));
         }
         let joining = self.changes.iter().filter(|change| change.leaver().is_none()).count() as u64;
-        let spares = spares_for(&self.faults, &self.durability, plan.founders.saturating_add(joining));
-        if plan.founders.saturating_add(joining).saturating_add(plan.spares) > count || spares > plan.spares {
-            return Err("plan.members has too few nodes for those that begin, join or come back".into());
+        let spares = spares_for(&self.faults, &self.durability, plan.initial_members.saturating_add(joining));
+        if plan.initial_members.saturating_add(joining).saturating_add(plan.spares) > count
+            || spares > plan.spares
+        {
+            return Err("plan.members has too few nodes for the initial members, joins and restarts".into());
         }
         if plan.placement.is_remote() && self.inventory.is_none() {
-            return Err("it does not say which hosts it runs on".into());
+            return Err("it has a remote placement but no inventory".into());
         }
         let has_launcher = self.inventory.as_ref().is_some_and(|inventory| inventory.launcher.is_some());
         if has_launcher != (plan.placement == PlacementKind::Command) {
-            return Err(
-                "it has an inventory.launcher without plan.placement \"command\", or the other way round"
-                    .into(),
-            );
+            return Err("inventory.launcher and plan.placement \"command\" must be used together".into());
         }
         let hosts = self.inventory.iter().flat_map(|inventory| &inventory.hosts).map(|host| host.address);
         if self.inventory.is_some()
             && !plan.members.iter().map(|member| member.ip).eq(hosts.take(count as usize))
         {
-            return Err("its inventory lists other hosts now".into());
+            return Err("the hosts in its inventory have changed".into());
         }
         Ok(())
     }
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trial_begins_anew_wherever_its_stores_were() {
+    fn a_trial_from_a_file_starts_with_new_stores() {
         let faults = vec!["kill@aggregator,round:2".parse().unwrap()];
         let durability = Durability::Disk { dir: None };
         let first = Trial { faults, durability, ..trial(plan(4)) };
@@ -122,24 +123,24 @@ mod tests {
         }
         let far = Plan { placement: PlacementKind::Ssh, ..plan(3) };
         let error = read(&trial(far)).unwrap_err();
-        assert!(error.contains("does not say which hosts"), "{error}");
+        assert!(error.contains("no inventory"), "{error}");
     }
 
     #[test]
-    fn what_options_could_not_say_is_refused() {
+    fn plans_that_options_cannot_produce_are_rejected() {
         let refused = |plan: Plan| read(&trial(plan)).unwrap_err();
         let mut other = plan(3);
         other.members.swap(0, 1);
         assert!(refused(other).contains("plan.members are not numbered"));
-        assert!(refused(Plan { founders: 4, ..plan(3) }).contains("too few nodes for those that begin"));
+        assert!(refused(Plan { initial_members: 4, ..plan(3) }).contains("too few nodes for the initial"));
         assert!(refused(Plan { spares: u64::MAX, ..plan(3) }).contains("too few nodes"));
-        assert!(refused(Plan { founders: 0, ..plan(3) }).contains("--nodes 0"));
+        assert!(refused(Plan { initial_members: 0, ..plan(3) }).contains("--nodes 0"));
         let mut restarted = trial(plan(3));
         restarted.faults = vec!["restart@worker,round:1".parse().unwrap()];
-        assert!(read(&restarted).unwrap_err().contains("come back"));
+        assert!(read(&restarted).unwrap_err().contains("restarts"));
         let mut slow = plan(3);
         slow.link.loss = 2.0;
-        assert!(refused(slow).contains("loss 2 is no share"));
+        assert!(refused(slow).contains("loss 2 is outside of [0, 1)"));
         let nowhere = Trial::read(Path::new("/nowhere")).unwrap_err().to_string();
         assert!(nowhere.starts_with("--plan /nowhere: cannot be read"), "{nowhere}");
     }

@@ -1,4 +1,4 @@
-//! Where nodes show their metrics: what `--metrics` says, and what follows for each node. Pure.
+//! The `--metrics` option and the metrics address of each node. No I/O.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,18 +11,20 @@ use serde::{Deserialize, Serialize};
 use super::{PlacementKind, Plan, TcpPort};
 use crate::exit::Usage;
 
-/// Where a node says how it is, as JSON.
+/// HTTP path of a node's status, as JSON.
 pub const STATUS_PATH: &str = "/status";
-/// Where the page for Prometheus is.
+/// HTTP path of the Prometheus metrics.
 pub const PATH: &str = "/metrics";
-/// The option, for errors.
+/// Name of the option, for error messages.
 pub const OPTION: &str = "--metrics";
 
+/// Where nodes serve their metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetricsAt {
-    /// One address for all nodes, whose ports then count on from `port`; none: each at its own address, all at `port`.
+    /// An address shared by all nodes, which then use consecutive ports from `port`. With `None`, each node
+    /// listens at its own address on `port`.
     pub ip: Option<IpAddr>,
-    /// The port, of the first node if there is one address for all.
+    /// The port; with a shared address, the port of the first node.
     pub port: u16,
 }
 
@@ -39,7 +41,7 @@ impl FromStr for MetricsAt {
             }
         };
         if at.port == 0 {
-            return Err("0 is not a port that can be asked; use for example 9464".into());
+            return Err("the port must not be 0; use for example 9464".into());
         }
         Ok(at)
     }
@@ -55,7 +57,8 @@ impl fmt::Display for MetricsAt {
 }
 
 impl MetricsAt {
-    /// Where `node` of `plan` shows its metrics; none: there is no such node, or no such port.
+    /// Returns the metrics address of `node`, or `None` if the node is unknown or its port would exceed
+    /// 65535.
     #[must_use]
     pub fn of(&self, plan: &Plan, node: NodeId) -> Option<SocketAddr> {
         let place = plan.members.iter().position(|member| member.node == node)?;
@@ -65,40 +68,40 @@ impl MetricsAt {
         }
     }
 
-    /// Where all nodes of `plan` show theirs, those that may join later included.
+    /// Returns the metrics addresses of all nodes of `plan`, including those that may join later.
     #[must_use]
     pub fn all(&self, plan: &Plan) -> BTreeMap<NodeId, SocketAddr> {
         plan.nodes().into_iter().filter_map(|node| Some((node, self.of(plan, node)?))).collect()
     }
 
-    /// Where to look, in a line for whoever started the run.
+    /// Returns the line that shows the user where the metrics are.
     #[must_use]
     pub fn announcement(&self, plan: &Plan) -> String {
-        let founders = plan.founders();
-        let first = founders.first().and_then(|node| self.of(plan, *node));
+        let initial_members = plan.initial_members();
+        let first = initial_members.first().and_then(|node| self.of(plan, *node));
         let at = first.map_or_else(|| self.to_string(), |at| format!("http://{at}{}", PATH));
-        // Another program's metrics have other names.
-        let view = if plan.peer().is_none() { "; a view of all: harness watch" } else { "" };
-        format!("metrics: {at} and on {} more nodes{view}", founders.len().saturating_sub(1))
+        // `harness watch` does not know the metric names of other systems.
+        let view = if plan.peer().is_none() { "; to view all nodes: harness watch" } else { "" };
+        format!("metrics: {at} and on {} more nodes{view}", initial_members.len().saturating_sub(1))
     }
 
-    /// Checks that every node of `plan` can have an address.
+    /// Checks that every node of `plan` can get a metrics address.
     ///
     /// # Errors
-    /// By option, with its remedy.
+    /// If the address cannot be shared, or a port is out of range or already used.
     pub fn validate(&self, plan: &Plan) -> Result<(), Usage> {
         let refuse = |wrong: &str, remedy: &str| Err(Usage::option(OPTION, self, wrong, remedy));
         if self.ip.is_some() && plan.placement != PlacementKind::Process {
-            let remedy = "name the port only: each node shows them at its own address";
-            return refuse("nodes have hosts or namespaces of their own, and share no address", remedy);
+            let remedy = "give only the port, so that each node uses its own address";
+            return refuse("nodes on separate hosts or namespaces cannot share an address", remedy);
         }
         if self.all(plan).len() < plan.members.len() {
-            let wrong = format!("there are no {} ports from there on", plan.members.len());
+            let wrong = format!("{} consecutive ports would exceed 65535", plan.members.len());
             return refuse(&wrong, "use a lower port");
         }
         match plan.tcp_ports().into_iter().find(|taken| self.ip.is_none() && taken.port == self.port) {
             Some(TcpPort { whose, option, .. }) => {
-                refuse(&format!("it is {whose} port, by {option}"), "use another port")
+                refuse(&format!("already used for {whose} ({option})"), "use another port")
             }
             None => Ok(()),
         }
@@ -115,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_at_every_node_s_own_address_and_an_address_is_shared() {
+    fn a_bare_port_uses_node_addresses_and_a_shared_address_uses_consecutive_ports() {
         let plan = plan(3);
         let told =
             |text: &str| -> Vec<String> { at(text).all(&plan).values().map(SocketAddr::to_string).collect() };
@@ -123,7 +126,7 @@ mod tests {
         assert_eq!(told("0.0.0.0:9464"), ["0.0.0.0:9464", "0.0.0.0:9465", "0.0.0.0:9466"]);
         assert_eq!(at("9464").of(&plan, NodeId(4)), None);
         let expected =
-            "metrics: http://127.9.9.11:9464/metrics and on 2 more nodes; a view of all: harness watch";
+            "metrics: http://127.9.9.11:9464/metrics and on 2 more nodes; to view all nodes: harness watch";
         assert_eq!(at("9464").announcement(&plan), expected);
         for text in ["9464", "127.0.0.1:9464", "[::1]:9464"] {
             assert_eq!(at(text).to_string(), text);
@@ -132,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_refused_by_option() {
+    fn invalid_metrics_addresses_are_rejected() {
         for text in ["", "0", "65536", "-1", "host:9464", "127.0.0.1", "127.0.0.1:0", ":9464"] {
             assert!(text.parse::<MetricsAt>().is_err(), "{text}");
         }
@@ -140,13 +143,13 @@ mod tests {
         let refused = |text: &str, plan: &Plan| at(text).validate(plan).unwrap_err().to_string();
         let message = refused("127.0.0.1:65534", &plan);
         assert!(
-            message.starts_with("--metrics 127.0.0.1:65534: there are no 3 ports from there on"),
+            message.starts_with("--metrics 127.0.0.1:65534: 3 consecutive ports would exceed 65535"),
             "{message}"
         );
         plan.backend.shared.fast_failover = true;
-        assert!(refused("5000", &plan).contains("it is the lifelines' port, by --replication-port"));
-        assert_eq!(at("8080").validate(&plan), Ok(()), "UDP is another");
+        assert!(refused("5000", &plan).contains("used for liveness connections (--replication-port)"));
+        assert_eq!(at("8080").validate(&plan), Ok(()), "UDP ports do not conflict");
         plan.placement = PlacementKind::Netns;
-        assert!(refused("10.0.0.1:9464", &plan).contains("share no address; name the port only"));
+        assert!(refused("10.0.0.1:9464", &plan).contains("share an address; give only the port"));
     }
 }

@@ -1,6 +1,7 @@
-//! What a run is: one validated value, the same on every node, that can be written down and read back.
+//! The plan of a run: one validated, serializable value that is the same on every node.
 //!
-//! Validation (`validate`) is pure. What has to ask the machine (ports, files) is in the command line's `preflight`.
+//! Validation (`validate`) does no I/O. Checks that depend on the machine (ports, files) are in the command
+//! line's `preflight`.
 
 mod estimate;
 mod file;
@@ -16,7 +17,7 @@ use std::path::PathBuf;
 use crate::resources::Override;
 use clap::ValueEnum;
 pub use metrics_at::MetricsAt;
-use replication::settings::{Description, Medium, Membership, Shortfall, Why};
+use replication::settings::{Description, Membership, QuorumRule, Shortfall, StorageMedium};
 use replication::{Exchange, NodeId, Settings};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
@@ -25,19 +26,20 @@ use workload::kv::{KvPlan, Peer};
 pub use workload::{WorkloadPlan, WorkloadSettings, elections, kv};
 use workloads::federated::{Config, Profile};
 
+use crate::exit::Usage;
 use crate::fault::{Change, Fault, Kind};
 use crate::inventory::Inventory;
-use crate::link::Link;
+use crate::link::{Link, Links, Topology};
 
-/// Training examples of CIFAR-10, and of the synthetic set.
+/// Number of training samples in CIFAR-10 and in the synthetic dataset.
 pub const TRAIN_EXAMPLES: u64 = 50_000;
-/// Test examples of CIFAR-10, and of the synthetic set.
+/// Number of test samples in CIFAR-10 and in the synthetic dataset.
 pub const TEST_EXAMPLES: u64 = 10_000;
-/// The last byte of node 0's address, if there were one: node i gets 10 + i.
+/// Offset of the last address byte: node i gets 10 + i.
 pub const HOST_BYTE_BASE: u8 = 10;
-/// Most nodes that fit into one /24 (node i at .(10+i), .255 left out).
+/// Maximum number of nodes in one /24 (node i at .(10+i), excluding .255).
 pub const MAX_NODES: u64 = 254 - HOST_BYTE_BASE as u64;
-/// Most nodes that are simulated. Their addresses count on beyond the /24; nobody listens there.
+/// Maximum number of simulated nodes. Their addresses extend beyond the /24 but are never bound.
 pub const MAX_SIMULATED_NODES: u64 = 2000;
 pub const MAX_ROUNDS: u64 = 1_000_000;
 
@@ -49,9 +51,9 @@ pub enum PlacementKind {
     Process,
     /// Child processes on this machine, each in a network namespace of its own; needs root.
     Netns,
-    /// Each on a host of its own (--inventory or --hosts), reached over ssh.
+    /// One host per node (--inventory or --hosts), reached over ssh.
     Ssh,
-    /// The same, reached by --launcher: with Slurm, Kubernetes, or whatever starts programs on hosts.
+    /// One host per node, reached with --launcher (Slurm, Kubernetes or similar).
     Command,
     /// All in this process, over a simulated network, in virtual time; needs --engine none.
     Simulated,
@@ -76,27 +78,30 @@ impl PlacementKind {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum CaptureMode {
-    /// No: traffic is what the transport counts.
+    /// Never capture; use the transport's traffic counters.
     Off,
-    /// With --placement netns; otherwise traffic is what the transport counts, and is marked as such.
+    /// Capture with --placement netns; otherwise use the transport's counters and mark the results
+    /// accordingly.
     #[default]
     Auto,
-    /// Yes, or nothing is run.
+    /// Capture, and refuse to run if that is not possible.
     Required,
 }
 
+/// A node and its address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The node; ids count from 1.
+    /// The node's id, starting at 1.
     pub node: NodeId,
-    /// Its address on both planes.
+    /// The node's IP address, used for both the learning plane and the replication plane.
     pub ip: Ipv4Addr,
 }
 
+/// The location of the nodes' on-disk stores.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskStore {
     pub dir: PathBuf,
-    /// A name that no other cluster has: no node takes the store of another cluster for its own.
+    /// A unique cluster name, which prevents a node from opening another cluster's store.
     pub cluster: String,
 }
 
@@ -106,78 +111,84 @@ impl DiskStore {
         self.dir.join(format!("node-{node}.redb"))
     }
 
-    /// Where a member of another system keeps its data, which are its own affair.
+    /// Returns the data folder of a member of an external system such as etcd.
     #[must_use]
     pub fn folder(&self, node: NodeId) -> PathBuf {
         self.dir.join(format!("node-{node}"))
     }
 }
 
-/// A TCP port at which every node listens, at its own address.
+/// A TCP port on which every node listens, at its own address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpPort {
     pub port: u16,
-    /// The option that says which.
+    /// The option that sets the port.
     pub option: &'static str,
-    /// Whose it is, in words.
+    /// What the port is used for, for error messages.
     pub whose: &'static str,
 }
 
-/// Whether what nodes store survives their end.
+/// Whether stored data survives a restart of the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Durability {
     #[default]
     Memory,
     Disk {
-        /// The folder; none: one in the results folder.
+        /// The folder of the stores; `None` uses a subfolder of the results folder.
         dir: Option<PathBuf>,
     },
 }
 
-/// A run, as every node is told.
+/// The description of a run that every node receives.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Plan {
     #[serde(flatten)]
     pub workload: WorkloadPlan,
     pub backend: Settings,
-    /// What nodes are said to have to offer, in place of what they measure.
+    /// Overrides for the resources that nodes measure.
     pub suitability: Vec<Override>,
     pub placement: PlacementKind,
-    /// Every node that there may be, in ascending order: those that found the cluster, those that join later, and spare ones.
+    /// All potential nodes in ascending order: initial members, then nodes that join later, then spares.
     pub members: Vec<Member>,
-    /// How many of them found the cluster.
-    pub founders: u64,
-    /// How many, the last ones, are spare: each comes in the place, and with the data, of a node that lost its memory.
+    /// Number of initial members.
+    #[serde(alias = "founders")]
+    pub initial_members: u64,
+    /// Number of spare nodes, which are listed at the end of `members`. When a node restarts without its
+    /// state, a spare joins in its place and uses its training data.
     pub spares: u64,
     /// UDP port of the learning plane on every node.
     pub learning_port: u16,
     /// UDP port of the replication plane on every node.
     pub replication_port: u16,
     pub link: Link,
+    /// A mesh or a matrix of round-trip times that gives each pair of nodes its own link conditions; `None`
+    /// if all pairs have the same conditions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topology: Option<Topology>,
     pub capture: CaptureMode,
-    /// Where stores are on disk; none: in memory.
+    /// Location of the on-disk stores; `None` keeps them in memory.
     #[serde(default)]
     pub disk: Option<DiskStore>,
-    /// Where nodes show their metrics; none: nowhere.
+    /// Where nodes serve their metrics; `None` disables metrics.
     #[serde(default)]
     pub metrics: Option<MetricsAt>,
 }
 
-/// A run, as the controller is told: everything that has to be known to repeat it.
+/// The controller's description of a run: everything needed to repeat it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Trial {
     pub plan: Plan,
-    /// Whether stores are on disk, and where; the plan says so once the folder is there.
+    /// Whether and where stores are on disk. `plan.disk` is set once the folder exists.
     #[serde(default)]
     pub durability: Durability,
     /// Faults, in order.
     #[serde(with = "texts")]
     pub faults: Vec<Fault>,
-    /// Members that come and go, in order.
+    /// Membership changes, in order.
     #[serde(default, rename = "members", with = "texts")]
     pub changes: Vec<Change>,
-    /// The hosts that nodes run on, if these are others.
+    /// The remote hosts that nodes run on, if any.
     #[serde(default)]
     pub inventory: Option<Inventory>,
     /// Folder that receives the results folder.
@@ -185,7 +196,7 @@ pub struct Trial {
     pub out: PathBuf,
 }
 
-/// Lists of what has a form in words, written in it.
+/// Serializes a list through the `Display` and `FromStr` implementations of its items.
 mod texts {
     use std::fmt::Display;
     use std::str::FromStr;
@@ -205,7 +216,8 @@ mod texts {
     }
 }
 
-/// How many nodes may come back under a new id, because they lost their memory, of `most` that there are.
+/// Returns how many spares a cluster of up to `most` nodes needs. A node that restarts without a disk loses
+/// its state and must rejoin under a new id.
 #[must_use]
 pub fn spares_for(faults: &[Fault], durability: &Durability, most: u64) -> u64 {
     if *durability != Durability::Memory {
@@ -216,7 +228,7 @@ pub fn spares_for(faults: &[Fault], durability: &Durability, most: u64) -> u64 {
 }
 
 impl Plan {
-    /// The nodes of a run in the /24 of `network`: node i (from 1) at `.(10+i)`.
+    /// Returns the members of a run in the /24 of `network`: node i (from 1) is at `.(10+i)`.
     #[must_use]
     pub fn members_in(network: Ipv4Addr, nodes: u64) -> Vec<Member> {
         let first = (network.to_bits() & !0xff) + u32::from(HOST_BYTE_BASE);
@@ -229,19 +241,27 @@ impl Plan {
         self.workload.settings().seed()
     }
 
-    /// Whether nodes keep their stores and do nothing else: elections happen to them.
+    /// Builds the link model of this plan.
+    ///
+    /// # Errors
+    /// Returns an error if a trace cannot be read.
+    pub fn links(&self) -> Result<Links, Usage> {
+        Links::new(&self.link, self.topology.as_ref(), self.members.len(), self.seed())
+    }
+
+    /// Returns whether nodes run only their stores, without a job, as in the election benchmark.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         matches!(self.workload, WorkloadPlan::Elections(_))
     }
 
-    /// The federated job, if the workload has one.
+    /// Returns the federated job, if the workload has one.
     #[must_use]
     pub fn job(&self) -> Option<&Config> {
         self.workload.settings().job()
     }
 
-    /// The service, if that is the workload.
+    /// Returns the settings of the key-value or leaderboard workload, if the plan has one.
     #[must_use]
     pub fn service(&self) -> Option<&KvPlan> {
         match &self.workload {
@@ -250,19 +270,19 @@ impl Plan {
         }
     }
 
-    /// The system that serves in place of this suite's nodes, if one does.
+    /// Returns the external system, such as etcd, that runs instead of the harness's own nodes, if any.
     #[must_use]
     pub fn peer(&self) -> Option<Peer> {
         self.service()?.peer
     }
 
-    /// The backend, or who serves in its place.
+    /// Returns the name of the backend, or of the external system that replaces it.
     #[must_use]
     pub fn server(&self) -> String {
         self.peer().map_or_else(|| self.backend.name().to_owned(), |peer| peer.name().to_owned())
     }
 
-    /// The effective settings of whoever serves, in a line.
+    /// Returns the backend's effective settings as one line, or the name of the external system.
     #[must_use]
     pub fn describe_server(&self) -> String {
         self.peer().map_or_else(|| self.backend.describe(), |peer| peer.name().to_owned())
@@ -272,26 +292,27 @@ impl Plan {
         self.job().is_some_and(|job| job.aggregator_trains)
     }
 
-    /// How many nodes train at a time, as long as nobody has joined or left.
+    /// Returns the number of nodes that train in a round, before any membership change.
     #[must_use]
     pub fn workers(&self) -> u64 {
-        workers_of(self.founders, self.aggregator_trains())
+        workers_of(self.initial_members, self.aggregator_trains())
     }
 
-    /// What keeps a round from counting, if too few of those who are there can train.
+    /// Returns a description of the missing workers if too few are alive to complete a round, otherwise
+    /// `None`.
     #[must_use]
     pub fn shortfall_of_workers(&self, membership: &Membership) -> Option<Shortfall> {
         let workers = |nodes: &[NodeId]| workers_of(nodes.len() as u64, self.aggregator_trains()) as usize;
         let (alive, of) = (workers(&membership.alive), workers(&membership.members));
         let needed = self.job()?.min_fit_clients as usize;
-        (alive < needed).then_some(Shortfall { alive, of, what: "workers", needed, why: Why::Workers })
+        (alive < needed).then_some(Shortfall { alive, of, what: "workers", needed, why: QuorumRule::Workers })
     }
 
-    /// The level of self-recovery (Dautov and Husom 2024, Table 1), 0 to 4.
+    /// Returns the level of self-recovery (Dautov and Husom 2024, Table 1), 0 to 4.
     #[must_use]
     pub fn level(&self) -> u8 {
         match self.backend.description() {
-            Description { elects: false, medium: Medium::Memory, .. } => 0,
+            Description { elects: false, medium: StorageMedium::Memory, .. } => 0,
             Description { elects: false, .. } => 1,
             _ if self.job().is_some_and(|job| job.stateless) => 2,
             _ if self.job().is_some_and(|job| job.profile == Profile::Workers) => 4,
@@ -299,26 +320,27 @@ impl Plan {
         }
     }
 
-    /// What `node` is said to have to offer, in place of what it measures.
+    /// Returns the resource override of `node`, if any.
     #[must_use]
     pub fn override_of(&self, node: NodeId) -> Option<Override> {
         self.suitability.iter().find(|given| given.node == node).copied()
     }
 
-    /// Ids of all nodes that there may be, in ascending order.
+    /// Returns the ids of all potential nodes, in ascending order.
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.members.iter().map(|member| member.node).collect()
     }
 
+    /// Returns the initial members.
     #[must_use]
-    pub fn founders(&self) -> Vec<NodeId> {
+    pub fn initial_members(&self) -> Vec<NodeId> {
         let mut nodes = self.nodes();
-        nodes.truncate(self.founders as usize);
+        nodes.truncate(self.initial_members as usize);
         nodes
     }
 
-    /// Those that have data of their own: all but the spare ones.
+    /// Returns the nodes that have their own training data: all except the spares.
     #[must_use]
     pub fn devices(&self) -> Vec<NodeId> {
         let mut nodes = self.nodes();
@@ -326,19 +348,19 @@ impl Plan {
         nodes
     }
 
-    /// Those that join later, in order.
+    /// Returns the nodes that join later, in order.
     #[must_use]
     pub fn newcomers(&self) -> Vec<NodeId> {
-        self.devices().split_off(self.founders as usize)
+        self.devices().split_off(self.initial_members as usize)
     }
 
-    /// Those that come in another one's place.
+    /// Returns the spare nodes, which replace nodes that restart without their state.
     #[must_use]
     pub fn spare_nodes(&self) -> Vec<NodeId> {
         self.nodes().split_off(self.members.len().saturating_sub(self.spares as usize))
     }
 
-    /// The UDP ports of every node, each with the option that says which. Another system has none.
+    /// Returns the UDP ports of every node, each with the option that sets it. An external system has none.
     #[must_use]
     pub fn udp_ports(&self) -> Vec<(&'static str, u16)> {
         if self.peer().is_some() {
@@ -347,7 +369,7 @@ impl Plan {
         vec![("--learning-port", self.learning_port), ("--replication-port", self.replication_port)]
     }
 
-    /// Where nodes listen beside their UDP ports and their metrics.
+    /// Returns the TCP ports that nodes listen on, except for the metrics port.
     #[must_use]
     pub fn tcp_ports(&self) -> Vec<TcpPort> {
         let (learning, replication) =
@@ -355,16 +377,16 @@ impl Plan {
         let board = self.service().is_some_and(|kv| kv.board.is_some());
         let peer = self.peer().is_some();
         let listening = [
-            (board, learning, "the leaderboard's"),
-            (peer, learning, "the clients'"),
-            (peer, replication, "the members'"),
-            (self.backend.shared.fast_failover, replication, "the lifelines'"),
+            (board, learning, "the leaderboard"),
+            (peer, learning, "client connections"),
+            (peer, replication, "connections between members"),
+            (self.backend.shared.fast_failover, replication, "liveness connections"),
         ];
         let used = listening.into_iter().filter(|(is_used, ..)| *is_used);
         used.map(|(_, (port, option), whose)| TcpPort { port, option, whose }).collect()
     }
 
-    /// How bytes reach several nodes on these links.
+    /// Returns the strategy for distributing blobs to several nodes, adjusted to the link.
     #[must_use]
     pub fn exchange(&self) -> Exchange {
         match self.backend.shared.exchange {
@@ -389,7 +411,7 @@ impl Plan {
     }
 }
 
-/// How many of `nodes` train at a time.
+/// Returns how many of `nodes` train in a round.
 #[must_use]
 pub fn workers_of(nodes: u64, aggregator_trains: bool) -> u64 {
     if aggregator_trains { nodes } else { nodes.saturating_sub(1) }
@@ -413,16 +435,16 @@ mod tests {
     }
 
     #[test]
-    fn members_are_founders_then_newcomers_then_spares() {
-        let plan = Plan { founders: 3, spares: 1, ..plan(6) };
+    fn members_are_ordered_initial_then_joining_then_spare() {
+        let plan = Plan { initial_members: 3, spares: 1, ..plan(6) };
         let ids = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| node.0).collect::<Vec<_>>();
-        assert_eq!((ids(plan.founders()), ids(plan.newcomers())), (vec![1, 2, 3], vec![4, 5]));
+        assert_eq!((ids(plan.initial_members()), ids(plan.newcomers())), (vec![1, 2, 3], vec![4, 5]));
         assert_eq!((ids(plan.devices()), ids(plan.spare_nodes())), (vec![1, 2, 3, 4, 5], vec![6]));
         assert_eq!(plan.workers(), 2);
     }
 
     #[test]
-    fn every_level_is_what_its_settings_make_it() {
+    fn the_recovery_level_follows_from_the_settings() {
         let level = |scheme, stateless, profile| {
             let mut plan = plan(3);
             plan.backend.scheme = scheme;

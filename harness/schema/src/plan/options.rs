@@ -1,4 +1,4 @@
-//! A trial as options of the command line: what repeats it, for people, and the factors that results are grouped by. Pure.
+//! Converts a trial back to command-line options, for repeating it and for grouping results. No I/O.
 
 use replication::Settings;
 use serde::Serialize;
@@ -12,11 +12,11 @@ use crate::units::exact_ms;
 
 pub(super) const NS_PER_MS: u64 = 1_000_000;
 
-/// An option, without its dashes, and its value; none: a flag.
+/// An option name without its dashes, and its value (`None` for a flag).
 pub type Given = (&'static str, Option<String>);
 
 impl Trial {
-    /// The command that repeats the trial.
+    /// Returns the command that repeats the trial.
     #[must_use]
     pub fn command(&self) -> String {
         let subcommand = if self.plan.is_idle() { "election" } else { "run" };
@@ -28,23 +28,23 @@ impl Trial {
         shell::line(&words)
     }
 
-    /// Every option that concerns the trial, defaults included, so that a later change of a default does not change it. The
-    /// folder of the stores is left out: what is in it now is the state at the end.
+    /// Returns every option that affects the trial. Defaults are included, so that changing a default later
+    /// does not change the trial. The store folder is omitted because it holds the final state of the run.
     #[must_use]
     pub fn options(&self) -> Vec<Given> {
         let plan = &self.plan;
         let mut options = Options(Vec::new());
         options.store(&plan.backend);
-        options.flag("adaptive-window", plan.backend.shared.adaptive);
+        options.flag("adaptive-timeout", plan.backend.shared.adaptive);
         options.flag("fast-failover", plan.backend.shared.fast_failover);
         let of_hosts = self.inventory.as_ref().map(|inventory| inventory.resources()).unwrap_or_default();
         for given in plan.suitability.iter().filter(|given| !of_hosts.contains(given)) {
             options.add("suitability", given);
         }
-        options.add("nodes", plan.founders);
+        options.add("nodes", plan.initial_members);
         options.add("seed", plan.seed());
         plan.workload.settings().add_options(&mut options);
-        // Elections are an idle cluster with settings of their own for all of this.
+        // Omit the following options for the election benchmark, which has its own settings for them.
         if !plan.is_idle() {
             options.add("durability", if self.durability == Durability::Memory { "memory" } else { "disk" });
             options.add("learning-port", plan.learning_port);
@@ -79,6 +79,7 @@ impl Trial {
             (None, None) => {}
         }
         options.maybe("link", plan.link.in_words());
+        options.maybe("topology", plan.topology.as_ref().map(|topology| &topology.source));
         options.add("capture", word(plan.capture));
         options.add("replication-port", plan.replication_port);
         options.add("out", self.out.display());
@@ -86,7 +87,7 @@ impl Trial {
     }
 }
 
-/// The options of a command line, as they are put together.
+/// A builder for a list of command-line options.
 #[derive(Debug)]
 pub struct Options(Vec<Given>);
 
@@ -105,9 +106,12 @@ impl Options {
 
     fn store(&mut self, settings: &Settings) {
         let backend = settings.description();
-        let (low, high) = (exact_ms(settings.shared.window_lo_ns), exact_ms(settings.shared.window_hi_ns));
+        let (low, high) = (
+            exact_ms(settings.shared.election_timeout_lo_ns),
+            exact_ms(settings.shared.election_timeout_hi_ns),
+        );
         self.add("backend", backend.name);
-        self.add("window", format_args!("{low}-{high}"));
+        self.add("election-timeout", format_args!("{low}-{high}"));
         if backend.elects {
             self.add("payload", settings.shared.payload);
             self.add("exchange", word(settings.shared.exchange));
@@ -121,13 +125,13 @@ impl Options {
     }
 }
 
-/// A name as the command line has it.
+/// Returns the command-line spelling of an enum variant.
 pub(super) fn word(name: impl Serialize) -> String {
     let name = serde_json::to_value(name).unwrap_or_default();
     name.as_str().unwrap_or_default().replace('_', "-")
 }
 
-/// Who aggregates, as on the command line.
+/// Formats the aggregator policy as on the command line.
 #[must_use]
 pub fn policy(policy: Policy) -> String {
     match policy {
@@ -136,7 +140,7 @@ pub fn policy(policy: Policy) -> String {
     }
 }
 
-/// How examples are spread, as on the command line.
+/// Formats the dataset partition as on the command line.
 #[must_use]
 pub fn partition(partition: Partition) -> String {
     match partition {
@@ -145,7 +149,7 @@ pub fn partition(partition: Partition) -> String {
     }
 }
 
-/// Which keys are used, as on the command line.
+/// Formats the key distribution as on the command line.
 #[must_use]
 pub fn keys(keys: Keys) -> String {
     match keys {

@@ -1,8 +1,9 @@
-//! What can be wrong with a trial beyond its plan: durability, faults, and members that come and go. Pure, as [`validate`].
+//! Validates the parts of a trial outside of its plan: durability, faults and membership changes. Like
+//! [`validate`], it does no I/O.
 //!
 //! [`validate`]: super::validate
 
-use replication::settings::Medium;
+use replication::settings::StorageMedium;
 
 use super::{CaptureMode, Durability, PlacementKind, Trial, workers_of};
 use crate::exit::Usage;
@@ -13,19 +14,19 @@ impl Trial {
     /// Checks the plan and the faults.
     ///
     /// # Errors
-    /// The first contradiction, by option, with its remedy.
+    /// Returns the first invalid setting, with its option and a remedy.
     pub fn validate(&self) -> Result<(), Usage> {
         self.plan.validate()?;
         self.plan.workload.settings().validate(self)?;
         self.validate_wipes()?;
         let backend = self.plan.backend.description();
-        if self.durability != Durability::Memory && backend.medium == Medium::Memory {
+        if self.durability != Durability::Memory && backend.medium == StorageMedium::Memory {
             let wrong = format!("{} keeps its state in memory only", backend.name);
             let remedy = "use --durability memory, or another --backend";
             return Err(Usage::option("--durability", "disk", wrong, remedy));
         }
-        if self.durability == Durability::Memory && backend.medium == Medium::Disk {
-            let wrong = "at level 1 the aggregator goes on from its own disk";
+        if self.durability == Durability::Memory && backend.medium == StorageMedium::Disk {
+            let wrong = "this backend (level 1) resumes from the aggregator's own disk";
             let remedy = "use --durability disk, or --backend none for an aggregator without a disk";
             return Err(Usage::option("--durability", "memory", wrong, remedy));
         }
@@ -36,7 +37,7 @@ impl Trial {
                 && (fault.duration_ns() == 0 && !matches!(fault.kind, Kind::Kill | Kind::PowerOff)
                     || fault.duration_ns() >= every_ns)
             {
-                let wrong = "it has to end before it comes again";
+                let wrong = "a repeated fault must end before its next injection";
                 return Err(Usage::option(
                     "--fault",
                     fault,
@@ -45,21 +46,26 @@ impl Trial {
                 ));
             }
             self.validate_restart(fault)?;
+            if let Kind::Cut(links) = fault.kind {
+                links.nodes().try_for_each(|node| {
+                    self.validate_moment("--fault", fault, fault.when, Some(Who::Node(node)))
+                })?;
+            }
             self.validate_moment("--fault", fault, fault.when, Some(fault.who))?;
         }
         self.validate_changes()
     }
 
-    /// What nodes on other hosts cannot do, and what only they can.
+    /// Checks the settings that remote hosts do not support, and those that require them.
     fn validate_hosts(&self) -> Result<(), Usage> {
         let is_remote = self.plan.placement.is_remote();
         if let (true, Durability::Disk { dir: Some(dir) }) = (is_remote, &self.durability) {
-            let wrong = "hosts keep no files after a run";
+            let wrong = "remote hosts keep no files after a run";
             return Err(Usage::option("--store", dir.display(), wrong, "leave it out"));
         }
         for fault in self.faults.iter().filter(|fault| fault.kind == Kind::PowerOff) {
             let Some(inventory) = &self.inventory else {
-                let wrong = "only hosts of an inventory have power of their own";
+                let wrong = "power can be cut only on hosts of an inventory";
                 return Err(Usage::option("--fault", fault, wrong, "use kill, or --placement ssh"));
             };
             let affected = |(at, _): &(usize, &Host)| match fault.who {
@@ -68,19 +74,14 @@ impl Trial {
             };
             let hosts = inventory.hosts.iter().enumerate().filter(affected);
             if let Some((_, host)) = hosts.into_iter().find(|(_, host)| host.power_off.is_none()) {
-                let wrong = format!("nobody knows how to cut the power of {}", host.name);
-                return Err(Usage::option(
-                    "--fault",
-                    fault,
-                    wrong,
-                    "give it harness_power_off in the inventory",
-                ));
+                let wrong = format!("no power-off command for host {}", host.name);
+                return Err(Usage::option("--fault", fault, wrong, "set harness_power_off in the inventory"));
             }
         }
         Ok(())
     }
 
-    /// What needs a process, a file or a socket.
+    /// Rejects settings that need a real process, file or socket in a simulation.
     fn validate_simulated(&self) -> Result<(), Usage> {
         let plan = &self.plan;
         if plan.placement != PlacementKind::Simulated {
@@ -97,16 +98,17 @@ impl Trial {
             return refuse("--capture", &"required", "a simulation has no packets", "leave it out");
         }
         if let Some(at) = plan.metrics {
-            return refuse("--metrics", &at, "nobody can ask in virtual time", "leave it out");
+            return refuse("--metrics", &at, "a simulation cannot serve metrics", "leave it out");
         }
         if plan.link.reorder > 0.0 {
-            let wrong = "simulated messages overtake each other by their jitter";
-            return refuse("--link", &"with reorder", wrong, "use jitter_ms in its place");
+            let wrong = "a simulation reorders messages only through jitter";
+            return refuse("--link", &"with reorder", wrong, "use jitter_ms instead");
         }
         Ok(())
     }
 
-    /// A wipe needs a store that the controller can delete, and replicas to refill it from.
+    /// Checks `wipe` faults. A wipe needs a store that the controller can delete, and replicas on other nodes
+    /// from which the wiped node can restore its data.
     fn validate_wipes(&self) -> Result<(), Usage> {
         let Some(fault) = self.faults.iter().find(|fault| fault.kind.wipes()) else { return Ok(()) };
         let (wrong, remedy) = if !self.plan.backend.description().elects {
@@ -121,26 +123,30 @@ impl Trial {
         Err(Usage::option("--fault", fault, wrong, remedy))
     }
 
-    /// Without its memory a node may come back only under another id, in a group that is still there.
+    /// Checks a `restart` fault in a run whose stores are in memory. The restarted node loses its state and
+    /// must rejoin under a new id, so enough other nodes must survive to admit it.
     fn validate_restart(&self, fault: &Fault) -> Result<(), Usage> {
         if !matches!(fault.kind, Kind::Restart { .. }) || self.durability != Durability::Memory {
             return Ok(());
         }
         let backend = self.plan.backend.description();
-        let remedy =
-            if backend.medium == Medium::Memory { "use kill" } else { "use --durability disk, or kill" };
-        // Nobody comes back under another id where no job is learned.
+        let remedy = if backend.medium == StorageMedium::Memory {
+            "use kill"
+        } else {
+            "use --durability disk, or kill"
+        };
+        // Only federated learning supports rejoining under a new id.
         let takes_newcomers = self.plan.workload.settings().takes_newcomers();
         if !takes_newcomers || !backend.elects {
             let taker = if takes_newcomers { backend.name } else { "this workload" };
             let wrong = format!(
-                "a node that lost its memory, and its votes with it, must not come back under its id, and {taker} \
-                 takes in no other"
+                "a node without a disk forgets its votes and must rejoin under a new id, but {taker} \
+                 accepts no new members"
             );
             return Err(Usage::option("--fault", fault, wrong, remedy));
         }
         if matches!(fault.who, Who::All | Who::Majority) {
-            let wrong = "a majority that lost its memory is gone, and with it the group that could be joined";
+            let wrong = "restarting a majority without disks leaves no cluster to rejoin";
             return Err(Usage::option("--fault", fault, wrong, remedy));
         }
         Ok(())
@@ -174,31 +180,31 @@ impl Trial {
         Ok(())
     }
 
-    /// Changes happen in the order given, so it is known how many nodes there are after each.
+    /// Checks the membership changes. They happen in order, so the cluster size after each one is known.
     fn validate_changes(&self) -> Result<(), Usage> {
         let plan = &self.plan;
         let Some(job) = plan.job() else { return Ok(()) };
-        let mut nodes = plan.founders;
+        let mut nodes = plan.initial_members;
         for change in &self.changes {
             if !plan.backend.description().elects {
-                let wrong = format!("nobody joins or leaves with --backend {}", plan.backend.name());
-                return Err(Usage::option("--member", change, wrong, "use a backend that elects"));
+                let wrong = format!("--backend {} has a fixed membership", plan.backend.name());
+                return Err(Usage::option("--member", change, wrong, "use for example --backend raft"));
             }
             self.validate_moment("--member", change, change.when(), change.leaver())?;
             match change {
                 Change::Join { .. } => nodes += 1,
                 Change::Leave { .. } => nodes = nodes.saturating_sub(1),
             }
-            let least = plan.backend.rules().least_members(plan.founders);
+            let least = plan.backend.rules().least_members(plan.initial_members);
             if nodes < least {
-                let wrong = format!("it leaves {nodes} nodes, and {least} hold a checkpoint");
-                let remedy = "have fewer leave, or have fewer hold it";
+                let wrong = format!("it leaves {nodes} nodes, but a checkpoint needs {least} replicas");
+                let remedy = "remove fewer nodes, or use fewer replicas";
                 return Err(Usage::option("--member", change, wrong, remedy));
             }
             let workers = workers_of(nodes, job.aggregator_trains);
             if nodes < 2 || workers < u64::from(job.min_fit_clients) {
                 let wrong = format!("it leaves {nodes} nodes, {workers} of them workers");
-                let remedy = "have fewer leave, or use a lower --min-fit-clients";
+                let remedy = "remove fewer nodes, or use a lower --min-fit-clients";
                 return Err(Usage::option("--member", change, wrong, remedy));
             }
         }
@@ -214,7 +220,7 @@ mod tests {
     use super::super::Plan;
     use super::*;
     use crate::example::{job, plan};
-    use crate::inventory::{self, Inventory, Source};
+    use crate::inventory::{Inventory, Source};
 
     #[test]
     fn faults_must_be_possible() {
@@ -236,13 +242,17 @@ mod tests {
         );
         let restart = trial("restart@all,round:2");
         let message = restart.validate().unwrap_err().to_string();
-        assert!(message.contains("a majority that lost its memory is gone"), "{message}");
-        assert_eq!(trial("restart@worker,round:2").validate(), Ok(()), "it comes back as another one");
+        assert!(message.contains("leaves no cluster to rejoin"), "{message}");
+        assert_eq!(trial("restart@worker,round:2").validate(), Ok(()), "it rejoins under a new id");
         let disk = Durability::Disk { dir: None };
         assert_eq!(Trial { durability: disk.clone(), ..restart }.validate(), Ok(()));
         let mut other = Trial { durability: disk, ..trial("kill@node:4,round:3") };
-        other.plan.backend.scheme =
-            Scheme::Gossip(Gossip { holders: 3, fan_out: 2, phi_milli: 6000, detector: Detector::Phi });
+        other.plan.backend.scheme = Scheme::Gossip(Gossip {
+            replicas: 3,
+            fan_out: 2,
+            suspicion_milli: 6000,
+            detector: Detector::Swim,
+        });
         other.plan.backend.shared.payload = Payload::Digest;
         assert_eq!(other.validate(), Ok(()));
         other.plan.backend.scheme = Scheme::None;
@@ -255,29 +265,28 @@ mod tests {
     }
 
     #[test]
-    fn power_is_cut_only_where_a_hook_says_how() {
+    fn power_off_needs_a_command_for_each_affected_host() {
         let faults = vec!["power-off@aggregator,round:2".parse().unwrap()];
         let (durability, changes, out) = (Durability::Memory, Vec::new(), "out".into());
         let plan = plan(2);
         let mut trial = Trial { plan, durability, faults, changes, inventory: None, out };
         let refused = |trial: &Trial| trial.validate().unwrap_err().to_string();
         assert!(refused(&trial).ends_with("use kill, or --placement ssh"));
-        let text = "10.0.0.1 harness_power_off='plug 1 off'\n10.0.0.2\n";
-        let hosts = inventory::parse(text, false, None).unwrap();
+        let hosts = ["10.0.0.1 harness_power_off='plug 1 off'", "10.0.0.2"].map(crate::example::host).into();
         let source = Source::File { file: "boards.ini".into(), group: None };
         trial.inventory = Some(Inventory { source, ssh_config: None, launcher: None, hosts });
         trial.plan.placement = PlacementKind::Ssh;
-        assert!(refused(&trial).contains("how to cut the power of 10.0.0.2; give it harness_power_off"));
+        assert!(refused(&trial).contains("no power-off command for host 10.0.0.2; set harness_power_off"));
         trial.faults = vec!["power-off@node:1,round:2".parse().unwrap()];
         assert_eq!(trial.validate(), Ok(()));
         trial.durability = Durability::Disk { dir: Some("stores".into()) };
-        assert!(refused(&trial).starts_with("--store stores: hosts keep no files after a run"));
+        assert!(refused(&trial).starts_with("--store stores: remote hosts keep no files after a run"));
     }
 
     #[test]
-    fn members_must_be_able_to_come_and_go() {
+    fn impossible_membership_changes_are_rejected() {
         let trial = |changes: &[&str]| Trial {
-            plan: Plan { founders: 3, ..plan(4) },
+            plan: Plan { initial_members: 3, ..plan(4) },
             durability: Durability::Memory,
             faults: Vec::new(),
             changes: changes.iter().map(|text| text.parse().unwrap()).collect(),
@@ -297,12 +306,17 @@ mod tests {
         job(&mut shrinks.plan).min_fit_clients = 1;
         shrinks.plan.backend.shared.payload = Payload::Digest;
         for scheme in [
-            Scheme::Gossip(Gossip { holders: 3, fan_out: 2, phi_milli: 6000, detector: Detector::Phi }),
+            Scheme::Gossip(Gossip {
+                replicas: 3,
+                fan_out: 2,
+                suspicion_milli: 6000,
+                detector: Detector::Swim,
+            }),
             Scheme::Backup(Backup { backups: 2 }),
         ] {
             shrinks.plan.backend.scheme = scheme;
             let message = refused(&shrinks);
-            assert!(message.contains("it leaves 2 nodes, and 3 hold a checkpoint"), "{message}");
+            assert!(message.contains("it leaves 2 nodes, but a checkpoint needs 3 replicas"), "{message}");
         }
         shrinks.plan.backend.scheme = Scheme::Backup(Backup { backups: 1 });
         assert_eq!(shrinks.validate(), Ok(()));
@@ -310,13 +324,13 @@ mod tests {
         fixed.plan.backend.scheme = Scheme::None;
         let message = refused(&fixed);
         assert!(
-            message.starts_with("--member join@round:1: nobody joins or leaves with --backend none"),
+            message.starts_with("--member join@round:1: --backend none has a fixed membership"),
             "{message}"
         );
         let restart = "restart@worker,round:1".parse().unwrap();
         let fixed = Trial { faults: vec![restart], changes: Vec::new(), ..fixed };
         assert!(
-            refused(&fixed).contains("must not come back under its id, and none takes in no other; use kill")
+            refused(&fixed).contains("must rejoin under a new id, but none accepts no new members; use kill")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! What can be wrong with a plan: pure. Every contradiction is named by option, value and remedy.
+//! Validates a plan, without I/O. Every error names the option, its value and a remedy.
 
 use std::net::Ipv4Addr;
 
@@ -9,15 +9,15 @@ use crate::exit::Usage;
 use crate::resources::Override;
 
 impl Plan {
-    /// Checks everything that can be checked without asking the machine.
+    /// Checks everything that does not depend on the machine.
     ///
     /// # Errors
-    /// The first contradiction, by option, with its remedy.
+    /// Returns the first invalid setting, with its option and a remedy.
     pub fn validate(&self) -> Result<(), Usage> {
         if let Some(wrong) = self.link.contradiction() {
             return Err(Usage::option("--link", "of the plan", wrong, "correct it"));
         }
-        self.backend.check(self.founders).map_err(|refusal| Usage(refusal.to_string()))?;
+        self.backend.check(self.initial_members).map_err(|invalid| Usage(invalid.to_string()))?;
         validate_suitability(&self.suitability, &self.devices())?;
         self.validate_addresses()
     }
@@ -36,7 +36,7 @@ impl Plan {
                 "use for example 10.X.Y.0",
             ),
             PlacementKind::Ssh | PlacementKind::Command => {
-                (is_of_host, "no address of a host", "correct harness_address in the inventory, or --hosts")
+                (is_of_host, "not a unicast address", "correct harness_address in the inventory, or --hosts")
             }
             PlacementKind::Simulated => (|_| true, "", ""),
         };
@@ -52,9 +52,46 @@ impl Plan {
         }
     }
 
+    fn validate_topology(&self) -> Result<(), Usage> {
+        let Some(topology) = &self.topology else { return Ok(()) };
+        let refuse =
+            |problem: &str, remedy: &str| Usage::option("--topology", &topology.source, problem, remedy);
+        topology.check().map_err(|problem| refuse(&problem, "see docs/NETWORKS.md"))?;
+        let (places, nodes, link) = (topology.names.len(), self.members.len(), &self.link);
+        Err(if nodes > places {
+            let problem = format!(
+                "it has {places} nodes, but the run needs {nodes}, including those that join or are replaced"
+            );
+            refuse(&problem, "use fewer --nodes")
+        } else if topology.is_mesh() && self.placement != PlacementKind::Simulated {
+            refuse("a mesh can only be simulated", "use `harness simulate`")
+        } else if topology.is_mesh() && (link.has_trace() || link.shared_air || link.slow_nodes > 0) {
+            refuse(
+                "the radios of a mesh have one constant rate",
+                "use a --link without traces, shared_air and slow_nodes",
+            )
+        } else if self.peer().is_some() {
+            refuse("the nodes of another system cannot delay their packets", "leave it out")
+        } else {
+            return Ok(());
+        })
+    }
+
     fn validate_link(&self) -> Result<(), Usage> {
+        self.validate_topology()?;
+        if self.link.has_trace() {
+            if self.placement != PlacementKind::Simulated {
+                return Err(Usage::option(
+                    "--link",
+                    "with a trace",
+                    "traces can only be simulated",
+                    "use `harness simulate`",
+                ));
+            }
+            self.links()?;
+        }
         if self.placement != PlacementKind::Netns && self.link.netem {
-            let wrong = "netem is on the interfaces of network namespaces";
+            let wrong = "netem needs network namespaces";
             return Err(Usage::option(
                 "--link",
                 "with netem",
@@ -65,18 +102,17 @@ impl Plan {
         if let (PlacementKind::Process | PlacementKind::Ssh | PlacementKind::Command, Some(rate)) =
             (self.placement, self.link.rate_mbit_per_s.or(self.link.slow_rate_mbit_per_s))
         {
-            let wrong =
-                format!("its rate of {rate} Mbit/s needs an interface for each node that is ours to set");
+            let wrong = format!("its rate of {rate} Mbit/s needs a separate virtual interface for each node");
             return Err(Usage::option("--link", "with a rate", wrong, "use --placement netns"));
         }
         Ok(())
     }
 }
 
-/// Checks that each of `overrides` names one of `devices`, once.
+/// Checks that each of `overrides` names a different one of `devices`.
 ///
 /// # Errors
-/// The first that does not.
+/// Returns the first override with an unknown or repeated node.
 pub fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<(), Usage> {
     for (index, given) in overrides.iter().enumerate() {
         if !devices.contains(&given.node) {
@@ -85,8 +121,8 @@ pub fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Resul
             return Err(Usage::option("--suitability", given, wrong, remedy));
         }
         if overrides[..index].iter().any(|other| other.node == given.node) {
-            let wrong = format!("node {} was given before", given.node);
-            return Err(Usage::option("--suitability", given, wrong, "give all of a node in one option"));
+            let wrong = format!("node {} is given twice", given.node);
+            return Err(Usage::option("--suitability", given, wrong, "combine its values in one option"));
         }
     }
     Ok(())
@@ -95,12 +131,12 @@ pub fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Resul
 fn validate_ports(learning_port: u16, replication_port: u16) -> Result<(), Usage> {
     for (option, port) in [("--learning-port", learning_port), ("--replication-port", replication_port)] {
         if port == 0 {
-            return Err(Usage::option(option, 0, "not a port that peers can know", "use 1 to 65535"));
+            return Err(Usage::option(option, 0, "peers need a fixed port", "use 1 to 65535"));
         }
     }
     if learning_port == replication_port {
         let remedy = "give the two planes different ports";
-        return Err(Usage::option("--learning-port", learning_port, "also the --replication-port", remedy));
+        return Err(Usage::option("--learning-port", learning_port, "same as --replication-port", remedy));
     }
     Ok(())
 }
@@ -112,7 +148,7 @@ fn is_of_host(ip: &Ipv4Addr) -> bool {
 /// Checks the number of nodes, before anything is derived from it.
 ///
 /// # Errors
-/// Too few or too many.
+/// If there are too few or too many nodes.
 pub fn validate_nodes(nodes: u64, placement: PlacementKind) -> Result<(), Usage> {
     let most = placement.most_nodes();
     if nodes < 2 {
@@ -127,10 +163,10 @@ pub fn validate_nodes(nodes: u64, placement: PlacementKind) -> Result<(), Usage>
         return Ok(());
     }
     let (wrong, remedy) = if placement == PlacementKind::Simulated {
-        ("more than a simulation can have", format!("use at most {most}"))
+        ("too many for a simulation", format!("use at most {most}"))
     } else {
         let remedy = format!("use at most {most}, or `harness simulate` for up to {MAX_SIMULATED_NODES}");
-        ("more than a /24 of addresses has", remedy)
+        ("too many for a /24 network", remedy)
     };
     Err(Usage::option("--nodes", nodes, wrong, remedy))
 }
@@ -157,15 +193,17 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_named_by_option_value_and_remedy() {
+    fn errors_name_the_option_value_and_remedy() {
         let message = refused(|plan| plan.backend.shared.heartbeat_ns = 500_000_000);
         assert!(
-            message.starts_with("--heartbeat 500ms: not below half of the low end of --window 1000ms-2000ms"),
+            message.starts_with(
+                "--heartbeat 500ms: not below half of the low end of --election-timeout 1000ms-2000ms"
+            ),
             "{message}"
         );
         assert!(
-            refused(|plan| plan.backend.shared.window_hi_ns = 1_000_000_000)
-                .starts_with("--window 1000ms-1000ms:")
+            refused(|plan| plan.backend.shared.election_timeout_hi_ns = 1_000_000_000)
+                .starts_with("--election-timeout 1000ms-1000ms:")
         );
         assert!(refused(|plan| plan.backend.shared.heartbeat_ns = 0).starts_with("--heartbeat 0ms:"));
         assert!(refused(|plan| job(plan).training.batch_size = 0).starts_with("--batch-size 0:"));
@@ -196,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_data_bounds_the_nodes() {
+    fn the_dataset_size_limits_the_number_of_nodes() {
         let message = refused(|plan| job(plan).examples_per_node = 20_000);
         assert!(
             message.starts_with("--nodes 4: 4 nodes with 20000 examples (--examples-per-node) need 80000"),
@@ -209,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn backends_refuse_numbers_that_cannot_be() {
+    fn backends_reject_out_of_range_settings() {
         let with = |scheme| {
             refused(move |plan| {
                 plan.backend.shared.payload = Payload::Digest;
@@ -217,20 +255,20 @@ mod tests {
             })
         };
         let subset = |voters| Scheme::RaftSubset(Subset { voters, voter_grace_ns: 10_000_000_000 });
-        let gossip = |holders, fan_out, phi_milli| {
-            Scheme::Gossip(Gossip { holders, fan_out, phi_milli, detector: Detector::Phi })
+        let gossip = |replicas, fan_out, suspicion_milli| {
+            Scheme::Gossip(Gossip { replicas, fan_out, suspicion_milli, detector: Detector::Swim })
         };
         for (scheme, expected) in [
-            (subset(0), "--voters 0: nobody would vote; use 1 to 4"),
+            (subset(0), "--voters 0: no node would vote; use 1 to 4"),
             (subset(5), "--voters 5: there are only 4 nodes; use 1 to 4"),
             (
                 Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 1_000_000 }),
-                "--voter-grace 1ms: a voter would be replaced for one late heartbeat; use 200ms or more",
+                "--voter-grace 1ms: one late heartbeat would get a voter replaced; use 200ms or more",
             ),
-            (gossip(0, 2, 6000), "--holders 0:"),
-            (gossip(5, 2, 6000), "--holders 5:"),
+            (gossip(0, 2, 6000), "--replicas 0:"),
+            (gossip(5, 2, 6000), "--replicas 5:"),
             (gossip(3, 4, 6000), "--fan-out 4:"),
-            (gossip(3, 2, 1999), "--phi 1.999: one late sign of life"),
+            (gossip(3, 2, 1999), "--suspicion 1.999: one late probe"),
             (Scheme::Backup(Backup { backups: 0 }), "--backups 0:"),
             (Scheme::Backup(Backup { backups: 4 }), "--backups 4: there are only 4 nodes; use 1 to 3"),
         ] {
@@ -250,6 +288,6 @@ mod tests {
         assert!(
             given(&["5:cpu=1"]).starts_with("--suitability 5:cpu=1: there is no node 5; nodes are 1 to 4")
         );
-        assert!(given(&["2:cpu=1", "2:memory=1"]).contains("node 2 was given before"));
+        assert!(given(&["2:cpu=1", "2:memory=1"]).contains("node 2 is given twice"));
     }
 }

@@ -1,29 +1,31 @@
-//! How available a service was: from its outages to the measures of dependability. Pure.
+//! Computes the availability, MTTF, MTTR and MTBF of a service from its outages. No I/O.
 
 use serde::{Deserialize, Serialize};
 
 use crate::units::show_ns;
 
-/// A gap without an answer shorter than this is no outage.
+/// Minimum time without a response that counts as an outage.
 pub const LEAST_OUTAGE_NS: u64 = 500_000_000;
 
+/// Dependability measures of a service over a time span.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Availability {
     pub outages: u64,
-    /// Time in outages, all together.
+    /// Total duration of the outages.
     pub outage_ns: u64,
-    /// Share of the span that was no outage, in millionths, rounded down; none of no span.
+    /// Uptime in millionths of the span, rounded down; `None` if the span is empty.
     pub available_ppm: Option<u64>,
-    /// Mean time to failure: time that was no outage, per outage. None without an outage: the span was too short to say.
+    /// Mean time to failure: uptime per outage. `None` if there was no outage, because the span was too short
+    /// to measure it.
     pub mttf_ns: Option<u64>,
     /// Mean time to repair: the mean length of an outage.
     pub mttr_ns: Option<u64>,
-    /// Mean time between failures: the sum of the two.
+    /// Mean time between failures: MTTF plus MTTR.
     pub mtbf_ns: Option<u64>,
 }
 
 impl Availability {
-    /// Over `span_ns`, with outages of these lengths, which do not overlap.
+    /// Computes the measures over `span_ns` from the durations of non-overlapping outages.
     #[must_use]
     pub fn of(span_ns: u64, outages_ns: &[u64]) -> Self {
         let (count, down) = (outages_ns.len() as u64, outages_ns.iter().sum::<u64>().min(span_ns));
@@ -59,16 +61,16 @@ impl std::fmt::Display for Availability {
     }
 }
 
-/// A request: when it was due and, if it was answered, when.
+/// The timing of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Asked {
     pub due_ns: u64,
-    /// When its answer came; none: it was not answered.
+    /// When the response arrived, or `None` if it never did.
     pub answered_ns: Option<u64>,
 }
 
-/// Lengths of the gaps in which requests were due and none was answered: each from the first request due after an answer until
-/// the next answer, or until `end_ns`.
+/// Returns the lengths of the gaps in which requests were due but none was answered. A gap lasts from the
+/// first request due after a response until the next response, or until `end_ns`.
 #[must_use]
 pub fn gaps(requests: &[Asked], begin_ns: u64, end_ns: u64) -> Vec<u64> {
     let mut due: Vec<u64> = requests.iter().map(|asked| asked.due_ns.max(begin_ns)).collect();
@@ -103,12 +105,12 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_needs_somebody_who_waits() {
+    fn a_gap_needs_a_pending_request() {
         let asked = |due_ns, answered_ns| Asked { due_ns, answered_ns };
-        // Answered at 10, 20 and 100; between 20 and 90 nobody asked.
+        // Responses arrive at 10, 20 and 100; no request is pending between 20 and 90.
         let requests = [asked(0, Some(10)), asked(12, Some(20)), asked(90, Some(100))];
         assert_eq!(gaps(&requests, 0, 200), [10, 8, 10]);
-        // One waits from 30 on in vain, another one from 40 to 100.
+        // The request due at 30 is never answered; another one waits from 40 to 100.
         let requests = [asked(0, Some(10)), asked(30, None), asked(40, Some(100))];
         assert_eq!(gaps(&requests, 0, 150), [10, 70], "nothing was due after the last answer");
         let requests = [asked(0, Some(10)), asked(30, None)];

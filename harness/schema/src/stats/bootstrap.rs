@@ -1,22 +1,23 @@
-//! Medians with percentile intervals from a seeded bootstrap.
+//! Medians with percentile confidence intervals from a seeded bootstrap.
 //!
-//! A median is the lower one, so that it is a value that was measured. An interval comes of draws with replacement, from a
-//! generator that is seeded the same way each time: what is computed again is the same to the last digit.
+//! The lower median is used, so it is always a measured value. Intervals come from resampling with
+//! replacement. The seed is fixed, so results are exactly reproducible.
 
 use std::fmt;
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
-/// Draws that are beyond each end of an interval: 2,000 in all for one at 95 %, more for a wider one.
+/// Number of bootstrap resamples that lie outside the confidence interval on each side. The total number of
+/// resamples follows from it: 2,000 at 95 % confidence, and more at a higher confidence.
 const BEYOND: usize = 50;
-/// Seed of the draws; any would do, but always the same.
+/// Seed for resampling; arbitrary but fixed.
 const SEED: u64 = 0x626f_6f74;
 
-/// A median and its interval.
+/// A median and its confidence interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Estimate {
-    /// How many values it is of.
+    /// Number of values.
     pub n: usize,
     /// The lower median, in the values' unit.
     pub median: u64,
@@ -24,19 +25,19 @@ pub struct Estimate {
     pub hi: u64,
 }
 
-/// The ratio of two medians and its interval.
+/// The ratio of two medians and its confidence interval.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ratio {
-    /// How many values there are of the median with fewer.
+    /// Size of the smaller sample.
     pub n: usize,
-    /// Second median by first.
+    /// The ratio of the medians.
     pub ratio: f64,
     pub lo: f64,
     pub hi: f64,
 }
 
 impl Estimate {
-    /// The interval behind a figure: ` (1.04–1.06)`. A single value has none.
+    /// Formats the interval as a suffix, such as ` (1.04–1.06)`. Returns an empty string for a single value.
     #[must_use]
     pub fn interval(&self, show: impl Fn(u64) -> String) -> String {
         if self.n < 2 { String::new() } else { format!(" ({}–{})", show(self.lo), show(self.hi)) }
@@ -50,13 +51,14 @@ impl fmt::Display for Ratio {
     }
 }
 
-/// The lower median; none of nothing.
+/// Returns the lower median, or `None` if there are no values.
 #[must_use]
 pub fn median(values: &[u64]) -> Option<u64> {
     quantile(values, 0.5)
 }
 
-/// The smallest value that at least this share of the values does not exceed; none of nothing.
+/// Returns the smallest value that at least the fraction `share` of the values does not exceed, or `None` if
+/// there are no values.
 #[must_use]
 pub fn quantile(values: &[u64], share: f64) -> Option<u64> {
     let mut sorted = values.to_vec();
@@ -65,9 +67,10 @@ pub fn quantile(values: &[u64], share: f64) -> Option<u64> {
     sorted.get(rank.saturating_sub(1)).copied()
 }
 
-/// The median of `values` with its interval at `confidence` (0.95: 95 %); none of nothing.
+/// Returns the median of `values` with its interval at `confidence` (0.95 for 95 %), or `None` if there are
+/// no values.
 ///
-/// With fewer than six values the interval at 95 % is that of the extremes, or nearly, and says little.
+/// With fewer than six values the 95 % interval spans nearly the whole range and is not informative.
 #[must_use]
 pub fn estimate(values: &[u64], confidence: f64) -> Option<Estimate> {
     let median = median(values)?;
@@ -78,7 +81,8 @@ pub fn estimate(values: &[u64], confidence: f64) -> Option<Estimate> {
     Some(Estimate { n: values.len(), median, lo: medians[lo], hi: medians[hi] })
 }
 
-/// The median of `of` by the median of `by`, with its interval at `confidence`; none of nothing, or by zero.
+/// Returns the median of `of` divided by the median of `by`, with its interval at `confidence`. Returns
+/// `None` if a sample is empty or the divisor is zero.
 #[must_use]
 pub fn ratio(of: &[u64], by: &[u64], confidence: f64) -> Option<Ratio> {
     let (upper, lower) = (median(of)?, median(by).filter(|median| *median > 0)?);
@@ -95,7 +99,7 @@ pub fn ratio(of: &[u64], by: &[u64], confidence: f64) -> Option<Ratio> {
     Some(Ratio { n, ratio: upper as f64 / lower as f64, lo: ratios[lo], hi: ratios[hi] })
 }
 
-/// Where the ends of an interval are among the sorted draws: as many are above the upper as below the lower one.
+/// Returns the indices of the interval's ends among the sorted resamples. Both tails have the same size.
 fn ends(confidence: f64) -> (usize, usize) {
     let draws = (2.0 * BEYOND as f64 / (1.0 - confidence)).round() as usize;
     (BEYOND, draws - 1 - BEYOND)

@@ -1,26 +1,28 @@
-//! Which of several pairs of samples differ: a rank test of each pair, and one error rate over all of them. Pure.
+//! Tests which of several pairs of samples differ, with one family-wise error rate. No I/O.
 //!
-//! A pair is tested by its rank sum (Wilcoxon, Mann and Whitney): how likely ranks are that are at least as uneven if all values
-//! come of one distribution. That is counted exactly, equal values included, over all ways to deal the values out; samples
-//! that are too large for it take the sum's normal limit, whose tails are the heavier ones. Over all pairs the procedure of Holm
-//! (1979) keeps the error rate, whatever depends on what. Pairs that are too small to be ever told apart do not count in it,
-//! as Tarone (1990) has shown.
+//! Each pair gets a rank-sum test (Wilcoxon, Mann and Whitney). The p-value is exact, including ties, over
+//! all assignments of the values to the two samples. Samples too large for that use the normal approximation,
+//! which has heavier tails. The procedure of Holm (1979) controls the family-wise error rate under any
+//! dependence between pairs. Following Tarone (1990), pairs that are too small ever to be significant are not
+//! counted.
 
-/// The chance, over all pairs together, that one is said to differ although none does.
+/// The family-wise error rate: the probability of reporting any difference when there is none.
 pub const ERROR_RATE: f64 = 0.05;
-/// Additions that the exact count may take. Beyond, with some 40 values on each side, the normal limit is as good.
+/// Maximum number of additions that the exact rank-sum test may take, reached at about 40 values per sample.
+/// Larger samples use the normal approximation, which is just as good at that size.
 const MOST_STEPS: usize = 20_000_000;
 
-/// What is known of a pair of samples, among others.
+/// The test result for one of several pairs of samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Verdict {
-    /// The chance of ranks that are at least as uneven if the two do not differ.
+    /// The two-sided p-value of the rank-sum test.
     pub p: f64,
-    /// Whether they differ; none: among so many pairs, samples of this size never could.
+    /// Whether the two samples differ significantly. `None` if the samples are too small for any difference
+    /// to be significant, given the number of pairs that are tested together.
     pub differ: Option<bool>,
 }
 
-/// Judges `pairs` together, at [`ERROR_RATE`] over all of them.
+/// Tests `pairs` together, at the family-wise [`ERROR_RATE`].
 #[must_use]
 pub fn judge(pairs: &[(&[u64], &[u64])]) -> Vec<Verdict> {
     let least: Vec<f64> = pairs.iter().map(|(a, b)| least_p(a.len(), b.len())).collect();
@@ -38,12 +40,13 @@ pub fn judge(pairs: &[(&[u64], &[u64])]) -> Vec<Verdict> {
             return verdicts;
         }
         found.iter().for_each(|pair| verdicts[*pair].differ = Some(true));
-        // What differs can be no false alarm, so that the others share the error rate among fewer.
+        // Holm's step-down: pairs found to differ no longer take a share of the error rate.
         open = rest;
     }
 }
 
-/// Names those that cannot be told from the best, behind its name: ` (raft and ledger may be as good)`; nothing if there are none.
+/// Formats the candidates that do not differ significantly from the best as a suffix, such as ` (raft and
+/// ledger may be as good)`. Returns an empty string if there are none.
 #[must_use]
 pub fn may_be_as_good(names: &[&str]) -> String {
     match names.split_last() {
@@ -53,35 +56,37 @@ pub fn may_be_as_good(names: &[&str]) -> String {
     }
 }
 
-/// Values that both samples need for a difference to show among so many pairs, whatever the others are.
+/// Returns the sample size at which a difference can be significant among `pairs` pairs, regardless of the
+/// other pairs.
 #[must_use]
 pub fn enough_among(pairs: usize) -> usize {
     let limit = ERROR_RATE / pairs.max(1) as f64;
     (1..).find(|size| least_p(*size, *size) <= limit).unwrap_or(usize::MAX)
 }
 
-/// The chance up to which a pair differs, among pairs whose chances cannot be below `least`: the error rate is shared by as many
-/// as can use their share.
+/// Returns the significance threshold, given the smallest attainable p-value of each pair. The error rate is
+/// divided only among the pairs that can reach the threshold (Tarone).
 fn limit(least: &[f64]) -> f64 {
     let share = |by: &usize| ERROR_RATE / *by as f64;
     let can_use = |by: &usize| least.iter().filter(|least| **least <= share(by)).count();
     (1..=least.len()).find(|by| can_use(by) <= *by).as_ref().map_or(ERROR_RATE, share)
 }
 
-/// The chance of the most uneven ranks, of which there are two: all of one sample below all of the other, and above.
+/// Returns the smallest attainable p-value, for one sample lying entirely below or entirely above the other.
 fn least_p(a: usize, b: usize) -> f64 {
     let (few, all) = (a.min(b), a + b);
-    // 1 by the number of ways to choose the smaller sample.
+    // One over the number of ways to choose the smaller sample.
     let one = (0..few).fold(1.0, |one, chosen| one * (chosen + 1) as f64 / (all - chosen) as f64);
     (2.0 * one).min(1.0)
 }
 
-/// The chance of a rank sum at least as far from its mean as that of these samples, if all values come of one distribution.
+/// Returns the probability of a rank sum at least this far from its mean, if both samples come from the same
+/// distribution.
 fn rank_sum_p(a: &[u64], b: &[u64]) -> f64 {
     let few = if a.len() <= b.len() { a } else { b };
     let mut all = [a, b].concat();
     all.sort_unstable();
-    // Equal values share the mean of their ranks; doubled, it is an integer.
+    // Tied values share the mean of their ranks, which is an integer when doubled.
     let rank = |value: &u64| {
         all.partition_point(|other| other < value) + all.partition_point(|other| other <= value) + 1
     };
@@ -97,13 +102,13 @@ fn rank_sum_p(a: &[u64], b: &[u64]) -> f64 {
         let (size, of_few) = (all.len() as f64, few.len() as f64);
         let squares: f64 = ranks.iter().map(|rank| (*rank as f64 - size - 1.0).powi(2)).sum();
         let variance = squares * of_few * (size - of_few) / (size * (size - 1.0));
-        // Less half of a step, because sums are steps.
+        // Continuity correction of half a step.
         let z = (uneven as f64 - 1.0).max(0.0) / variance.sqrt();
         if variance > 0.0 { libm::erfc(z / std::f64::consts::SQRT_2) } else { 1.0 }
     }
 }
 
-/// In how many ways `count` of these ranks can be chosen, by their sum.
+/// Returns the number of ways to choose `count` of these ranks, indexed by their sum.
 fn ways(ranks: &[usize], count: usize, most: usize) -> Vec<f64> {
     let mut ways = vec![vec![0.0; most + 1]; count + 1];
     ways[0][0] = 1.0;
@@ -125,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    /// The same by trying every way to deal the values out.
+    /// Computes the p-value by brute force.
     fn by_trying_all(a: &[u64], b: &[u64]) -> f64 {
         let all = [a, b].concat();
         let double_u = |of: &dyn Fn(usize) -> bool| {
@@ -142,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chance_is_exact_with_equal_values_too() {
+    fn the_p_value_is_exact_with_ties() {
         for (a, b) in [
             (vec![1, 2, 3, 4, 5], vec![6, 7, 8, 9, 10]),
             (vec![1, 5, 2, 9], vec![3, 4, 8, 7, 6]),
@@ -159,12 +164,12 @@ mod tests {
     }
 
     #[test]
-    fn chances_are_those_of_another_program() {
+    fn p_values_match_scipy() {
         let (a, b): (Vec<u64>, Vec<u64>) =
             ((0..40).map(|i| 5 * i).collect(), (0..40).map(|i| 5 * i + 47).collect());
         let doubled = |of: &[u64]| of.iter().chain(of).copied().collect::<Vec<u64>>();
         let (exact, larger) = (rank_sum_p(&a, &b), rank_sum_p(&doubled(&a), &doubled(&b)));
-        // What scipy.stats.mannwhitneyu says, by its exact and by its asymptotic method.
+        // Reference values from scipy.stats.mannwhitneyu, with its exact and its asymptotic method.
         assert!((exact - 0.001_086_963_354_345).abs() < 1e-12, "{exact}");
         assert!((larger - 4.843_148_464e-6).abs() < 1e-14, "{larger}");
     }
@@ -176,7 +181,7 @@ mod tests {
         assert_eq!(judge(&[pair])[0].differ, Some(true));
         assert!(judge(&[pair; 36]).iter().all(|verdict| verdict.differ.is_none()));
         assert_eq!((enough_among(1), enough_among(36)), (4, 7));
-        // Those that never can differ take nothing from the one that does.
+        // Pairs that can never be significant do not lower the threshold for the others.
         let (short, long): (Vec<u64>, Vec<u64>) = ((1..=7).collect(), (8..=14).collect());
         let mut pairs = vec![(&low[..2], &high[..2]); 99];
         pairs.push((&short, &long));
@@ -185,13 +190,13 @@ mod tests {
         assert_eq!(judge(&[(&short, &short)])[0].differ, Some(false));
     }
 
-    /// Reports of comparisons in which nothing differs: as many as promised have a false alarm, and no more.
+    /// Without true differences, the fraction of reports with a false positive matches the error rate.
     #[test]
     fn equal_distributions_seldom_differ() {
         const REPORTS: usize = 400;
         let mut rng = ChaCha8Rng::seed_from_u64(16);
         let mut sample = |size: usize, steps: f64| -> Vec<u64> {
-            // Skewed as times are; in steps, so that some values are equal.
+            // Skewed like latencies, and quantized to produce ties.
             (0..size).map(|_| (-rng.random::<f64>().ln() * steps) as u64).collect()
         };
         let mut alarms = 0;
@@ -206,7 +211,7 @@ mod tests {
             let pairs: Vec<(&[u64], &[u64])> = samples.iter().map(|(a, b)| (&a[..], &b[..])).collect();
             alarms += usize::from(judge(&pairs).iter().any(|verdict| verdict.differ == Some(true)));
         }
-        // 5 % are 20; three standard deviations are 13.
+        // The expected 5 % is 20 reports; three standard deviations are 13.
         assert!((5..=33).contains(&alarms), "{alarms} of {REPORTS} reports have a false alarm");
     }
 }

@@ -1,5 +1,5 @@
-//! HDR histograms of the samples: percentile distributions (.hgrm, as the public HdrHistogram plotters read them) and an
-//! interval log (.hlog). A view of samples that are recorded elsewhere, to three significant digits.
+//! Writes HDR histograms: percentile distributions (.hgrm, for the public HdrHistogram plotters) and an
+//! interval log (.hlog). They have three significant digits; the raw samples are recorded elsewhere.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -11,19 +11,20 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-/// Values differ by less than one in a thousand of what they are.
+/// Gives a relative error below 0.1 %.
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// Linear sub-buckets that this takes, a power of two: part of a .hgrm's last line.
+/// Number of linear sub-buckets for this precision, a power of two. Printed in the last line of a .hgrm file.
 const SUB_BUCKETS: u32 = 2048;
-/// Lines for each halving of what is left to 100 %.
+/// Resolution of a percentile distribution: the number of lines printed from 0 % to 50 %, again from 50 % to
+/// 75 %, and so on.
 const TICKS_PER_HALF_DISTANCE: u32 = 5;
-/// Percentile distributions and interval logs are in milliseconds, as is usual.
+/// Percentile distributions and interval logs are in milliseconds by convention.
 const NS_PER_MS: f64 = 1e6;
 
-/// A histogram of `samples_ns`, in nanoseconds.
+/// Returns a histogram of `samples_ns`, in nanoseconds.
 ///
 /// # Errors
-/// If it has no room for them.
+/// If a sample is outside of the histogram's range.
 pub fn of(samples_ns: &[u64]) -> anyhow::Result<Histogram<u64>> {
     let mut histogram = Histogram::new(SIGNIFICANT_DIGITS).context("cannot make a histogram")?;
     for sample in samples_ns {
@@ -32,7 +33,7 @@ pub fn of(samples_ns: &[u64]) -> anyhow::Result<Histogram<u64>> {
     Ok(histogram)
 }
 
-/// The percentile distribution as text, values in milliseconds.
+/// Formats the percentile distribution, with values in milliseconds.
 fn percentiles(histogram: &Histogram<u64>) -> String {
     let mut text =
         format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
@@ -54,15 +55,15 @@ fn percentiles(histogram: &Histogram<u64>) -> String {
 
 /// A line of a percentile distribution.
 struct Step {
-    /// At least `share` of the samples do not exceed it.
+    /// At least the fraction `share` of the samples does not exceed this value.
     value: u64,
     share: f64,
-    /// Samples up to this value.
+    /// Number of samples up to this value.
     counted: u64,
 }
 
-/// The lines that HdrHistogram's own writers print. The crate's `iter_quantiles` adds the shares up, with a rounding error that
-/// grows: it takes 30 % of ten samples for four of them.
+/// Returns the lines that HdrHistogram's reference writers print. The crate's `iter_quantiles` is not used
+/// because it accumulates rounding errors: it counts 30 % of ten samples as four.
 fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
     let (total, ticks) = (histogram.len(), u64::from(TICKS_PER_HALF_DISTANCE));
     let (mut steps, mut step, mut counted) = (Vec::new(), 0_u64, 0);
@@ -70,7 +71,7 @@ fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
         let value = bucket.value_iterated_to();
         counted += bucket.count_at_value();
         loop {
-            // What is left to 100 % is halved every so many steps, and falls evenly in between.
+            // The distance to 100 % halves every `ticks` steps and falls linearly in between.
             let (halvings, left) = (step / ticks, 2 * ticks - step % ticks);
             let whole = u128::from(2 * ticks) << halvings;
             if u128::from(total - counted) * whole > u128::from(left) * u128::from(total) {
@@ -87,11 +88,11 @@ fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
     steps
 }
 
-/// Files of these samples in the folder `dir`: a percentile distribution of each, `<name>.hgrm`, and an interval log of all,
-/// `<log>.hlog`, over the whole of the span that `started` begins. `tags` says what the names are.
+/// Writes into `dir` a percentile distribution `<name>.hgrm` for each set of samples, and one interval log
+/// `<log>.hlog` for all sets, covering `lasted` from `started`. `tags` describes what the names mean.
 ///
 /// # Errors
-/// If they cannot be written.
+/// If the files cannot be written.
 pub fn write(
     dir: &Path,
     log: &str,
@@ -108,7 +109,7 @@ pub fn write(
     write_whole(dir, &format!("{log}.hlog"), &interval_log(&histograms, tags, started, lasted)?)
 }
 
-/// An interval log with one interval for each named histogram, all over the whole of the run.
+/// Returns an interval log with one interval per named histogram, each covering the whole run.
 fn interval_log(
     histograms: &[(&str, Histogram<u64>)],
     tags: &str,
@@ -122,7 +123,7 @@ fn interval_log(
         .with_base_time(started)
         .with_max_value_divisor(NS_PER_MS)
         .begin_log_with(&mut log, &mut serializer)
-        .context("cannot begin an interval log")?;
+        .context("cannot start an interval log")?;
     for (name, histogram) in histograms {
         let written = writer.write_histogram(histogram, Duration::ZERO, lasted, Tag::new(name));
         written.map_err(|error| anyhow::anyhow!("cannot write an interval: {error:?}"))?;
@@ -162,7 +163,7 @@ mod tests {
         assert!(text.contains("Total count    =         1000]"), "{text}");
     }
 
-    /// What HdrHistogram 2.1.11 prints of the same values: `outputPercentileDistribution(out, 5, 1e6)`.
+    /// Output of HdrHistogram 2.1.11 for the same values: `outputPercentileDistribution(out, 5, 1e6)`.
     const OF_JAVA: &str = "       Value     Percentile TotalCount 1/(1-Percentile)
 
        1.000 0.000000000000          1           1.00
@@ -191,7 +192,7 @@ mod tests {
 ";
 
     #[test]
-    fn a_percentile_distribution_is_that_of_the_reference_in_java() {
+    fn a_percentile_distribution_matches_the_java_reference() {
         let samples: Vec<u64> = (1..=10).map(|ms| ms * 1_000_000).collect();
         assert_eq!(percentiles(&of(&samples).unwrap()), OF_JAVA);
     }

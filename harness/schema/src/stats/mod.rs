@@ -1,6 +1,6 @@
-//! Statistics of samples that are integers: medians and how sure one may be of them. Pure, and the same for the same input.
+//! Deterministic statistics of integer samples: medians, confidence intervals and significance tests.
 //!
-//! It does not know what a sample is of, nor where it was recorded. `histogram` also writes the files that other tools read.
+//! Only `histogram` does I/O; it writes files for other tools.
 
 pub mod availability;
 mod bootstrap;

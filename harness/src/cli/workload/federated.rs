@@ -1,4 +1,4 @@
-//! The federated job that options describe.
+//! Builds the federated job from the options.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use workloads::federated::{Config, EngineKind, Profile, Training};
 
 use crate::cli::{EngineArg, ProfileArg, RunArgs, Span};
 
-/// What `--round-deadline` is by default, unless the parameters need longer.
+/// Lower bound of the default `--round-deadline`.
 const SHORTEST_ROUND_DEADLINE: Duration = Duration::from_secs(120);
-/// What all links together carry at least, for that.
+/// The throughput, summed over all links, that is assumed when computing the default `--round-deadline`.
 const SLOWEST_BYTES_PER_MS: u64 = 1000;
 
 impl RunArgs {
@@ -37,6 +37,7 @@ impl RunArgs {
                 ProfileArg::Workers => Profile::Workers,
             },
             min_fit_clients: self.effective_min_fit_clients(),
+            fraction_train: self.fraction_train,
             round_deadline_ms: u64::try_from(self.effective_round_deadline().0.as_millis())
                 .unwrap_or(u64::MAX),
             aggregator_trains: self.aggregator_trains,
@@ -54,12 +55,13 @@ impl RunArgs {
         }
     }
 
-    /// The model's, unless said otherwise.
+    /// Returns `--parameter-bytes`, or the size of the model by default.
     pub(in crate::cli) fn effective_parameter_bytes(&self) -> u64 {
         self.parameter_bytes.map_or(ENCODED_BYTES as u64, |size| size.0)
     }
 
-    /// Time for the parameters to go to all workers and back over a slow link, unless said otherwise.
+    /// Returns `--round-deadline`. The default allows for sending the parameters to all workers and back over
+    /// a slow link.
     fn effective_round_deadline(&self) -> Span {
         self.round_deadline.unwrap_or_else(|| {
             let workers = plan::workers_of(self.nodes(), self.aggregator_trains);
@@ -69,9 +71,10 @@ impl RunArgs {
         })
     }
 
-    /// Half of the workers, rounded up, unless said otherwise.
+    /// Returns `--min-fit-clients`, or half of the workers, rounded up, by default.
     fn effective_min_fit_clients(&self) -> u32 {
         let workers = plan::workers_of(self.nodes(), self.aggregator_trains);
-        self.min_fit_clients.unwrap_or(workers.div_ceil(2) as u32)
+        let sampled = ((workers as f64 * self.fraction_train) as u64).clamp(1, workers.max(1));
+        self.min_fit_clients.unwrap_or(sampled.div_ceil(2) as u32)
     }
 }

@@ -1,4 +1,4 @@
-//! The Flower job that options describe.
+//! Builds the Flower job from the options.
 
 use std::path::PathBuf;
 
@@ -13,20 +13,21 @@ use crate::cli::RunArgs;
 /// Options of the workload `flower`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct FlowerArgs {
-    /// The folder of a Flower app that trains at least --rounds rounds; on other hosts, its path there [default: a built-in app
-    /// with the paper's CNN, padded to --parameter-bytes].
+    /// Folder of a Flower app that trains for at least --rounds rounds. With remote hosts, a path on each
+    /// host [default: a built-in app with the paper's CNN, padded to --parameter-bytes].
     #[arg(long, value_name = "APP_DIR", help_heading = "Flower")]
     pub app: Option<PathBuf>,
-    /// The Python that has the packages flwr and checkpoint-store, on each host [default: python3].
+    /// Python interpreter on each host, with the packages flwr and checkpoint-store installed [default:
+    /// python3].
     #[arg(long, value_name = "PROGRAM", help_heading = "Flower")]
     pub python: Option<PathBuf>,
-    /// Change the app's run config, as with `flwr run`, for example "local-epochs=10". Repeatable.
+    /// Override the app's run config, as with `flwr run`, for example "local-epochs=10". Repeatable.
     #[arg(long, value_name = "KEY=VALUE", help_heading = "Flower")]
     pub run_config: Vec<String>,
 }
 
 impl FlowerArgs {
-    /// Checks that options of the workload come with it.
+    /// Rejects Flower options if the workload is not Flower.
     pub(super) fn check_use(&self, kind: WorkloadArg) -> Result<(), Usage> {
         let Self { app, python, run_config } = self;
         let given = [
@@ -36,7 +37,7 @@ impl FlowerArgs {
         ];
         match given.into_iter().find_map(|(option, value)| Some((option, value?))) {
             Some((option, value)) if kind != WorkloadArg::Flower => {
-                let wrong = "it concerns Flower";
+                let wrong = "only applies to the Flower workload";
                 Err(Usage::option(option, value, wrong, "leave it out, or use --workload flower"))
             }
             _ => Ok(()),
@@ -47,7 +48,7 @@ impl FlowerArgs {
 impl RunArgs {
     pub(super) fn flower(&self, seed: u64) -> Result<Flower, Usage> {
         let FlowerArgs { app, python, run_config } = self.workload.flower.clone();
-        // A mere name stays one: each host looks for it on its own PATH.
+        // Keep a bare name as it is, so that each host looks it up on its own PATH.
         let python = match python {
             Some(path) if path.components().count() > 1 => std::path::absolute(&path)
                 .map_err(|error| Usage::option("--python", path.display(), error, "name a program"))?,

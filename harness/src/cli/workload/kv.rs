@@ -19,12 +19,12 @@ use super::WorkloadArg;
 use crate::cli::convert::word;
 use crate::cli::values::{self, Span};
 
-/// How new reads have to be.
+/// Read consistency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ReadsArg {
-    /// Linearizable: the aggregator asks a majority first.
+    /// Linearizable: the aggregator first confirms its leadership with a majority.
     Index,
-    /// Linearizable as long as clocks run alike: by the aggregator's lease.
+    /// Linearizable if clocks run at the same rate: relies on the aggregator's lease.
     Lease,
     /// From any node's own copy; may be stale.
     Local,
@@ -40,12 +40,12 @@ impl ReadsArg {
     }
 }
 
-/// How often a write that is repeated may be applied.
+/// How often a retried write may be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum DeliveryArg {
-    /// Once.
+    /// A write is applied once, however often it is retried.
     ExactlyOnce,
-    /// As often as it arrives.
+    /// A retried write may be applied more than once.
     AtLeastOnce,
 }
 
@@ -71,22 +71,24 @@ impl fmt::Display for KeysArg {
     }
 }
 
-/// Options of the workloads kv and leaderboard. None is given a default here, so that one without the workload is noticed.
+/// Options of the kv and leaderboard workloads. They have no clap defaults, so that their use with another
+/// workload can be detected.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub struct ServiceArgs {
-    /// Have another system serve in place of this suite's nodes, for comparison: etcd, from the PATH of each host, without TLS, its
-    /// data where --durability disk has stores. Options of the store have no effect then, and --fault takes kill, restart and
-    /// stop, with --placement netns also partition, omit-send and omit-receive.
-    #[arg(long, value_enum, value_name = "NAME", help_heading = "Backend of others")]
+    /// Run another system instead of this suite's nodes, for comparison. etcd is taken from each host's PATH,
+    /// runs without TLS, and keeps its data in the folder for --durability disk. Store options have no
+    /// effect. --fault supports kill, restart and stop, and with --placement netns also partition, omit-send
+    /// and omit-receive.
+    #[arg(long, value_enum, value_name = "NAME", help_heading = "Backend for comparison")]
     pub peer: Option<Peer>,
-    /// Clients, each with a connection of its own, 0 to 1024; 0: serve only, until it is ended [default: 64; of a leaderboard 1, as each vote has
-    /// a connection of its own].
+    /// Number of clients, each with its own connection, 0 to 1024. With 0, the cluster only serves until it
+    /// is stopped [default: 64; 1 for the leaderboard, where each vote opens a connection].
     #[arg(long, value_name = "N", help_heading = "Workload kv")]
     pub clients: Option<u32>,
-    /// Entries of the key-value store; players of a leaderboard [default: 1000; 20].
+    /// Number of keys, or of leaderboard players [default: 1000 keys, 20 players].
     #[arg(long, value_name = "N", help_heading = "Workload kv")]
     pub entries: Option<u32>,
-    /// Bytes of a value, 16 to 65536 [default: 100].
+    /// Size of each value in bytes, 16 to 65536 [default: 100].
     #[arg(long, value_name = "BYTES", help_heading = "Workload kv")]
     pub value_size: Option<u32>,
     /// Share of operations that read, 0 to 1 [default: 0.5].
@@ -95,46 +97,49 @@ pub struct ServiceArgs {
     /// Share of operations that delete, 0 to 1 [default: 0].
     #[arg(long, value_name = "SHARE", help_heading = "Workload kv")]
     pub delete_ratio: Option<f64>,
-    /// Which keys: uniform, or zipf:S for chances that fall with the rank to the power of -S [default: uniform].
+    /// Key distribution: uniform, or zipf:S, where a key's probability is proportional to rank^-S [default:
+    /// uniform].
     #[arg(long, value_name = "uniform|zipf:S", help_heading = "Workload kv")]
     pub keys: Option<KeysArg>,
-    /// Operations per second of all clients together (open loop) [default: a client's next one follows its last (closed
-    /// loop); of a leaderboard 200].
+    /// Total operations per second across all clients (open loop) [default: closed loop, one operation at a
+    /// time per client; 200 for the leaderboard].
     #[arg(long, value_name = "PER_SECOND", help_heading = "Workload kv")]
     pub rate: Option<f64>,
-    /// How long clients begin operations (seconds unless a unit is given) [default: 10s].
+    /// Duration of the load (seconds unless a unit is given) [default: 10s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub duration: Option<Span>,
-    /// How new reads have to be [default: index with raft and raft-subset, else local].
+    /// Read consistency [default: index with raft and raft-subset, otherwise local].
     #[arg(long, value_enum, help_heading = "Workload kv")]
     pub reads: Option<ReadsArg>,
-    /// Whether a write that is repeated is applied once [default: exactly-once].
+    /// Whether a retried write is applied only once [default: exactly-once].
     #[arg(long, value_enum, help_heading = "Workload kv")]
     pub delivery: Option<DeliveryArg>,
     /// How long an operation may take before its outcome counts as unknown (seconds unless a unit is given) [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub operation_timeout: Option<Span>,
-    /// How stale reads may be where they are not linearizable (seconds unless a unit is given) [default: 2s].
+    /// Maximum staleness allowed for reads that are not linearizable (seconds unless a unit is given)
+    /// [default: 2s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub staleness: Option<Span>,
-    /// What stands in front of a leaderboard's nodes, at port 8000 of host 254 of their network, or of this machine if they are on
-    /// other hosts [default: haproxy].
+    /// Load balancer in front of the leaderboard. It listens on port 8000 at address .254 of the nodes'
+    /// network, or on this machine if the nodes are remote [default: haproxy].
     #[arg(long, value_enum, help_heading = "Workload leaderboard")]
     pub balancer: Option<Balancer>,
-    /// File that receives what `harness kv --cluster FILE` needs, while the run lasts. It holds a private key.
+    /// Write the connection details for `harness kv --cluster FILE` to this file during the run. It contains
+    /// a private key.
     #[arg(long = "cluster", value_name = "FILE", help_heading = "Workload kv")]
     pub cluster_file: Option<PathBuf>,
 }
 
-/// Options of the key-value workload without a meaning for a leaderboard.
+/// Key-value options that do not apply to the leaderboard.
 const NOT_OF_A_LEADERBOARD: [&str; 9] =
     ["peer", "value-size", "read-ratio", "delete-ratio", "keys", "reads", "delivery", "staleness", "cluster"];
 
 impl ServiceArgs {
-    /// The service's part of a plan.
+    /// Returns the service's part of a plan.
     ///
     /// # Errors
-    /// An option that it has no use for.
+    /// Fails if `--cluster` is combined with `--peer`.
     pub(super) fn to_plan(
         &self,
         workload: WorkloadArg,
@@ -142,16 +147,16 @@ impl ServiceArgs {
         seed: u64,
     ) -> Result<KvPlan, Usage> {
         if let (Some(peer), Some(file)) = (self.peer, &self.cluster_file) {
-            let wrong = format!("{} has no such credentials", peer.name());
+            let wrong = format!("{} does not use a cluster file", peer.name());
             return Err(Usage::option("--cluster", file.display(), wrong, "leave it out"));
         }
         Ok(self.effective(workload == WorkloadArg::Leaderboard, backend, seed))
     }
 
-    /// Refuses options that were given without a meaning for `workload`.
+    /// Rejects options that do not apply to `workload`.
     ///
     /// # Errors
-    /// The first of them.
+    /// Returns the first such option.
     pub(super) fn check_use(&self, workload: WorkloadArg) -> Result<(), Usage> {
         let foreign = |option: &&(&str, String)| match workload {
             WorkloadArg::Kv => option.0 == "balancer",
@@ -161,9 +166,11 @@ impl ServiceArgs {
         let given = self.given();
         let Some((option, value)) = given.iter().find(foreign) else { return Ok(()) };
         let (wrong, remedy) = match workload {
-            WorkloadArg::Kv => ("only a leaderboard has one", "use --workload leaderboard, or leave it out"),
-            WorkloadArg::Leaderboard => ("it does not concern a leaderboard", "leave it out"),
-            _ => ("it concerns the key-value workload", "add --workload kv, or leave it out"),
+            WorkloadArg::Kv => {
+                ("only applies to the leaderboard", "use --workload leaderboard, or leave it out")
+            }
+            WorkloadArg::Leaderboard => ("does not apply to the leaderboard", "leave it out"),
+            _ => ("only applies to the key-value workload", "add --workload kv, or leave it out"),
         };
         Err(Usage::option(&format!("--{option}"), value, wrong, remedy))
     }
@@ -235,8 +242,8 @@ mod tests {
     }
 
     #[test]
-    fn the_workload_s_options_need_the_workload() {
-        assert!(refused("--clients 4").starts_with("--clients 4: it concerns the key-value workload"));
+    fn kv_options_require_the_kv_workload() {
+        assert!(refused("--clients 4").starts_with("--clients 4: only applies to the key-value workload"));
         assert!(parse(&["--workload", "kv", "--clients", "4"]).to_trial(1).unwrap().plan.service().is_some());
     }
 
@@ -247,29 +254,29 @@ mod tests {
             ("--value-size 8", "--value-size 8: must be from 16 to 65536"),
             ("--read-ratio 1.5", "--read-ratio 1.5: must be from 0 to 1"),
             ("--rate 0", "--rate 0: must be above 0"),
-            ("--fault stop@random,every:5s", "--fault stop@random,every:5000ms: it has to end"),
+            ("--fault stop@random,every:5s", "--fault stop@random,every:5000ms: a repeated fault must end"),
             (
                 "--fault stop@random,every:5s,for:5s",
-                "--fault stop@random,every:5000ms,for:5000ms: it has to end",
+                "--fault stop@random,every:5000ms,for:5000ms: a repeated fault must end",
             ),
             (
                 "--fault restart@random,every:5s",
-                "--fault restart@random,every:5000ms,after:1000ms: a node that lost",
+                "--fault restart@random,every:5000ms,after:1000ms: a node without a disk",
             ),
             ("--fault kill@majority,time:1s", "--fault kill@majority,time:1000ms: no majority is left"),
             (
                 "--peer etcd --fault partition@random,time:1s",
-                "--fault partition@random,time:1000ms: etcd can be killed, restarted and stopped",
+                "--fault partition@random,time:1000ms: this fault is not supported with etcd",
             ),
             (
                 "--peer etcd --backend gossip --fault kill@majority,time:1s",
                 "--fault kill@majority,time:1000ms: no majority is left",
             ),
-            ("--peer etcd --reads lease", "--peer etcd: it is only asked for linearizable reads"),
-            ("--peer etcd --clients 0", "--peer etcd: it is only asked by"),
-            ("--peer etcd --cluster file", "--cluster file: etcd has no such credentials"),
+            ("--peer etcd --reads lease", "--peer etcd: it is measured only with linearizable reads"),
+            ("--peer etcd --clients 0", "--peer etcd: it needs the built-in clients"),
+            ("--peer etcd --cluster file", "--cluster file: etcd does not use a cluster file"),
             ("--fault kill@aggregator,round:1", "--fault kill@aggregator,round:1: "),
-            ("--balancer none", "--balancer none: only a leaderboard has one"),
+            ("--balancer none", "--balancer none: only applies to the leaderboard"),
         ] {
             let message = refused(&format!("--workload kv {words}"));
             assert!(message.starts_with(start), "{words}: {message}");
@@ -277,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn etcd_takes_faults_of_processes_everywhere_and_in_namespaces_of_links() {
+    fn etcd_supports_process_faults_everywhere_and_link_faults_in_namespaces() {
         let of_processes =
             "--fault restart@aggregator,time:1s --fault stop@all,time:3s,for:1s --fault kill@node:2,time:5s";
         let of_links = "--placement netns --fault partition@minority,time:1s,for:1s --fault omit-send@random,time:3s \
@@ -290,7 +297,7 @@ mod tests {
             assert_eq!(repeated(&trial), trial);
         }
         let message = refused("--workload kv --peer etcd --placement netns --fault loss:20@random,time:1s");
-        assert!(message.contains("etcd can be killed, restarted and stopped, and in"), "{message}");
+        assert!(message.contains("this fault is not supported with etcd"), "{message}");
         let faults = "--nodes 3 --fault partition@random,time:1s";
         let message = refused(&format!("--workload kv --peer etcd {hosts} {faults}"));
         assert!(message.contains("or partition with --placement netns"), "{message}");
@@ -299,14 +306,14 @@ mod tests {
     #[test]
     fn a_leaderboard_has_options_of_its_own() {
         for (words, start) in [
-            ("--reads local", "--reads local: it does not concern a leaderboard"),
+            ("--reads local", "--reads local: does not apply to the leaderboard"),
             ("--rate 0", "--rate 0: must be above 0"),
-            ("--rate 2000", "--duration 10000ms: 20000 votes; nodes remember 16384"),
+            ("--rate 2000", "--duration 10000ms: 20000 votes; nodes remember only 16384"),
             ("--fault kill@aggregator,round:1", "--fault kill@aggregator,round:1: leaderboard has no rounds"),
-            ("--fault kill@aggregator,time:10s", "--fault kill@aggregator,time:10000ms: the load is over"),
+            ("--fault kill@aggregator,time:10s", "--fault kill@aggregator,time:10000ms: the load ends"),
             (
                 "--fault restart@node:1,time:1s",
-                "--fault restart@node:1,time:1000ms,after:1000ms: a node that lost",
+                "--fault restart@node:1,time:1000ms,after:1000ms: a node without a disk",
             ),
         ] {
             let message = refused(&format!("--workload leaderboard --nodes 3 {words}"));

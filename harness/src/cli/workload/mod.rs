@@ -1,4 +1,4 @@
-//! What runs over the store: the list of workloads, and which options each has.
+//! The available workloads and their options.
 
 mod federated;
 mod flower;
@@ -13,33 +13,33 @@ pub use self::flower::FlowerArgs;
 pub use self::kv::{DeliveryArg, KeysArg, ReadsArg, ServiceArgs};
 use super::RunArgs;
 
-/// What runs over the store.
+/// The workload that runs on the store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum WorkloadArg {
     /// Federated learning: few large checkpoints.
     #[default]
     Federated,
-    /// A Flower app, which survives its server; Flower's programs run on every node.
+    /// A Flower app that survives server failures; Flower runs on every node.
     Flower,
     /// A replicated key-value store under a load of small operations.
     Kv,
-    /// A leaderboard: votes over HTTP, behind a load balancer. Its options are those of kv that concern it.
+    /// A leaderboard that takes votes over HTTP, behind a load balancer. Uses the applicable kv options.
     Leaderboard,
 }
 
 impl WorkloadArg {
-    /// Whether it writes many small values, and no checkpoints.
+    /// Returns whether the workload writes many small values instead of checkpoints.
     #[must_use]
     pub fn has_small_values(self) -> bool {
         matches!(self, Self::Kv | Self::Leaderboard)
     }
 }
 
-/// What runs over the store, with the options that only some workloads have.
+/// The workload and its specific options.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub struct WorkloadArgs {
-    /// What runs over the store. With kv and leaderboard, options of the federated job have no effect; with flower, only --rounds
-    /// and --parameter-bytes have.
+    /// Workload to run on the store. kv and leaderboard ignore the options of the federated job; flower uses
+    /// only --rounds and --parameter-bytes.
     #[arg(long = "workload", value_enum, default_value_t = WorkloadArg::Federated, help_heading = "Job")]
     pub kind: WorkloadArg,
     /// The workload flower.
@@ -51,10 +51,10 @@ pub struct WorkloadArgs {
 }
 
 impl RunArgs {
-    /// The workload's part of a plan.
+    /// Returns the workload's part of a plan.
     ///
     /// # Errors
-    /// An option without a meaning for the workload, or one out of its range.
+    /// Fails if an option does not apply to the workload or is out of range.
     pub(super) fn workload(&self, backend: &Description, seed: u64) -> Result<WorkloadPlan, Usage> {
         let WorkloadArgs { kind, flower, kv } = &self.workload;
         kv.check_use(*kind)?;

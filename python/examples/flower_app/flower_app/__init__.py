@@ -1,1 +1,1 @@
-"""A small network trained on generated pictures."""
+"""A small network trained on synthetic images."""

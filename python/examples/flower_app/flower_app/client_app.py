@@ -1,4 +1,4 @@
-"""What every node does. Nothing here knows of the store."""
+"""An ordinary ClientApp. It contains no code specific to the store."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ app = ClientApp()
 
 @app.train()
 def train_here(message: Message, context: Context) -> Message:
-    """Improve the global model with this node's examples."""
+    """Train the global model on this node's examples."""
     config = context.run_config
     model = train(_model(message), _partition(context), int(config["local-epochs"]), float(config["learning-rate"]))
     arrays = ArrayRecord({name: Array(values) for name, values in model.items()})
@@ -22,7 +22,7 @@ def train_here(message: Message, context: Context) -> Message:
 
 @app.evaluate()
 def evaluate_here(message: Message, context: Context) -> Message:
-    """Try the global model on this node's examples."""
+    """Evaluate the global model on this node's examples."""
     loss, accuracy = evaluate(_model(message), _partition(context))
     metrics = MetricRecord({"loss": loss, "accuracy": accuracy, "num-examples": EXAMPLES})
     return Message(RecordDict({"metrics": metrics}), reply_to=message)

@@ -1,4 +1,4 @@
-"""The server's side. It is an ordinary ServerApp: nothing here knows of the store."""
+"""An ordinary ServerApp. It contains no code specific to the store."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ app = ServerApp()
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Train, and say what came out."""
+    """Train, and log the digest of the final model."""
     config = context.run_config
     nodes = int(config["min-nodes"])
     strategy = getattr(strategies, str(config["strategy"]))(min_train_nodes=nodes, min_evaluate_nodes=nodes, min_available_nodes=nodes)

@@ -1,5 +1,5 @@
-"""The task: name what is on a picture. The network is that of Dautov and Husom (2024), with 62,006 parameters; the pictures are
-generated, and every node has its own."""
+"""Image classification with the network of Dautov and Husom (2024), which has 62,006 parameters. Each node generates its
+own synthetic images."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CLASSES = 10
 EXAMPLES = 200
 BATCH = 20
 
-# Outputs, then inputs, as PyTorch has them: two convolutions with windows of 5 x 5, each followed by pooling, and three dense layers.
+# Shapes in PyTorch's order (outputs, inputs): two 5 x 5 convolutions, each followed by pooling, and three dense layers.
 LAYERS = {"conv1": (6, 3, 5, 5), "conv2": (16, 6, 5, 5), "fc1": (120, 400), "fc2": (84, 120), "fc3": (CLASSES, 84)}
 
 Floats = NDArray[np.floating[Any]]
@@ -22,7 +22,7 @@ Model = dict[str, Floats]
 
 
 def initial_model(parameter_bytes: int) -> Model:
-    """The network, and ballast: parameters that cost bytes and no time."""
+    """Return the network plus ballast: unused parameters that increase the model's size but not its training time."""
     rng = np.random.default_rng(0)
     model: Model = {"ballast": np.random.default_rng(1).random(parameter_bytes // 4, dtype=np.float32)}
     for name, shape in LAYERS.items():
@@ -33,7 +33,7 @@ def initial_model(parameter_bytes: int) -> Model:
 
 
 def examples(partition: int) -> tuple[Floats, Integers]:
-    """The pictures of a node, N x 3 x 32 x 32, and the class of each: a pattern that all nodes share, under noise."""
+    """Return a node's images (N x 3 x 32 x 32) and labels. Each image is its class's pattern plus noise."""
     patterns = np.random.default_rng(0).normal(size=(CLASSES, 3, 8, 8)).repeat(4, axis=2).repeat(4, axis=3)
     rng = np.random.default_rng(partition + 1)
     classes = rng.integers(CLASSES, size=EXAMPLES)
@@ -42,7 +42,7 @@ def examples(partition: int) -> tuple[Floats, Integers]:
 
 
 def train(model: Model, partition: int, epochs: int, learning_rate: float) -> Model:
-    """Train on the node's pictures. The ballast is replaced by random numbers, so that deduplication saves nothing."""
+    """Train on the node's images. The ballast is replaced by random numbers, so that deduplication saves nothing."""
     pictures, classes = examples(partition)
     rng = np.random.default_rng([partition, *(model["ballast"][:2] * 1000).astype(np.uint32)])
     model = {**model, "ballast": rng.random(model["ballast"].shape, dtype=np.float32)}
@@ -53,7 +53,7 @@ def train(model: Model, partition: int, epochs: int, learning_rate: float) -> Mo
 
 
 def evaluate(model: Model, partition: int) -> tuple[float, float]:
-    """Mean cross-entropy and accuracy."""
+    """Return the mean cross-entropy and the accuracy."""
     pictures, classes = examples(partition)
     predicted = _softmax(_forward(model, pictures)[-1])
     likelihood = predicted[np.arange(EXAMPLES), classes]
@@ -61,7 +61,7 @@ def evaluate(model: Model, partition: int) -> tuple[float, float]:
 
 
 def _forward(model: Model, pictures: Floats) -> list[Floats]:
-    """What comes out of each layer: of convolutions before pooling, and the scores of the classes at last."""
+    """Return each layer's output, before pooling for convolutions. The last entry holds the class scores."""
     outputs: list[Floats] = []
     passed = pictures
     for name in LAYERS:
@@ -80,7 +80,7 @@ def _forward(model: Model, pictures: Floats) -> list[Floats]:
 
 
 def _slopes(model: Model, pictures: Floats, classes: Integers) -> Model:
-    """The gradient of the mean cross-entropy, layer by layer from the last one."""
+    """Return the gradient of the mean cross-entropy, computed by backpropagation."""
     outputs = _forward(model, pictures)
     slopes: Model = {}
     slope = (_softmax(outputs[-1]) - np.eye(CLASSES, dtype=np.float32)[classes]) / np.float32(len(classes))
@@ -89,7 +89,7 @@ def _slopes(model: Model, pictures: Floats, classes: Integers) -> Model:
         before = outputs[place - 1] if place else pictures
         entered = _pooled(before) if 0 < place < 3 else before
         if weight.ndim == 4:
-            # Only the largest of four passed, and only if it was positive.
+            # Max pooling and ReLU pass only the largest of four values, and only if it is positive.
             output = outputs[place]
             passed = (output == _spread(_pooled(output))) & (output > 0)
             slope = _spread(slope.reshape(_pooled(output).shape)) * passed
@@ -108,14 +108,14 @@ def _slopes(model: Model, pictures: Floats, classes: Integers) -> Model:
 
 
 def _pooled(output: Floats) -> Floats:
-    """The largest of every 2 x 2 values."""
+    """Apply 2 x 2 max pooling."""
     count, channels, height, width = output.shape
     result: Floats = output.reshape(count, channels, height // 2, 2, width // 2, 2).max(axis=(3, 5))
     return result
 
 
 def _spread(pooled: Floats) -> Floats:
-    """Every value four times, as 2 x 2."""
+    """Repeat each value as a 2 x 2 block."""
     result: Floats = pooled.repeat(2, axis=2).repeat(2, axis=3)
     return result
 

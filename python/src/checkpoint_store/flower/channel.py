@@ -17,17 +17,21 @@ from .packing import Files, Json
 
 PROTOCOL = 1
 
-# Sends or takes one message with its files.
+# Sends or receives one message with its files.
 Port: TypeAlias = Callable[[Json, Files], None]
 
 
 class Channel:
-    """Takes over standard input. When the daemon closes it, this process ends with all that it has started."""
+    """The connection to the daemon, over the socket that the daemon passes as standard input.
+
+    When the daemon closes the socket, this process and its children are killed.
+    """
 
     def __init__(self) -> None:
         socket, nothing = os.dup(0), os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
-        # A forked data loader would otherwise keep the daemon from noticing the death of this process.
+        # Close the socket in forked children, such as data loaders. If a child kept it open, the daemon would
+        # not notice when this process dies.
         os.register_at_fork(after_in_child=lambda: os.dup2(nothing, socket))
         self._reader, self._writer = open(socket, "rb", closefd=False), open(socket, "wb", closefd=False)
         self._sending = threading.Lock()

@@ -18,24 +18,32 @@ from . import compat
 from .packing import MODEL, Files, Json, Packer, Unpacker, about_of
 from .recorder import log
 
-# A new server repeats the evaluation of the last round and the training of the next.
+# Number of replies to cache. After a failover, the new server repeats up to two messages: the evaluation of
+# the last stored round and the training of the next round.
 _CACHED_REPLIES = 2
 
 
 @dataclass(frozen=True)
 class _State:
-    """`Context.state` as packed files; empty bytes are an empty state."""
+    """The ClientApp's serialized `Context.state`, with an older version to roll back to.
+
+    An empty byte string stands for an empty state.
+    """
 
     run_id: int = 0
-    # The server that sent the last message, and the round of its newest checkpoint then.
+    # The lease token of the server that sent the last message, and the round of that server's newest
+    # checkpoint at the time.
     token: int = 0
     round: int = 0
-    # Before the first message since that checkpoint, and after the last one.
+    # `base` is the state as of that checkpoint. `current` is the state after the last message.
     base: bytes = b""
     current: bytes = b""
 
     def before(self, header: Json) -> _State:
-        """The state in which the message of `header` begins. What no checkpoint includes is undone: it will be repeated."""
+        """Return the state that the ClientApp should see when it processes the message with `header`.
+
+        After a failover, changes made since the old server's last checkpoint are rolled back.
+        """
         now = replace(self, run_id=header["run_id"], token=header["token"], round=header["round"])
         if now.run_id != self.run_id:
             return replace(now, base=b"", current=b"")
@@ -43,7 +51,7 @@ class _State:
             return self
         lineage = header["lineage"]
         is_stored = any(token == self.token and self.round < stored for token, stored in lineage)
-        # The lineage has only the last servers.
+        # `lineage` lists only the most recent servers. Changes made under an older server are kept.
         is_ancient = bool(lineage) and self.token < lineage[0][0]
         return replace(now, base=self.current) if is_stored or is_ancient else replace(now, current=self.base)
 
@@ -58,7 +66,10 @@ class _Reply:
 
 
 class Client:
-    """Answers messages with `app`. Its state is in the file `path`, if there is one, and so survives this process."""
+    """Runs the ClientApp `app` on the server's messages, and keeps the app's `Context.state`.
+
+    If `path` is given, the state is stored in that file and survives a restart.
+    """
 
     def __init__(self, app: Callable[[Message, Context], Message], node_config: dict[str, Any], path: Path | None) -> None:
         self._app, self._node_config, self._path = app, node_config, path
@@ -67,14 +78,15 @@ class Client:
         self._last_error = ""
 
     def answer(self, text: str, files: Files) -> tuple[str, Files]:
-        """The reply to the message with the header `text`. If the app raises, it is an error, and the state is unchanged."""
+        """Return the reply to the message with header `text`. If the app raises, reply with an error and keep the old state."""
         header = json.loads(text)
         state = self._state.before(header)
         key = hashlib.blake2b(json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode())
         for data in (*files.values(), state.current):
             key.update(data)
-        # A new server gets the result of training that was done for the old one. Messages without arrays are cheap, and
-        # are run again: a repeated round of secure aggregation must have new keys.
+        # If a new server repeats a message that was already answered for the old server, return the cached
+        # reply instead of training again. Messages without arrays are always run again: they are cheap, and a
+        # repeated round of secure aggregation must use new keys.
         is_cached = (reply for reply in self._replies if files and reply.key == key.digest() and reply.token != state.token)
         try:
             if (reply := next(is_cached, None)) is None:
@@ -137,7 +149,7 @@ class Client:
 
 
 def format_traceback(error: BaseException) -> str:
-    """The traceback of `error`, without the frames of this package and of `importlib`."""
+    """Format the traceback of `error` without the frames of this package and of `importlib`."""
     summary = traceback.TracebackException.from_exception(error)
     own = str(Path(__file__).parent), "<frozen importlib"
     summary.stack[:] = [frame for frame in summary.stack if not frame.filename.startswith(own) and frame.name != "import_module"]

@@ -1,4 +1,4 @@
-"""All that the runtime needs of flwr beyond its public API. Tested with 1.22, 1.30 and 1.42."""
+"""All uses of flwr's private API. Tested with 1.22, 1.30 and 1.42."""
 
 from __future__ import annotations
 
@@ -27,29 +27,29 @@ NODE_UNAVAILABLE = 5
 
 
 def read_project(app_dir: Path) -> dict[str, Any]:
-    """The app's validated pyproject.toml."""
+    """Read and validate the app's pyproject.toml."""
     return config.get_project_config(app_dir)
 
 
 def parse_config(changes: list[str]) -> dict[str, Any]:
-    """The values of `--run-config` or `--node-config`."""
+    """Parse the values of `--run-config` or `--node-config`."""
     return dict(config.parse_config_args(changes))
 
 
 def run_config(app_dir: Path, changes: list[str]) -> dict[str, Any]:
-    """The app's run config after `changes`."""
+    """Return the app's run config with `changes` applied."""
     return dict(config.get_fused_config_from_dir(app_dir, parse_config(changes)))
 
 
 def set_identity(run_id: int, node_id: int) -> None:
-    """From flwr 1.38 on, a `Message` takes its sender from a global."""
+    """Set the run and node id that flwr 1.38 and later use as the sender of each new `Message`."""
     with suppress(ImportError):
         identity = importlib.import_module("flwr.supercore.task_identity").TaskIdentity
         identity.task_id, identity.run_id, identity.node_id = 1, run_id, node_id
 
 
 def make_run(run_id: int) -> Any:
-    """The value of `Grid.run`."""
+    """Build the value of `Grid.run`."""
     try:
         module = importlib.import_module("flwr.supercore.run")
     except ImportError:
@@ -60,7 +60,7 @@ def make_run(run_id: int) -> Any:
 def make_message(
     body: RecordDict | Error, run_id: int, route: tuple[int, int], ids: tuple[str, str], kind: str, group_id: str, ttl_s: float
 ) -> Message:
-    """A message as it has arrived. `route` is its sender and receiver; `ids` are its own and that of the one it answers."""
+    """Build a received message. `route` is (sender, receiver); `ids` is (message id, id of the message it replies to)."""
     metadata = Metadata(
         run_id=run_id,
         message_id=ids[0],
@@ -68,7 +68,7 @@ def make_message(
         dst_node_id=route[1],
         reply_to_message_id=ids[1],
         group_id=group_id,
-        # By this host's clock: that of a board may be off by years.
+        # Use the local clock: the sender may be a board whose clock is off by years.
         created_at=time.time(),
         ttl=ttl_s,
         message_type=kind,
@@ -78,12 +78,15 @@ def make_message(
 
 
 def set_message_id(message: Message, message_id: str) -> None:
-    """As Flower's own `Grid` does when it sends a message."""
+    """Set the message id, as Flower's own `Grid` does when it sends a message."""
     vars(message.metadata)["_message_id"] = message_id
 
 
 def on_new_history(callback: Callable[[History], None]) -> None:
-    """Pass every `History` to `callback`. The legacy server keeps its own in a local variable."""
+    """Call `callback` with every `History` object that is created from now on.
+
+    Flower's legacy server keeps its `History` in a local variable, which cannot be reached otherwise.
+    """
     initialize = History.__init__
 
     def observed(history: History) -> None:
@@ -94,7 +97,7 @@ def on_new_history(callback: Callable[[History], None]) -> None:
 
 
 def color_only_terminals() -> None:
-    """Flower also writes escape sequences to files."""
+    """Disable colours unless the output is a terminal. Flower would write escape sequences to files too."""
     for handler in logging.getLogger("flwr").handlers:
         if hasattr(handler, "colored"):
             handler.colored = sys.stderr.isatty()

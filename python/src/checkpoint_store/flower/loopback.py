@@ -20,7 +20,7 @@ from .server import Server
 
 
 class Loopback:
-    """Stands in for the daemons of `nodes` hosts. `checkpoints` has all that were stored, by round."""
+    """Simulates the daemons of `nodes` hosts. `checkpoints` holds every stored checkpoint, by round."""
 
     def __init__(self, client_app: Callable[[Message, Context], Message], nodes: int, run_config: dict[str, Any]) -> None:
         self.checkpoints: dict[int, Files] = {}
@@ -38,7 +38,7 @@ class Loopback:
         self.server.run_app(server_app)
 
     def send(self, message: Json, files: Files) -> None:
-        """Do what the daemon would with a message of the server."""
+        """Act as the daemon: store the server's checkpoint, or deliver its messages to the clients."""
         with self._lock:
             if message["type"] == "save":
                 self.checkpoints[message["round"]] = files

@@ -33,7 +33,7 @@ _CLIENT_NICENESS = 10
 
 
 def main() -> None:
-    """Import the app, tell the daemon, and do what it says."""
+    """Import the app, tell the daemon whether that worked, and run the ServerApp or the ClientApp."""
     parser = argparse.ArgumentParser()
     parser.add_argument("role", choices=["server", "client"])
     parser.add_argument("app_dir", type=Path)
@@ -69,12 +69,12 @@ def main() -> None:
         if given.role == "client":
             _serve_client(channel, Client(app, node_config, given.state_dir / f"{job}.context"))
         channel.send(_run_server(channel, app, job, code, run_config), {})
-    # The daemon ends this process.
+    # The daemon terminates this process.
     threading.Event().wait()
 
 
 def digest_of(app_dir: Path) -> str:
-    """A hash of pyproject.toml and the Python files, except those in hidden folders, environments and builds."""
+    """Hash pyproject.toml and the Python files, except those in hidden folders, virtual environments and build folders."""
     digest = hashlib.sha256()
     for folder, folders, names in os.walk(app_dir):
         is_foreign = (name for name in folders if name.startswith(".") or name == "build" or Path(folder, name, "pyvenv.cfg").exists())
@@ -138,7 +138,8 @@ def _failure(error: BaseException) -> Json:
 
 
 def _serve_client(channel: Channel, client: Client) -> None:
-    # Linux has a priority per thread, and BLAS has started threads that spin while they wait for this one.
+    # Lower the priority of every thread, because Linux sets priorities per thread. The BLAS library has
+    # already started threads, which busy-wait for the main thread.
     for thread in map(int, os.listdir("/proc/self/task")):
         with suppress(OSError):
             os.setpriority(os.PRIO_PROCESS, thread, _CLIENT_NICENESS)

@@ -1,4 +1,4 @@
-"""Values as JSON plus named tensors, and tensors as safetensors files. Reading them runs no code."""
+"""Serializes values as JSON plus named tensors, and tensors as safetensors files. Deserializing runs no code."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from safetensors.numpy import load, save
 Json: TypeAlias = Any
 Files: TypeAlias = dict[str, bytes]
 
-# The arrays of a message, and the model in a checkpoint. Under one name, they have the same chunks.
+# File name for both a message's arrays and a checkpoint's model, so that the two share chunks.
 MODEL = "model.safetensors"
-# What safetensors returns as it was.
+# The dtypes that round-trip through safetensors.
 DTYPES = frozenset("bool int8 int16 int32 int64 uint8 uint16 uint32 uint64 float16 float32 float64".split())
 
 # Shorter byte strings stay in the JSON.
@@ -28,7 +28,7 @@ _RECORDS: dict[str, Any] = {kind.__name__: kind for kind in (ArrayRecord, Config
 
 
 class Packer:
-    """Packs what a Flower message can hold. A value that JSON lacks becomes an object with one key: `{"bytes": ...}`."""
+    """Packs the values of a Flower message. A type that JSON lacks becomes an object with one key: `{"bytes": ...}`."""
 
     def __init__(self) -> None:
         # The tensors since the last `take_file()`, each with the object that it was made from.
@@ -38,18 +38,24 @@ class Packer:
 
     @property
     def sources(self) -> dict[str, Any]:
-        """What the pending tensors were made from. For a message these are `bytes`, so equal sources give equal files."""
+        """Return, by tensor name, the objects from which the tensors of the next file were made.
+
+        For a message these objects are `bytes`, so comparing them shows whether two files would be equal.
+        """
         return {name: source for name, (source, _) in self._tensors.items()}
 
     def take_file(self, about: Json = None) -> bytes:
-        """The pending tensors as a file, with `about` in its metadata. Later values may still refer to them."""
+        """Return the tensors added since the last call as a safetensors file, with `about` as metadata.
+
+        Values that are packed later may still refer to the tensors in this file.
+        """
         tensors, self._tensors = self._tensors, {}
         metadata = None if about is None else {_METADATA_KEY: json.dumps(about, separators=(",", ":"))}
         # safetensors copies memory as it is, so it must be in C order.
         return save({name: np.asarray(tensor, order="C") for name, (_, tensor) in tensors.items()}, metadata)
 
     def pack(self, value: Any, name: str) -> Json:
-        """Raises `TypeError` for an unsupported value. `name` is the prefix of its tensors."""
+        """Pack `value`, prefixing its tensor names with `name`. Raises `TypeError` for an unsupported value."""
         if value is None or isinstance(value, bool):
             return value
         for scalar in (int, float, str):
@@ -70,21 +76,21 @@ class Packer:
         raise TypeError(f"a {type(value).__qualname__}")
 
     def pack_bytes(self, data: bytes, name: str) -> Json:
-        """Refer to `data` as a tensor: the array that it encodes if it is an .npy file, so that other programs can use it."""
+        """Add `data` as a tensor. An .npy file is stored as the array that it encodes, so that other programs can read it."""
         array = _view_npy(data)
         if array is None:
             return ["raw", *self.refer(data, np.frombuffer(data, np.uint8), name)]
         return ["npy", *self.refer(data, array, name)]
 
     def refer(self, source: Any, tensor: NDArray[Any], name: str) -> Json:
-        """Add `tensor`, unless that of `source` was added before. Returns its name and its memory order."""
+        """Add `tensor` unless `source` was already added. Returns the tensor's name and memory order."""
         if id(source) not in self._references:
             name = name or "0"
             while name in self._names:
                 name += "'"
             self._names.add(name)
             self._tensors[name] = source, tensor
-            # The last digits of a sum depend on the order.
+            # Memory order affects the rounding of sums, so it is preserved.
             self._references[id(source)] = source, [name, "F" if np.isfortran(tensor) else "C"]
         return self._references[id(source)][1]
 
@@ -96,7 +102,7 @@ class Unpacker:
         self._tensors = {name: tensor for file in files for name, tensor in load(file).items()}
 
     def unpack(self, packed: Json) -> Any:
-        """The value that was packed."""
+        """Return the original value."""
         if isinstance(packed, list):
             return [self.unpack(item) for item in packed]
         if not isinstance(packed, dict):
@@ -125,12 +131,12 @@ class Unpacker:
 
 
 def join(prefix: str, key: object) -> str:
-    """The name of a part of the value `prefix`."""
+    """Return the name of the element `key` of the value named `prefix`."""
     return f"{prefix}/{key}" if prefix else str(key)
 
 
 def about_of(file: bytes) -> Json:
-    """What `Packer.take_file()` has put into the metadata. Raises `ValueError` or `KeyError` for another file."""
+    """Return the `about` metadata of a file from `Packer.take_file()`. Raises `ValueError` or `KeyError` for other files."""
     header = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])
     return json.loads(header["__metadata__"][_METADATA_KEY])
 

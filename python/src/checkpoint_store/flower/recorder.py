@@ -1,14 +1,14 @@
 """Checkpoints a ServerApp from outside, by intercepting the public methods of its strategies.
 
 A checkpoint is written when a round has been aggregated, before any client sees the result. After a failover the app starts
-from its first line, and finished rounds are *replayed*: `configure_*` returns no messages, and the other methods return what
-they did then. In place of each round's model they return the last one of the same *fit*: one `start()`, or one legacy run.
+from its first line, and finished rounds are *replayed*: `configure_*` returns no messages, and the other methods return their
+recorded results, with the last model of the same *fit* in place of each round's model. A fit is one `start()` or legacy run.
 
 A checkpoint is a folder:
 
     model.safetensors   the global model, under its own names
     state.safetensors   the state of the strategies, and the models of earlier fits
-    results-N.jsonl     what each finished call has returned, without arrays
+    results-N.jsonl     the return value of each finished call, without arrays
 """
 
 from __future__ import annotations
@@ -43,26 +43,30 @@ METHODS = frozenset(
     "start initialize_parameters evaluate configure_train configure_fit configure_evaluate "
     "aggregate_train aggregate_fit aggregate_evaluate".split()
 )
-# How many fits that have ended keep their model and state.
+# Number of finished fits (calls of a strategy's `start()`, or legacy runs) whose model and state are kept in
+# the checkpoint.
 KEPT_FITS = 8
-# Limit on the aggregates of a fit that are kept because its loop changes them.
+# If the app modifies the aggregated model between rounds, each round's aggregate is kept for the replay after
+# a failover. This limits the total size of those aggregates per fit.
 KEPT_AGGREGATE_BYTES = 64 << 20
-# From this size on, a file has chunks of its own, and is not sent again with every checkpoint.
+# A new results file is started when the current one reaches this size. The full file no longer changes, so
+# the store does not send its chunks again with every checkpoint.
 _RESULTS_FILE_BYTES = 32 * 1024
 # The records in which Flower's workflows keep the model and the round.
 _WORKFLOW_RECORDS = ("parameters", "config")
 
 log = logging.getLogger("flwr.checkpoint_store")
-# The recorder of the ServerApp that the runtime runs in this process.
+# The recorder of the ServerApp that is running in this process under `checkpoint-store serve --flower`, or
+# None.
 active: Recorder | None = None
 
 
 class OtherJob(Refused):
-    """The checkpoints under this name are of another model, strategy or sequence of rounds."""
+    """The job's checkpoints belong to a different model, strategy or sequence of rounds."""
 
 
 class RoundFailed(StoreError):
-    """No client has returned a result. The round is not stored. `is_app_fault` is false if they were only unreachable."""
+    """No client returned a result, so the round is not stored. `is_app_fault` is false if the clients were only unreachable."""
 
     def __init__(self, reason: str, is_app_fault: bool, clients: int) -> None:
         super().__init__(reason)
@@ -72,7 +76,7 @@ class RoundFailed(StoreError):
 
 @dataclass
 class _Fit:
-    """Consecutive rounds of one strategy."""
+    """A series of consecutive rounds of one strategy: one `start()` call, or one run of the legacy API."""
 
     index: int
     name: str
@@ -81,22 +85,27 @@ class _Fit:
     tracker: Tracker | None = None
     round: int = 0
     model: Any = None
-    # The model before `model`, and the aggregates that the app has changed outside the strategy, by round.
+    # `previous` is the model before the last aggregation. `aggregates` has the aggregated model of each
+    # round, and is filled only if the app modifies the model outside the strategy.
     previous: Any = None
     aggregates: dict[int, Any] = field(default_factory=dict)
-    # Number of the messages of a round that is not aggregated yet.
+    # Number of messages sent in a round that is not aggregated yet.
     awaited: int = 0
     has_ended: bool = False
-    # Its small state, once the full one is no longer saved.
+    # The strategy's scalar attributes, kept after its full state is dropped.
     flags: Json = None
-    # Whether the training of `round` was replayed, and whether the app has been given the saved model.
+    # `is_replayed`: the training of `round` was replayed from the checkpoint instead of being run.
+    # `has_model`: the app has been given the checkpoint's model.
     is_replayed: bool = False
     has_model: bool = False
 
 
 @dataclass
 class _Call:
-    """A call of a strategy's method. Overrides may rename the parameters."""
+    """An intercepted call of a strategy's method.
+
+    Arguments are looked up by position as well as by name, because a subclass may rename the parameters.
+    """
 
     method: Callable[..., Any]
     args: list[Any]
@@ -118,8 +127,8 @@ class _Call:
 class Recorder:
     """Writes the checkpoints of one job, and resumes it from `checkpoint`.
 
-    `write(round, pack)` stores the files that `pack()` returns, durably. Rounds are counted through all fits. `notes` is
-    stored with them, for the caller.
+    `write(round, pack)` durably stores the files that `pack()` returns. Rounds are numbered across all fits. `notes` is
+    caller data that is stored with each checkpoint.
     """
 
     def __init__(self, job: str, checkpoint: Files | None, write: Callable[[int, Callable[[], Files]], None]) -> None:
@@ -127,7 +136,7 @@ class Recorder:
         self.notes: Json = {}
         self.stored_round = 0
         self.ignore: set[str] = set()
-        # How often the next round has failed. Each attempt gets another sample of clients.
+        # Failed attempts at the next round. Each attempt samples different clients.
         self.failures = 0
         # The newest `History` of the legacy API, if the caller knows it. Replayed rounds are added to it.
         self.history: Any = None
@@ -145,7 +154,7 @@ class Recorder:
         self._sampling_seed: bytes | None = None
         self._warned: set[str] = set()
         self._result_files: list[bytes] = [b""]
-        # The checkpoint, until its last round has been replayed.
+        # The metadata of the checkpoint that is being replayed. None when no replay is in progress.
         self._saved: Json = None
         self._unpacker = StateUnpacker()
         self._results: dict[tuple[int, int, str], Json] = {}
@@ -162,17 +171,20 @@ class Recorder:
         self._context = context
 
     def close(self) -> None:
-        """Call this when the app has returned. Raises `OtherJob` if it has not come as far as the checkpoint."""
+        """Call this when the app has returned. Raises `OtherJob` if it returned before the checkpoint's round."""
         if self._saved is not None:
             raise self._other_job(f"the app ends after round {self._round}")
         self._check_previous_round()
 
     def abandon(self) -> None:
-        """Call this when the app has ended, in whichever way."""
+        """Call this when the app has exited, whether or not it succeeded."""
         _mute(False)
 
     def wrap(self, strategy: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Intercept `method`, the one called `name` of `strategy`. Calls among strategies pass through."""
+        """Return a wrapper that records or replays calls of `method`, the attribute `name` of `strategy`.
+
+        Calls made from inside another intercepted call, as by a nested strategy, are not recorded.
+        """
 
         @functools.wraps(method)
         def intercepted(*args: Any, **kwargs: Any) -> Any:
@@ -199,7 +211,7 @@ class Recorder:
 
         return intercepted
 
-    # Own loops.
+    # Custom loops.
 
     def restore(self, value: _T) -> tuple[int, _T]:
         """See `restore()`."""
@@ -245,7 +257,7 @@ class Recorder:
             self._keep_context(fit)
 
     def _keep_context(self, fit: _Fit) -> None:
-        """The app may read between two fits what the first has written to `Context.state`."""
+        """Save or replay `Context.state` at the end of a fit, because the app may read it before the next fit."""
         if self._context is None:
             return
         if self._saved is not None:
@@ -266,7 +278,8 @@ class Recorder:
     def _initialize(self, strategy: Any, call: _Call) -> Any:
         fit = self._begin(strategy)
         self._track(fit)
-        # The legacy server does not aggregate a round without clients, so this is the only way to give it the model.
+        # When resuming, return the checkpoint's model as the initial parameters. The model cannot be supplied
+        # later: replayed rounds have no clients, and the legacy server does not aggregate such rounds.
         return self._run(call) if self._saved is None else self._saved_model(fit)
 
     def _configure_train(self, strategy: Any, server_round: int, call: _Call) -> list[Any]:
@@ -291,7 +304,7 @@ class Recorder:
         return messages
 
     def _keep_aggregates(self, fit: _Fit, model: Any, last_round: int) -> None:
-        """If the loop computes the next model from the aggregate itself, its replay needs that of every round."""
+        """Keep every round's aggregate if the app's loop derives the next model from it, because the replay needs them."""
         if not last_round or not fit.aggregates and _bytes_of(model) == _bytes_of(fit.model):
             return
         if not fit.aggregates and fit.previous is not None:
@@ -314,7 +327,8 @@ class Recorder:
         if is_last and fit.is_legacy:
             self._resume()
         elif not is_last and fit.round == saved["round"] and fit.tracker:
-            # The app may end this fit because of the strategy's state.
+            # Restore the strategy's state in the last round of this fit, because the app may read that state
+            # (an early-stop flag, for example) to decide that the fit is over.
             fit.tracker.restore(saved["state"], self._unpacker)
 
     def _aggregate_train(self, fit: _Fit, server_round: int, call: _Call) -> Any:
@@ -337,7 +351,8 @@ class Recorder:
         if model:
             fit.model = _copy_of(model)
         self._add_result(fit, server_round, "aggregate_train", metrics)
-        # Several strategies may be in a round at once. One that never ends it is waited for only once.
+        # If another strategy is in the middle of a round, postpone the checkpoint. Postpone it only once per
+        # fit, because the other strategy may never finish its round.
         if fit.index not in self._deferred and any(other.awaited and not other.has_ended for other in self._fits):
             self._deferred.add(fit.index)
         elif self._round > self.stored_round:
@@ -365,7 +380,8 @@ class Recorder:
         try:
             result = self._run(call)
         except Exception as error:
-            # Stored only if the app catches it and goes on, as after an early stop.
+            # Record the exception so that a replay raises it again. It reaches a checkpoint only if the app
+            # catches it and continues, as after an early stop.
             self._add_result(fit, server_round, f"{name} raised", pack_error(error))
             raise
         self._add_result(fit, server_round, name, result)
@@ -380,7 +396,7 @@ class Recorder:
             self._in_call = False
 
     def _sample(self, fit: _Fit, call: _Call, phase: str) -> list[Any]:
-        """Flower samples clients with `random`. Seeded by the round, a seeded app gets the same sample after a failover."""
+        """Sample clients with `random` seeded by the round, so that a seeded app gets the same sample after a failover."""
         if fit.is_legacy and type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
             manager.clients = _SortedClients(manager.clients)
         with _seeded(repr((self._sampling_seed, self._round, phase, self.failures if phase == "train" else 0))):
@@ -410,7 +426,11 @@ class Recorder:
         return self._current
 
     def _track(self, fit: _Fit) -> Tracker:
-        """Not earlier than the first round: what an own `start()` sets up before belongs to its host."""
+        """Return the tracker of the strategy's attributes, creating it on first use.
+
+        Tracking starts with the first round, because attributes that a custom `start()` sets before then are
+        specific to this host.
+        """
         if self._sampling_seed is None:
             self._sampling_seed = hashlib.sha256(repr(random.getstate()).encode()).digest()
             if self._context is not None:
@@ -422,7 +442,10 @@ class Recorder:
         return fit.tracker
 
     def _check_origin(self, model: ArrayRecord) -> None:
-        """The initial arrays tell jobs apart. Later ones do not: averaging changes types, and trees grow."""
+        """Raise `OtherJob` if the initial arrays differ in names or shapes from the checkpointed job's.
+
+        The arrays of later rounds are not compared: averaging changes dtypes, and tree models grow.
+        """
         self._origin = hashlib.sha256(repr([(name, tuple(array.shape)) for name, array in model.items()]).encode()).hexdigest()[:16]
         if self._saved is not None and self._saved["origin"] != self._origin:
             raise self._other_job("its initial arrays had other names or shapes")
@@ -518,7 +541,7 @@ class Recorder:
 
     def _saved_model(self, fit: _Fit) -> Any:
         if fit.model is None:
-            # For a fit that has lost its model, the next one that was kept.
+            # If this fit's model was dropped, use the next model that was kept.
             saved = next(saved for saved in self._saved["fits"][fit.index :] if saved["model"] is not None)
             fit.model = self._unpacker.unpack(saved["model"])
         fit.has_model = True
@@ -526,7 +549,8 @@ class Recorder:
         return _copy_of(fit.model) if kept is None else self._unpacker.unpack(kept)
 
     def _resume(self) -> None:
-        """End the replay."""
+        """End the replay: restore the checkpoint's models and strategy state, and reseed random generators.
+        """
         for fit, saved in zip(self._fits, self._saved.get("fits", []), strict=False):
             if saved["model"] is not None:
                 fit.model = self._unpacker.unpack(saved["model"])
@@ -540,7 +564,7 @@ class Recorder:
 
 
 def restore(value: _T) -> tuple[int, _T]:
-    """For a ServerApp with its own loop: the last round that `save()` has stored and its value, or `(0, value)`.
+    """Return the last round stored by `save()` and its value, or `(0, value)`. For a ServerApp with a custom loop.
 
     Objects with `state_dict()` in `value` are restored in place. From this call on, strategies are no longer checkpointed
     automatically. Under `flwr run` it always returns `(0, value)`.
@@ -568,7 +592,7 @@ def _freeze(fit: _Fit) -> None:
 
 
 def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
-    """The order of arrival would change the last bits of a sum."""
+    """Sort the replies, because their order of arrival would affect the rounding of sums."""
     replies: Iterable[Any] = call.get(1, "replies", "results")
     ordered = sorted(replies, key=lambda reply: str(reply[0].cid) if fit.is_legacy else reply.metadata.src_node_id)
     call.set(ordered, 1, "replies", "results")
@@ -576,7 +600,7 @@ def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
 
 
 class _SortedClients(dict[str, Any]):
-    """The legacy API samples clients in the order in which they have connected, which a failover changes."""
+    """Clients in sorted order. The legacy API samples them in connection order, which a failover changes."""
 
     def __iter__(self) -> Iterator[str]:
         return iter(sorted(self.keys()))
@@ -589,7 +613,7 @@ def _bytes_of(model: Any) -> list[bytes]:
 
 
 def _copy_of(model: Any) -> Any:
-    """Flower empties records and `Parameters` when it converts them. The bytes are shared."""
+    """Copy a model, sharing its bytes. Flower empties records and `Parameters` when it converts them."""
     if isinstance(model, ArrayRecord):
         return ArrayRecord({name: copy.copy(array) for name, array in model.items()})
     return Parameters(list(model.tensors), model.tensor_type) if isinstance(model, Parameters) else model
@@ -610,6 +634,6 @@ def _is_warning(record: logging.LogRecord) -> bool:
 
 
 def _mute(is_muted: bool) -> None:
-    """Flower would report every replayed round as one without clients."""
+    """Mute or unmute Flower's log, which would report every replayed round as having no clients."""
     logger = logging.getLogger("flwr")
     logger.addFilter(_is_warning) if is_muted else logger.removeFilter(_is_warning)

@@ -1,4 +1,4 @@
-"""Checkpoints for an app that stays on a stock SuperLink. It uses only public API of flwr."""
+"""Checkpoints for an app that runs on a stock SuperLink. Uses only flwr's public API."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ from .recorder import METHODS, OtherJob, Recorder, log
 
 DISK_FULL_PAUSE_S = 10.0
 
-# The jobs whose lease this process holds, by URL and name. Their rounds are counted through all calls of `start()`.
+# The jobs whose lease this process holds, by store URL and job name. They are kept between calls of
+# `start()`, so that a job's round numbers continue from one call to the next.
 _jobs: dict[tuple[str, str], tuple[Lease, Recorder]] = {}
 
 
 class Replicated:
-    """A strategy whose rounds count once they are in the store, and which resumes from there.
+    """Wraps a strategy so that it stores every round, and resumes from the last stored round.
 
     `ignore` names attributes that need not be stored. For `job`, `url` and `timeout_s`, see `Store`. Under
     `checkpoint-store serve --flower`, which checkpoints every strategy, only `ignore` has an effect.
@@ -104,7 +105,8 @@ def _write(store: Store, server_round: int, pack: Callable[[], Files]) -> None:
                 store.put(server_round, Path(folder))
                 return
             except DiskFull as error:
-                # Giving up would lose the round, and the next start would meet the same disk.
+                # Keep retrying until space is freed. Raising would lose the round, and the disk would still
+                # be full after a restart.
                 if not is_logged:
                     log.warning("Round %s waits until it can be stored; free some space: %s", server_round, error)
                 is_logged = True

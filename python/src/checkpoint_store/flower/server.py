@@ -22,10 +22,12 @@ from .packing import MODEL, Files, Json, Packer, Unpacker
 from .recorder import METHODS, Recorder, RoundFailed, log
 from .state import STRATEGIES
 
-# Flower reserves small node ids, so host N is its node 1000 + N. Trainers have large ids already.
+# Flower reserves small node ids, so host N gets the Flower node id 1000 + N. Trainers (machines that only run
+# the ClientApp) keep their ids, which are already large.
 _HOST_OFFSET = 1000
 _FIRST_TRAINER = 10_000_000_000
-# How many of the last servers a client is told about; see `Client`.
+# Each message tells the client the last stored round of this many recent servers. The client uses that list
+# to roll back its state after a failover.
 _LINEAGE = 8
 
 _GUARANTEES = """\
@@ -59,7 +61,10 @@ class _Pending:
 
 
 class Server(Grid):
-    """Runs a ServerApp from the checkpoint in `files`. Pass it all messages of the daemon that follow `start`."""
+    """Runs a ServerApp, resuming from the checkpoint in `files`, and serves as the app's `Grid`.
+
+    `start` is the daemon's first message. Pass every later message from the daemon to `receive()`.
+    """
 
     def __init__(self, job: str, code: str, run_config: dict[str, Any], start: Json, files: Files, send: Port) -> None:
         self._run_config, self._send, self._token = run_config, send, start["token"]
@@ -95,7 +100,7 @@ class Server(Grid):
         self._set_nodes(start)
 
     def run_app(self, app: Callable[[Grid, Context], None]) -> None:
-        """Run `app` to its end, and raise what it raises."""
+        """Run `app` to completion. Its exceptions propagate."""
         _intercept_strategies()
         context = Context(self._run.run_id, compat.SERVER_NODE_ID, {}, RecordDict(), dict(self._run_config))
         compat.set_identity(context.run_id, context.node_id)
@@ -107,14 +112,18 @@ class Server(Grid):
         except RoundFailed as error:
             if error.clients >= len(self._ready):
                 raise
-            # The next attempt has another sample, so the daemon must not take this for the same failure.
+            # Add the attempt's number to the error, so that the daemon does not count it as a repeat of the
+            # same failure. The next attempt samples other clients and may succeed.
             raise RoundFailed(f"{error} (sample {self._recorder.failures + 1})", error.is_app_fault, error.clients) from None
         finally:
             self._recorder.abandon()
             recorder.active = None
 
     def receive(self, message: Json, files: Files) -> None:
-        """Take a message of the daemon. Any thread may call this."""
+        """Record a message from the daemon: a new node list, a completed save, or a client's reply.
+
+        Any thread may call this.
+        """
         with self._changed:
             if message["type"] == "nodes":
                 self._set_nodes(message)
@@ -131,7 +140,7 @@ class Server(Grid):
         return self._run
 
     def set_run(self, run: Any) -> None:
-        """There is only one run."""
+        """Do nothing: there is only one run."""
 
     def create_message(self, content: RecordDict, message_type: str, dst_node_id: int, group_id: str, ttl: float | None = None) -> Message:
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
@@ -190,7 +199,8 @@ class Server(Grid):
             log.warning(_OWN_LOOP)
         with self._changed:
             key = next(self._ids)
-            # Some apps never pull their replies. Messages are in the order of their age.
+            # Drop long-expired messages, because some apps never pull their replies. `_pending` is ordered
+            # oldest first.
             while self._pending and (oldest := next(iter(self._pending.items())))[1].expires_at + oldest[1].ttl_s < now:
                 del self._pending[oldest[0]]
             self._pending[str(key)] = _Pending(node_id, metadata.message_type, metadata.group_id, metadata.ttl, now + metadata.ttl)
@@ -209,7 +219,8 @@ class Server(Grid):
             "run_config": self._run_config,
             "node_config": defaults,
         }
-        # No host has the id 0, so the daemon reports an id that Flower reserves as unreachable.
+        # Convert Flower's node id to the daemon's. Ids that Flower reserves become 0, which no host has, so
+        # the daemon reports them as unreachable.
         node = node_id if node_id >= _FIRST_TRAINER else max(node_id - _HOST_OFFSET, 0)
         return {"id": key, "node": node, "trains": trains, "header": json.dumps(header, separators=(",", ":"))}
 
@@ -250,7 +261,10 @@ class Server(Grid):
             log.warning("The ClientApp on %s has lost its Context.state, and continues with an empty one", _name_of(node_id))
 
     def _set_nodes(self, message: Json) -> None:
-        """A new node takes over the partition of one that was removed, or adds one."""
+        """Update the list of available nodes, and assign a data partition to each new node.
+
+        A new node inherits the `partition-id` of a removed node, or gets a new one if no node was removed.
+        """
         partitions, trainers = self._notes["partitions"], set(map(_flower_id, message["trainers"]))
         ready = list(map(_flower_id, message["ready"]))
         for node_id in ready:
@@ -271,7 +285,11 @@ class Server(Grid):
 
 @functools.cache
 def _intercept_strategies() -> None:
-    """At attribute lookup, because that also finds the methods of mixins and instances, and leaves the classes as they are."""
+    """Route the method calls of all Flower strategies through the active `Recorder`.
+
+    Replaces `__getattribute__` on the base classes. This also covers methods that come from mixins or are set
+    on instances, without modifying subclasses.
+    """
 
     def lookup(strategy: Any, name: str) -> Any:
         value = object.__getattribute__(strategy, name)

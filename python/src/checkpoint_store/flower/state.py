@@ -1,4 +1,4 @@
-"""What a strategy remembers between rounds: finding it, packing it, and putting it back."""
+"""Finds, packs and restores the state that a strategy keeps between rounds."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, fro
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _DELETED = {"deleted": None}
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
-# Copies of the last model, which `configure_train` of these classes of flwr sets before it is read.
+# Attributes that need no saving: copies of the last model, which `configure_train` sets before they are read.
 _SET_ANEW = {
     "current_arrays": {"FedOpt", "DifferentialPrivacyServerSideAdaptiveClipping", "DifferentialPrivacyServerSideFixedClipping"},
     "current_bst": {"FedXgbBagging"},
@@ -48,14 +48,16 @@ class StatePacker(Packer):
 
     def __init__(self) -> None:
         super().__init__()
-        # The arrays that the app creates at every start, by id. They are restored in place, because views may share them.
+        # The arrays that already existed when tracking began, by `id()`. They are restored in place, because
+        # other arrays may be views of their memory.
         self.originals: Mapping[int, Any] = {}
 
     def pack(self, value: Any, name: str) -> Json:
         kind = type(value)
         if isinstance(value, enum.Enum):
             return {"enum": [_name_of(kind), value.name]}
-        # Not a float: a float32 array times a float64 scalar is float64, and times a float it is float32.
+        # Keep the dtype of a NumPy scalar, because it affects results: a float32 array times a float64 scalar
+        # is float64, but times a Python float it is float32.
         if isinstance(value, np.generic) and value.dtype.name in DTYPES:
             return {"scalar": [value.dtype.name, value.item()]}
         if kind is np.ndarray and value.dtype.name in DTYPES:
@@ -94,11 +96,15 @@ class StateUnpacker(Unpacker):
 
     def __init__(self, *files: bytes) -> None:
         super().__init__(*files)
-        # An array that is referred to twice is one array. Clear this to get new copies.
+        # Preserves aliasing: two references unpack to the same array. Clear this to get new copies.
         self.arrays: dict[str, Any] = {}
 
     def unpack(self, packed: Json, current: Any = None) -> Any:
-        """`current` is the value that is replaced. Raises `LookupError` if it is needed as a template, and is none."""
+        """Unpack `packed`. `current` is the value that it replaces, and may be updated in place.
+
+        Raises `LookupError` if the value can only be restored into an existing object, such as a model with
+        `load_state_dict()`, and `current` is not such an object.
+        """
         if isinstance(packed, list):
             old = current if isinstance(current, (list, tuple)) and len(current) == len(packed) else [None] * len(packed)
             return [self.unpack(*pair) for pair in zip(packed, old, strict=True)]
@@ -160,16 +166,16 @@ class StateUnpacker(Unpacker):
 
 
 class Tracker:
-    """The attributes of a strategy and of the objects in it, and other mappings that change from round to round.
+    """Tracks the attributes of a strategy and of its nested objects, and other mappings that change between rounds.
 
-    A value is saved once it differs from the first one seen. So a new server keeps its own paths and settings, while a
-    clipping norm that adapts continues. Arrays are always saved, because they may change in place.
+    A value is saved once it differs from its initial value. A new server thus keeps its own paths and settings, but inherits
+    an adaptive clipping norm. Arrays are always saved, because they may change in place.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._holders: dict[str, MutableMapping[str, Any]] = {}
-        # Where each holder that is an object is attached.
+        # The parent and attribute name of each tracked nested object.
         self._places: dict[str, tuple[str, str]] = {}
         self._first_keys: dict[str, list[str]] = {}
         self._originals: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
@@ -188,14 +194,14 @@ class Tracker:
         self._add(name, [*ignore, *(key for key, owners in _SET_ANEW.items() if owners & classes)])
 
     def add_mapping(self, name: str, mapping: MutableMapping[str, Any], ignore: Iterable[str] = ()) -> None:
-        """Track `mapping`, instead of another one of this name."""
+        """Track `mapping`, replacing any mapping with the same name."""
         if self._holders.get(name) is not mapping:
             self._holders[name] = mapping
             self._settings = {place: packed for place, packed in self._settings.items() if place[0] != name}
             self._add(name, ignore)
 
     def pack(self, packer: StatePacker, name: str) -> Json:
-        """The values that have changed."""
+        """Pack the values that have changed."""
         state: dict[str, dict[str, Json]] = {}
         packer.originals = self._originals
         for holder, key, value in self._changed():
@@ -207,11 +213,11 @@ class Tracker:
         return state
 
     def pack_flags(self, holder: str) -> Json:
-        """Only those of `holder` that are numbers or text, such as the flag of an early stop."""
+        """Pack only the changed numbers and strings of one tracked object, such as an early-stop flag."""
         return {holder: {key: value for of, key, value in self._changed() if of == holder and type(value) in (bool, int, float, str)}}
 
     def restore(self, state: Json, unpacker: StateUnpacker) -> None:
-        """Put back what `pack()` has returned, in this process or in another."""
+        """Restore the result of `pack()`, which may come from another process."""
         unpacker.arrays.clear()
         for holder, values in state.items():
             for key, packed in values.items():
@@ -239,19 +245,20 @@ class Tracker:
         return any(attributes is holder for holder in self._holders.values())
 
     def _changed(self) -> Iterator[tuple[str, str, Any]]:
-        # An object that was replaced is no holder any more. Its successor is saved as a whole.
+        # Stop tracking an object that was replaced. Its replacement is saved as a whole.
         for name, (parent, key) in list(self._places.items()):
             if getattr(self._holders.get(parent, {}).get(key), "__dict__", None) is not self._holders[name]:
                 del self._holders[name], self._places[name]
         for holder in self._holders:
             for key, value, packed, _ in self._values(holder):
                 if self._settings.get((holder, key), ...) != packed:
-                    # Even if it changes back, a replayed app may have set something else.
+                    # From now on always save this value, even if it returns to its initial value: during a
+                    # replay, the app may set it to something else.
                     self._settings.pop((holder, key), None)
                     yield holder, key, value
 
     def _values(self, holder: str) -> Iterator[tuple[str, Any, Json, list[Any]]]:
-        """Each value that can be saved, packed by itself, and its arrays. Warns of the others."""
+        """Yield each value that can be saved, packed separately, with its arrays. Warns about the other values."""
         for key, value in list(self._holders[holder].items()):
             if (holder, key) in self._ignored or _is_stateless(value) or self._is_holder(value):
                 continue
@@ -271,7 +278,7 @@ class Tracker:
 def reseed() -> None:
     """Seed every generator of Python and NumPy, and the global one of PyTorch, from the system.
 
-    An app that has seeded them would otherwise draw the privacy noise of its first rounds again.
+    An app that has seeded them would otherwise reuse the privacy noise of its first rounds.
     """
     np.random.seed()
     for value in gc.get_objects():
@@ -286,7 +293,7 @@ def reseed() -> None:
 
 
 def _in_place(current: Any, value: Any) -> Any:
-    """The app may hold a list or a dictionary that it has given to its strategy."""
+    """Update `current` in place if possible: the app may share a list or dictionary with its strategy."""
     if type(current) is type(value) and isinstance(value, (list, dict)):
         current.clear()
         current.extend(value) if isinstance(value, list) else current.update(value)
@@ -295,7 +302,7 @@ def _in_place(current: Any, value: Any) -> Any:
 
 
 def _is_stateless(value: Any) -> bool:
-    """Whether it is code, or part of the runtime. A bound method has the state of its object."""
+    """Return whether `value` is code or part of the runtime. A bound method has the state of its object."""
     if isinstance(value, functools.partial):
         return _is_stateless(value.func)
     if inspect.isroutine(value):
@@ -309,7 +316,7 @@ def _has_state_dict(value: Any) -> bool:
 
 
 def _is_plain_object(value: Any) -> bool:
-    """Whether its attributes are all its state: a dataclass, or an object whose classes are all the app's."""
+    """Return whether the attributes of `value` are its entire state: true for dataclasses and the app's own classes."""
     if not hasattr(value, "__dict__") or _has_state_dict(value) or _is_stateless(value) or isinstance(value, (Parameters, enum.Enum)):
         return False
     classes = [kind for kind in type(value).__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
@@ -320,7 +327,7 @@ def _is_plain_object(value: Any) -> bool:
 
 
 def _is_of_app(file: str | None) -> bool:
-    """Not for compiled modules, whose objects have state outside `vars()`, nor for libraries, wherever they are installed."""
+    """Return whether `file` belongs to the app. Excludes libraries, and compiled modules, which have state outside `vars()`."""
     if not file or not file.endswith(".py") or file.startswith(sysconfig.get_path("stdlib")):
         return False
     return not {"site-packages", "dist-packages"} & set(pathlib.PurePath(file).parts)
@@ -331,7 +338,7 @@ def _name_of(kind: type) -> str:
 
 
 def pack_error(error: Exception) -> Json:
-    """An exception with which an app ends a loop. Its class is often a local one."""
+    """Pack an exception that the app uses to leave a loop. Its class is often defined locally."""
     return [_name_of(type(error)), [argument if isinstance(argument, (bool, int, float)) else str(argument) for argument in error.args]]
 
 

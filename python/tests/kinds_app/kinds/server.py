@@ -1,4 +1,4 @@
-"""Each kind trains for four rounds, and returns its model and its metrics. Only `own_loop` knows of the store."""
+"""Each kind trains for four rounds, and returns its model and its metrics. Only `own_loop` uses the store's API."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def several_starts(grid: Grid, context: Context) -> Outcome:
 
 
 def dp_wrapper(grid: Grid, context: Context) -> Outcome:
-    """Without noise, which differs after a failover."""
+    """Disable the noise, which would differ after a failover."""
     inner = strategy.FedAvg(**minimum(context))
     private = strategy.DifferentialPrivacyServerSideAdaptiveClipping(inner, 0.0, int(context.run_config["nodes"]))
     return outcome(private.start(grid, initial(context), ROUNDS))[0], private.clipping_norm
@@ -104,7 +104,7 @@ def legacy_workflow(grid: Grid, context: Context, fit: Any = None) -> Outcome:
 
 
 def secagg_plus(grid: Grid, context: Context) -> Outcome:
-    """Its quantisation is random."""
+    """Run SecAgg+. Its quantisation is random, so results vary between runs."""
     return legacy_workflow(grid, context, SecAggPlusWorkflow(3, 2, max_weight=4))[0], None
 
 

@@ -1,16 +1,16 @@
-//! A simulated network inside one process: delay, jitter, loss, duplication, bandwidth, partitions, pauses
-//! and crashes, in tokio's time.
+//! A simulated in-process network with delay, jitter, loss, duplication, bandwidth limits, partitions, pauses
+//! and crashes. It runs on tokio's clock.
 //!
-//! With a paused clock and one thread, a run is a function of the seed. Every random choice comes from the
-//! ChaCha stream of its directed link, nothing iterates in hash order, and waiting tasks are woken in order.
-//! (`tokio::sync::watch` wakes several waiters in random order, so two tasks that await `connected()` of one
-//! node are an exception.)
+//! With a paused clock and one thread, the seed determines the run. Every random choice comes from the ChaCha
+//! stream of its directed link, nothing iterates in hash order, and waiting tasks are woken in order.
+//! (`tokio::sync::watch` wakes several waiters in random order, so two tasks that await `connected()` of the
+//! same node are an exception.)
 //!
 //! # What is modelled
-//! - **Connections** as in [`quic`](super::quic): each pair of nodes that reach each other has one. It
-//!   survives silence shorter than the idle timeout, and `connected` shows it until then. A crashed or
-//!   unreachable peer is silent; only [`Transport::close`] is noticed at once. A restarted node interrupts
-//!   the requests to its previous life.
+//! - **Connections** behave as in [`quic`](super::quic): each pair of mutually reachable nodes has one. It
+//!   stays open, and listed in `connected`, until the idle timeout expires. A crashed or unreachable peer is
+//!   silent; only [`Transport::close`] is noticed immediately. A restart interrupts the requests to the
+//!   node's previous incarnation.
 //! - **Loss** affects packets of [`PACKET_BYTES`]. As on any reliable stream, a lost packet delays its
 //!   message by one retransmission timeout; it is not an error.
 //! - **Pauses** stop the messages of a node, not its tasks: messages from and to it are held until it
@@ -18,19 +18,19 @@
 //! - **Duplication** delivers a request to its handler a second time, a little later. The second response is
 //!   discarded.
 //! - **Reordering** is a result of jitter: messages do not wait for each other.
-//! - **Omission** loses all messages that a node sends, or that it should receive. Its connections end like
-//!   those of a silent node.
+//! - **Omission** drops all messages that a node sends, or that it should receive. Its connections time out
+//!   like those of a silent node.
 //! - **Corruption** flips a bit of an encoded frame, which then goes through the codec of [`super::frame`]. A
-//!   **Byzantine** node changes a bit before it encodes a frame, so the codec cannot detect it.
-//! - **Bandwidth** limits what a node sends and what it receives, each over all its links. Messages take turns as
-//!   a whole, and control messages take precedence over bulk. Two QUIC connections behave like that when one is
-//!   nearly idle.
+//!   **Byzantine** node changes a frame before encoding it, so the codec cannot detect the change.
+//! - **Bandwidth** limits a node's total send rate and total receive rate, or the bottlenecks of a
+//!   [`LinkModel`]. Messages are transmitted whole, one after another, and control messages take precedence
+//!   over bulk data. This matches two QUIC connections of which one is nearly idle.
 //!
 //! # What is not modelled
-//! Handshakes fail or succeed as a whole, after one and a half round trips. Without
-//! [`ChannelNetwork::count_as_quic`] there are no headers, acknowledgements and keep-alives: datagram counts are
-//! estimates from the bytes of frames. Dropping a
-//! request takes effect at once, also at the peer; a message in flight is then never delivered.
+//! Handshakes are atomic: they fail or succeed after one and a half round trips. Without
+//! [`ChannelNetwork::imitate_quic`] there are no headers, acknowledgements, keep-alives or congestion control,
+//! and datagram counts are estimated from frame sizes. Dropping a request takes effect immediately, also at the peer; a
+//! message in flight is then never delivered.
 
 mod model;
 mod overhead;
@@ -50,21 +50,23 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use model::{Interfaces, Model, Pair, Scope, Timer};
 pub use model::{LinkSpec, NodeFaults, PACKET_BYTES};
-use overhead::KeepAlive;
+use overhead::{Cost, KeepAlive};
 use progress::Flows;
 use tamper::Tamper;
 
 use super::count::FrameCounters;
 use super::frame::{self, FrameError, Status};
 use super::quic::MAX_BULK_MESH;
+use super::route::LinkModel;
 use super::signer::{Signature, Signer};
 use super::{
-    Class, DatagramCount, Falsify, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError,
+    Class, DatagramCount, Falsify, Frame, Handler, IdleTimeouts, Lane, Refusal, Traffic, Transport,
+    TransportError,
 };
 use crate::changes::Changes;
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
 
-/// Default idle timeout: that of [`QuicConfig::new`](super::quic::QuicConfig::new).
+/// Default idle timeout, the same as in [`QuicConfig::new`](super::quic::QuicConfig::new).
 pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -87,23 +89,21 @@ impl fmt::Debug for ChannelNetwork {
 
 struct Net {
     interfaces: Arc<Mutex<Interfaces>>,
-    /// Seals messages in place of signatures.
+    /// Key of the keyed hash that stands in for signatures.
     secret: [u8; 32],
     idle_timeout: Duration,
-    /// Datagrams are counted like those of QUIC, with pings of quiet connections at this interval.
-    keep_alive: Mutex<Option<Duration>>,
     max_body_bytes: u64,
     model: Mutex<Model>,
     endpoints: Mutex<BTreeMap<NodeId, Arc<Endpoint>>>,
     changes: Changes,
     flows: Flows,
     timers: Mutex<JoinSet<()>>,
-    /// Number of frames with a flipped bit that the codec refused, and that it accepted.
+    /// Number of frames with a flipped bit that the codec rejected. `undetected` counts those it accepted.
     refused: AtomicU64,
     undetected: AtomicU64,
 }
 
-/// The endpoint of a node, for one life of that node.
+/// The endpoint of one incarnation of a node.
 struct Endpoint {
     id: NodeId,
     handler: Mutex<Option<Arc<dyn Handler>>>,
@@ -115,13 +115,13 @@ struct Endpoint {
 }
 
 impl ChannelNetwork {
-    /// Creates a network for `nodes`, none of which has joined yet. All links are as in `link`.
+    /// Creates a network for `nodes`, none of which has joined yet. Every link has the properties of `link`.
     #[must_use]
     pub fn new(seed: u64, link: LinkSpec, nodes: impl IntoIterator<Item = NodeId>) -> Self {
         Self::with_limits(seed, link, nodes, DEFAULT_IDLE_TIMEOUT, MAX_PARAMETER_BYTES)
     }
 
-    /// As [`ChannelNetwork::new`], with another idle timeout and another limit on bodies in bytes.
+    /// Like [`ChannelNetwork::new`], with a custom idle timeout and body size limit.
     #[must_use]
     pub fn with_limits(
         seed: u64,
@@ -133,7 +133,8 @@ impl ChannelNetwork {
         Self::over(Arc::default(), seed, link, nodes, (idle_timeout, max_body_bytes))
     }
 
-    /// Another network of the same nodes, over the same interfaces: they share the bandwidth.
+    /// Creates a second network of the same nodes. Both networks use the same interfaces and share their
+    /// bandwidth.
     #[must_use]
     pub fn beside(&self, seed: u64, idle_timeout: Duration, max_body_bytes: u64) -> Self {
         let (link, nodes) = {
@@ -155,7 +156,6 @@ impl ChannelNetwork {
             interfaces: interfaces.clone(),
             secret: blake3::derive_key("simulated signatures", &seed.to_be_bytes()),
             idle_timeout,
-            keep_alive: Mutex::default(),
             max_body_bytes,
             model: Mutex::new(Model::new(seed, link, nodes, interfaces)),
             endpoints: Mutex::default(),
@@ -168,8 +168,8 @@ impl ChannelNetwork {
         Self { net: Arc::new(net) }
     }
 
-    /// Starts a life of `node` and returns its transport. Must be called inside a tokio runtime. An unknown
-    /// id is added to the network; a node that is up crashes first.
+    /// Starts a new incarnation of `node` and returns its transport. Must be called inside a tokio runtime.
+    /// An unknown id is added to the network; a running node is crashed first.
     pub fn join(&self, node: NodeId) -> Arc<dyn Transport> {
         self.crash(node);
         let endpoint = Arc::new(Endpoint {
@@ -183,7 +183,7 @@ impl ChannelNetwork {
         });
         lock(&self.net.endpoints).insert(node, endpoint.clone());
         self.net.change(Scope::Of(node), |model| model.set_up(node, true));
-        // To its peers, connections of an earlier life are open until they notice.
+        // Connections of the previous incarnation count as open until the peers notice its crash.
         let connected = lock(&self.net.model).connected(node);
         endpoint.connected.send_if_modified(|known| {
             let changed = *known != connected;
@@ -207,8 +207,8 @@ impl ChannelNetwork {
         }
     }
 
-    /// Partitions the network: cuts every link between nodes of different groups. Nodes in no group form one
-    /// more. Replaces earlier cuts.
+    /// Partitions the network by cutting every link between nodes of different groups. Unlisted nodes form an
+    /// additional group. Replaces earlier cuts.
     pub fn partition(&self, groups: &[&[NodeId]]) {
         self.net.change(Scope::All, |model| model.partition(groups));
     }
@@ -223,7 +223,7 @@ impl ChannelNetwork {
         self.net.change(Scope::Of(node), |model| model.isolate(node));
     }
 
-    /// Injects omission faults: `node` loses what it sends, what it receives, or both, until
+    /// Injects omission faults: `node` drops outgoing messages, incoming messages, or both, until
     /// [`ChannelNetwork::repair`].
     pub fn omit(&self, node: NodeId, to_send: bool, to_receive: bool) {
         self.net.change(Scope::Of(node), |model| model.omit(node, to_send, to_receive));
@@ -234,12 +234,12 @@ impl ChannelNetwork {
         lock(&self.net.model).corruption = share;
     }
 
-    /// Makes `node` Byzantine: it replaces this share of its frames by lies.
+    /// Makes `node` Byzantine: it falsifies this share of its frames.
     pub fn set_byzantine(&self, node: NodeId, share: f64, falsify: Falsify) {
         lock(&self.net.model).falsified.insert(node, (share, falsify));
     }
 
-    /// Number of frames with a flipped bit that the codec refused, and number that it accepted.
+    /// Returns how many frames with a flipped bit the codec rejected, and how many it accepted.
     #[must_use]
     pub fn corrupted(&self) -> (u64, u64) {
         (self.net.refused.load(Ordering::Relaxed), self.net.undetected.load(Ordering::Relaxed))
@@ -275,31 +275,33 @@ impl ChannelNetwork {
         lock(&self.net.model).link = link;
     }
 
-    /// Replaces what is wrong with the messages that `node` sends.
+    /// Replaces the faults that affect the messages sent by `node`.
     pub fn set_faults(&self, node: NodeId, faults: NodeFaults) {
         self.net.change(Scope::Of(node), |model| model.set_faults(node, faults));
     }
 
-    /// Gives `node` another bandwidth than the link's, in bytes per second, on all networks that share its interface.
+    /// Gives `node` another bandwidth than that of the [`LinkSpec`], in bytes per second.
     pub fn set_bandwidth(&self, node: NodeId, bytes_per_s: u64) {
-        lock(&self.net.interfaces).rates.insert(node, bytes_per_s);
+        lock(&self.net.model).bandwidths.insert(node, bytes_per_s);
     }
 
-    /// From now on counts datagrams as if QUIC carried the frames: with headers, acknowledgements, and pings of connections that are
-    /// quiet for `keep_alive`.
-    pub fn count_as_quic(&self, keep_alive: Duration) {
-        *lock(&self.net.keep_alive) = Some(keep_alive);
+    /// Routes messages by `routes`, whose delay and loss add to those of the [`LinkSpec`], and whose bottlenecks
+    /// replace its bandwidth.
+    pub fn set_routes(&self, routes: Arc<dyn LinkModel>) {
+        lock(&self.net.model).routes = Some(routes);
     }
 
-    /// Lets all nodes share one medium of the link's bandwidth, as with Wi-Fi.
-    pub fn share_medium(&self) {
-        lock(&self.net.interfaces).shared = true;
+    /// Imitates [QUIC](super::quic) more closely: counts headers, acknowledgements and keep-alives, slows bulk
+    /// data on lossy paths, and notices late that the peer of an unused connection is gone. Must be called before
+    /// a node joins.
+    pub fn imitate_quic(&self, timeouts: IdleTimeouts) {
+        lock(&self.net.model).quic = Some(timeouts);
     }
 }
 
 impl Net {
-    /// Changes the model, starts the resulting timers, and notifies all waiting tasks. `scope` says which pairs of nodes the change
-    /// may connect or separate.
+    /// Applies `change` to the network model, starts the resulting handshake and idle timers, and wakes all
+    /// waiting tasks. `scope` must cover every pair of nodes that the change may connect or disconnect.
     fn change(self: &Arc<Self>, scope: Scope, change: impl FnOnce(&mut Model)) {
         let timers = {
             let mut model = lock(&self.model);
@@ -315,7 +317,7 @@ impl Net {
         self.publish();
     }
 
-    /// Tells every node which of its connections came or went.
+    /// Notifies every node of its newly opened and lost connections.
     fn publish(&self) {
         let (changed, meshed) = {
             let mut model = lock(&self.model);
@@ -326,7 +328,11 @@ impl Net {
             endpoint.connected.send_if_modified(|connected| {
                 let mut changed = false;
                 for (peer, up) in peers {
-                    endpoint.keep_alive(peer, up, meshed, *lock(&self.keep_alive));
+                    if let Some(timeouts) = self.quic() {
+                        let relays = lock(&self.model).route(node, peer).relays.len() as u64;
+                        lock(&endpoint.kept_alive).relays.extend((relays > 0).then_some((peer, relays)));
+                        endpoint.keep_alive(peer, up, meshed, timeouts);
+                    }
                     match (connected.binary_search(&peer), up) {
                         (Err(at), true) => connected.insert(at, peer),
                         (Ok(at), false) => {
@@ -352,39 +358,42 @@ impl Net {
         self.changes.until(|| endpoint.is_shut().then_some(())).await;
     }
 
-    /// Delivers one message of `bytes`. Returns when it has arrived, which takes until cut links on its way
-    /// are repaired.
+    /// Delivers one message of `bytes` and returns when it has arrived. If the link is cut, waits until it is
+    /// repaired.
     async fn carry(&self, from: &Endpoint, to: NodeId, lane: Lane, bytes: u64) {
         let in_flight = (lane == Lane::Bulk).then(|| self.flows.begin(from.id, to));
-        let departure = lock(&self.model).send(from.id, to, lane, bytes, Instant::now());
-        let keep_alive = *lock(&self.keep_alive);
-        let cost = match keep_alive {
-            Some(_) => overhead::of_frame(bytes),
-            None => overhead::Cost { datagrams: bytes.div_ceil(PACKET_BYTES), bytes },
+        let quic = self.quic();
+        let (cost, link_bytes) = match quic {
+            Some(_) => (overhead::of_frame(bytes), overhead::of_frame(bytes).link_bytes()),
+            None => (Cost { datagrams: bytes.div_ceil(PACKET_BYTES), bytes }, bytes),
         };
-        from.datagram(lane, |count| {
-            cost.add_to(count);
-            count.sent_datagrams += departure.lost_packets;
-            count.sent_bytes += departure.lost_packets * PACKET_BYTES.min(bytes);
-            count.lost_packets += departure.lost_packets;
-        });
-        if let Some(interval) = keep_alive {
+        let departure = lock(&self.model).send(from.id, to, lane, link_bytes, Instant::now());
+        let lost = departure.lost_packets;
+        from.datagram(lane, |count| count.lost_packets += lost);
+        self.count_sent(from, &departure.relays, lane, cost);
+        self.count_sent(
+            from,
+            &departure.relays,
+            lane,
+            Cost { datagrams: lost, bytes: lost * PACKET_BYTES.min(bytes) },
+        );
+        if let Some(timeouts) = quic {
             if lane == Lane::Control {
                 let acknowledgement = lock(&from.kept_alive).sent(to, Instant::now());
-                from.datagram(lane, |count| acknowledgement.add_to(count));
+                self.count_sent(from, &departure.relays, lane, acknowledgement);
             }
-            let other = lock(&self.endpoints).get(&to).cloned();
-            for (end, peer) in [(Some(from), to), (other.as_deref(), from.id)] {
-                let Some(end) = end else { continue };
-                let quiet = lock(&end.kept_alive).used(peer, lane, Instant::now(), interval);
-                end.datagram(lane, |count| quiet.add_to(count));
-            }
+            self.at_both_ends((from, to), lane, |end, peer| end.used(peer, lane, Instant::now(), timeouts));
         }
         let mut arrives = departure.arrives;
-        if let Some((first, takes)) = departure.ingress {
-            // Only then is it known what began to arrive before.
-            sleep_until(first).await;
-            arrives = arrives.max(lock(&self.interfaces).receive(to, lane, first, takes));
+        if !departure.bottlenecks.is_empty() {
+            // Wait until the first byte reaches the bottlenecks. Only then is it known which other messages
+            // are queued ahead of this one.
+            sleep_until(departure.first_arrives).await;
+            let mut interfaces = lock(&self.interfaces);
+            for bottleneck in &departure.bottlenecks {
+                arrives =
+                    arrives.max(interfaces.pass(bottleneck, lane, departure.first_arrives, link_bytes).1);
+            }
         }
         sleep_until(arrives).await;
         while !lock(&self.model).carries(from.id, to) {
@@ -395,20 +404,67 @@ impl Net {
         if let Some(in_flight) = in_flight {
             in_flight.arrived();
         }
-        if let Some(to) = lock(&self.endpoints).get(&to) {
-            let acknowledgement = match (keep_alive, lane) {
-                (Some(_), Lane::Control) => lock(&to.kept_alive).received(from.id, Instant::now()),
-                _ => overhead::Cost::default(),
-            };
-            to.datagram(lane, |count| {
-                count.received_datagrams += cost.datagrams;
-                count.received_bytes += cost.bytes;
-                acknowledgement.add_to(count);
-            });
+        let Some(to) = lock(&self.endpoints).get(&to).cloned() else { return };
+        to.datagram(lane, |count| {
+            count.received_datagrams += cost.datagrams;
+            count.received_bytes += cost.bytes;
+        });
+        if quic.is_some() && lane == Lane::Control {
+            let acknowledgement = lock(&to.kept_alive).received(from.id, Instant::now());
+            self.count_sent(&to, &departure.relays, lane, acknowledgement);
         }
     }
 
-    /// Returns a frame as it arrives, with the corruption that the model draws.
+    fn quic(&self) -> Option<IdleTimeouts> {
+        lock(&self.model).quic
+    }
+
+    /// Adds `cost` to the sent counters of the sender and of every node that relays the datagrams. A crashed
+    /// node still relays, because its router keeps running; its cost is added to the sender's counters
+    /// instead.
+    fn count_sent(&self, from: &Endpoint, relays: &[NodeId], lane: Lane, cost: Cost) {
+        from.datagram(lane, |count| cost.add_to(count));
+        for relay in relays {
+            lock(&self.endpoints)
+                .get(relay)
+                .map_or(from, Arc::as_ref)
+                .datagram(lane, |count| cost.add_to(count));
+        }
+    }
+
+    /// Updates the keep-alive state at both ends of a connection, and counts the pings that `update` returns.
+    fn at_both_ends(
+        &self,
+        (from, to): (&Endpoint, NodeId),
+        lane: Lane,
+        update: impl Fn(&mut KeepAlive, NodeId) -> Cost,
+    ) {
+        let other = lock(&self.endpoints).get(&to).cloned();
+        for (end, peer) in [(Some(from), to), (other.as_deref(), from.id)] {
+            let Some(end) = end else { continue };
+            let pings = update(&mut lock(&end.kept_alive), peer);
+            end.datagram(lane, |count| pings.add_to(count));
+        }
+    }
+
+    /// Counts a request as open until the result is dropped, if the network imitates QUIC.
+    fn open_request<'a>(self: &'a Arc<Self>, from: &'a Endpoint, to: NodeId) -> Option<OpenRequest<'a>> {
+        let timeouts = self.quic()?;
+        let timer = lock(&self.model).open_request(Pair::new(from.id, to));
+        if let Some(timer) = timer {
+            lock(&self.timers).spawn(fire(
+                Arc::downgrade(self),
+                Instant::now() + self.idle_timeout,
+                vec![timer],
+            ));
+        }
+        self.at_both_ends((from, to), Lane::Control, |end, peer| {
+            end.change_requests(peer, 1, Instant::now(), timeouts)
+        });
+        Some(OpenRequest { net: self, from, to, timeouts })
+    }
+
+    /// Returns a frame as it arrives, with any corruption that the model chooses.
     fn arrived(
         &self,
         (from, to): (NodeId, NodeId),
@@ -449,8 +505,8 @@ impl Net {
         });
     }
 
-    /// Delivers a request and its response. Never returns if the peer cannot respond; the caller ends it with
-    /// the connection.
+    /// Delivers a request and its response. Never returns if the peer cannot respond; the caller cancels it
+    /// when the connection is lost.
     async fn exchange(
         self: &Arc<Self>,
         from: &Arc<Endpoint>,
@@ -483,7 +539,7 @@ impl Net {
         endpoint.frames.sent(class, bytes);
         self.carry(&endpoint, from.id, class.lane(), bytes).await;
         from.frames.received(class, bytes);
-        if class.lane() == Lane::Bulk && lock(&self.keep_alive).is_some() {
+        if class.lane() == Lane::Bulk && self.quic().is_some() {
             from.datagram(class.lane(), |count| overhead::of_acknowledgement().add_to(count));
         }
         let status = if refused { Status::Refusal } else { Status::Response };
@@ -499,6 +555,21 @@ impl Net {
     }
 }
 
+struct OpenRequest<'a> {
+    net: &'a Net,
+    from: &'a Endpoint,
+    to: NodeId,
+    timeouts: IdleTimeouts,
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        lock(&self.net.model).close_request(Pair::new(self.from.id, self.to));
+        let close = |end: &mut KeepAlive, peer| end.change_requests(peer, -1, Instant::now(), self.timeouts);
+        self.net.at_both_ends((self.from, self.to), Lane::Control, close);
+    }
+}
+
 async fn fire(net: Weak<Net>, at: Instant, timers: Vec<Timer>) {
     sleep_until(at).await;
     if let Some(net) = net.upgrade() {
@@ -510,7 +581,8 @@ async fn fire(net: Weak<Net>, at: Instant, timers: Vec<Timer>) {
     }
 }
 
-/// Runs the handler of `endpoint` on a task of its own, which ends with this future or with the node.
+/// Runs the handler of `endpoint` in a separate task, which stops when this future is dropped or the node
+/// shuts down.
 async fn run_handler(
     net: Arc<Net>,
     endpoint: Arc<Endpoint>,
@@ -560,9 +632,10 @@ impl Endpoint {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// The connections to `peer` have come up, or are lost. Unless nodes are `meshed`, one for bulk data comes up when it is used.
-    fn keep_alive(&self, peer: NodeId, up: bool, meshed: bool, interval: Option<Duration>) {
-        let Some(interval) = interval else { return };
+    /// Updates the keep-alive accounting after the connections to `peer` were opened (`up`) or lost. If
+    /// `meshed` is true, the control and the bulk connection open together. Otherwise the bulk connection
+    /// opens on first use.
+    fn keep_alive(&self, peer: NodeId, up: bool, meshed: bool, timeouts: IdleTimeouts) {
         for lane in [Lane::Control, Lane::Bulk] {
             let mut kept_alive = lock(&self.kept_alive);
             if up {
@@ -570,7 +643,7 @@ impl Endpoint {
                     kept_alive.opened(peer, lane, Instant::now());
                 }
             } else {
-                let cost = kept_alive.lost(peer, lane, Instant::now(), interval);
+                let cost = kept_alive.lost(peer, lane, Instant::now(), timeouts);
                 self.datagram(lane, |count| cost.add_to(count));
             }
         }
@@ -585,8 +658,8 @@ impl Endpoint {
     }
 }
 
-/// Signatures in the simulation: a keyed hash, which takes a hundredth of the time. The network knows the secret of all,
-/// and a node asks only for its own signatures.
+/// Simulated signatures: a keyed hash, which is 100 times faster than signing. One secret covers all nodes,
+/// but each node can only request its own signatures.
 #[derive(Debug)]
 struct Sealer {
     secret: [u8; 32],
@@ -640,6 +713,7 @@ impl Transport for ChannelTransport {
         let pair = Pair::new(self.endpoint.id, to);
         let generation = lock(&self.net.model).generation(pair);
         let generation = generation.ok_or(TransportError::Unreachable { peer: to })?;
+        let _open = self.net.open_request(&self.endpoint, to);
         tokio::select! {
             biased;
             () = self.net.until_shut(&self.endpoint) => Err(TransportError::Closed),
@@ -678,10 +752,10 @@ impl Transport for ChannelTransport {
 
     fn traffic(&self) -> Traffic {
         let (mut control, mut bulk) = *lock(&self.endpoint.datagrams);
-        if let Some(interval) = *lock(&self.net.keep_alive) {
+        if let Some(timeouts) = self.net.quic() {
             let (kept_alive, now) = (lock(&self.endpoint.kept_alive), Instant::now());
-            kept_alive.since(Lane::Control, now, interval).add_to(&mut control);
-            kept_alive.since(Lane::Bulk, now, interval).add_to(&mut bulk);
+            kept_alive.since(Lane::Control, now, timeouts).add_to(&mut control);
+            kept_alive.since(Lane::Bulk, now, timeouts).add_to(&mut bulk);
         }
         Traffic { frames: self.endpoint.frames.snapshot(), control, bulk, ..Traffic::default() }
     }
@@ -691,10 +765,10 @@ impl Transport for ChannelTransport {
             return;
         }
         lock(&self.net.endpoints).remove(&self.endpoint.id);
-        if let Some(interval) = *lock(&self.net.keep_alive) {
+        if let Some(timeouts) = self.net.quic() {
             let kept_alive = std::mem::take(&mut *lock(&self.endpoint.kept_alive));
             for lane in [Lane::Control, Lane::Bulk] {
-                let costs = [kept_alive.since(lane, Instant::now(), interval), kept_alive.close(lane)];
+                let costs = [kept_alive.since(lane, Instant::now(), timeouts), kept_alive.close(lane)];
                 self.endpoint.datagram(lane, |count| costs.into_iter().for_each(|cost| cost.add_to(count)));
             }
         }

@@ -12,20 +12,22 @@ use tokio::time::Instant;
 use super::lock;
 use super::tamper::Tamper;
 use crate::checkpoint::NodeId;
-use crate::transport::{Falsify, Lane};
+use crate::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
+use crate::transport::{Falsify, IdleTimeouts, Lane};
 
 /// Bytes per packet, for loss and for estimated datagram counts.
 pub const PACKET_BYTES: u64 = 1200;
 
-/// Most retransmissions of one message; with a loss of 1 a message arrives very late instead of never.
+/// Maximum number of retransmissions per message. With a loss of 1, a message arrives very late instead of
+/// never.
 const MAX_RETRANSMISSIONS: u32 = 64;
 
-/// What is wrong with the messages that one node sends.
+/// Faults that affect the messages sent by one node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeFaults {
-    /// Share of the packets to each of these nodes that is lost; 1 loses them for good.
+    /// Packet loss by destination, from 0 to 1. At 1, messages are dropped instead of retransmitted.
     pub losses: BTreeMap<NodeId, f64>,
-    /// Added to the delay.
+    /// Additional one-way delay.
     pub delay: Duration,
     /// Probability that a bit of a frame flips.
     pub corruption: f64,
@@ -36,13 +38,13 @@ pub struct NodeFaults {
 pub struct LinkSpec {
     /// One-way delay.
     pub delay: Duration,
-    /// Added to the delay, uniformly between zero and this.
+    /// Upper bound of a uniformly distributed additional delay.
     pub jitter: Duration,
     /// Probability that a packet is lost, from 0 to 1.
     pub loss: f64,
     /// Probability that a request reaches its handler twice, from 0 to 1. The second answer is discarded.
     pub duplication: f64,
-    /// Bytes that a node can send per second, and as many that it can receive, over all its links. `None` is unlimited.
+    /// Bandwidth of each node in each direction, summed over all its links. `None` is unlimited.
     pub bandwidth_bytes_per_s: Option<u64>,
 }
 
@@ -60,8 +62,8 @@ impl Default for LinkSpec {
 }
 
 impl LinkSpec {
-    /// The delay that one loss adds to a packet: the longest round trip, and 25 ms for which QUIC may delay
-    /// an acknowledgement.
+    /// Returns the delay that one loss adds to a packet: the longest round trip plus QUIC's maximum
+    /// acknowledgement delay of 25 ms.
     #[must_use]
     pub fn retransmission_timeout(&self) -> Duration {
         (self.delay + self.jitter) * 2 + Duration::from_millis(25)
@@ -84,14 +86,19 @@ impl Pair {
 
 #[derive(Debug, Default)]
 struct Connection {
-    /// Whether both endpoints that are alive consider the connection open.
+    /// Whether the surviving endpoints consider the connection open.
     up: bool,
-    /// Whether an endpoint has crashed since then.
+    /// Whether an endpoint has crashed since the connection was opened.
     stale: bool,
     /// Incremented when the connection is lost or replaced.
     generation: u64,
     /// Whether both endpoints reached each other at the last refresh.
     reachable: bool,
+    /// Requests that wait for a response, in either direction.
+    requests: u32,
+    /// Whether a request has been open during the current outage. The first such request starts the idle
+    /// timeout.
+    is_missed: bool,
     /// Incremented at each change of reachability. It invalidates earlier timers.
     epoch: u64,
 }
@@ -106,32 +113,32 @@ pub(super) struct Timer {
 /// How the network delivers a message.
 #[derive(Debug)]
 pub(super) struct Departure {
-    /// When the last byte arrives.
+    /// When the last byte arrives, unless a later bottleneck delays it.
     pub(super) arrives: Instant,
-    /// If the receiver's interface has a rate: when the first byte arrives there, and how long all of them take.
-    pub(super) ingress: Option<(Instant, Duration)>,
+    /// When the first byte reaches the bottlenecks after the sender's own.
+    pub(super) first_arrives: Instant,
+    pub(super) bottlenecks: Vec<Bottleneck>,
+    pub(super) relays: Vec<NodeId>,
     pub(super) lost_packets: u64,
 }
 
-/// When one direction of a node's interface becomes free, by lane.
-#[derive(Debug, Clone, Copy)]
+/// How much of a bottleneck's capacity is already reserved by queued control and bulk messages; see
+/// [`Capacity::pass`].
+#[derive(Debug, Clone, Copy, Default)]
 struct Busy {
-    control: Instant,
-    bulk: Instant,
+    control: u64,
+    bulk: u64,
 }
 
-/// The interfaces of all nodes. Networks of the same nodes may share them.
+/// The queues of all bottlenecks. Networks of the same nodes can share them.
 #[derive(Debug, Default)]
 pub(super) struct Interfaces {
-    /// Bytes per second of nodes that differ from the link's.
-    pub(super) rates: BTreeMap<NodeId, u64>,
-    /// Whether all nodes share one medium, in which one sends at a time.
-    pub(super) shared: bool,
-    egress: BTreeMap<NodeId, Busy>,
-    ingress: BTreeMap<NodeId, Busy>,
+    /// The time of the first message. Bandwidth traces are replayed from this time.
+    start: Option<Instant>,
+    queues: BTreeMap<Queue, Busy>,
 }
 
-/// Which pairs of nodes a change may connect or separate.
+/// The pairs of nodes that a change may connect or disconnect.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Scope {
     Of(NodeId),
@@ -145,21 +152,27 @@ pub(super) type Timers = BTreeMap<Duration, Vec<Timer>>;
 pub(super) struct Model {
     seed: u64,
     pub(super) link: LinkSpec,
+    /// If set, replaces the bandwidth of `link`, and adds to its delay and loss.
+    pub(super) routes: Option<Arc<dyn LinkModel>>,
+    /// Nodes whose bandwidth differs from that of `link`, in bytes per second.
+    pub(super) bandwidths: BTreeMap<NodeId, u64>,
+    /// Set if the network imitates QUIC.
+    pub(super) quic: Option<IdleTimeouts>,
     /// Added to the delay of every link of a node, one way.
     pub(super) distances: BTreeMap<NodeId, Duration>,
     /// The known nodes, and whether each is up.
     nodes: BTreeMap<NodeId, bool>,
     cuts: BTreeSet<Pair>,
     paused: BTreeSet<NodeId>,
-    /// Nodes whose messages are all lost, and nodes that receive nothing.
+    /// Nodes whose outgoing messages are all dropped. `receive_omissions` is the same for incoming messages.
     send_omissions: BTreeSet<NodeId>,
     receive_omissions: BTreeSet<NodeId>,
-    /// Probability that a bit of a frame flips in transit, and that a Byzantine node falsifies a frame.
+    /// Probability that a bit of a frame flips in transit.
     pub(super) corruption: f64,
     pub(super) falsified: BTreeMap<NodeId, (f64, Falsify)>,
     faults: BTreeMap<NodeId, NodeFaults>,
     connections: BTreeMap<Pair, Connection>,
-    /// Pairs whose connection came or went since they were last [taken](Model::take_changed).
+    /// Pairs whose connection was opened or lost since the last call of [`Model::take_changed`].
     changed: BTreeSet<Pair>,
     interfaces: Arc<Mutex<Interfaces>>,
     rng: BTreeMap<(NodeId, NodeId), ChaCha8Rng>,
@@ -175,6 +188,9 @@ impl Model {
         Self {
             seed,
             link,
+            routes: None,
+            bandwidths: BTreeMap::new(),
+            quic: None,
             distances: BTreeMap::new(),
             nodes: nodes.into_iter().map(|node| (node, false)).collect(),
             cuts: BTreeSet::new(),
@@ -211,24 +227,24 @@ impl Model {
         running(pair.0) && running(pair.1) && !self.cuts.contains(&pair)
     }
 
-    /// Whether a fault loses all messages of `from` to `to`.
+    /// Returns whether a fault drops all messages from `from` to `to`.
     fn omits(&self, from: NodeId, to: NodeId) -> bool {
         self.send_omissions.contains(&from)
             || self.receive_omissions.contains(&to)
             || self.lost_share(from, to) >= 1.0
     }
 
-    /// The share of packets that a fault loses.
+    /// Returns the injected packet loss from `from` to `to`.
     fn lost_share(&self, from: NodeId, to: NodeId) -> f64 {
         self.faults.get(&from).and_then(|of| of.losses.get(&to)).copied().unwrap_or_default()
     }
 
-    /// Replaces what is wrong with the messages of `node`.
     pub(super) fn set_faults(&mut self, node: NodeId, faults: NodeFaults) {
         self.faults.insert(node, faults);
     }
 
-    /// Whether both endpoints receive messages of each other, so that neither closes the connection.
+    /// Returns whether messages get through in both directions, so that neither endpoint closes the
+    /// connection.
     fn connected_both_ways(&self, pair: Pair) -> bool {
         self.reachable(pair) && !self.omits(pair.0, pair.1) && !self.omits(pair.1, pair.0)
     }
@@ -242,8 +258,8 @@ impl Model {
         open && self.reachable(pair) && !self.omits(from, to)
     }
 
-    /// Draws the corruption of a frame. Draws nothing if no corruption is configured, so that the random
-    /// sequence of other runs does not change.
+    /// Decides randomly whether and how to corrupt a frame. Consumes no random numbers if no corruption is
+    /// configured, so that the random sequence of such runs is unaffected.
     pub(super) fn draw_corruption(&mut self, from: NodeId, to: NodeId) -> Option<Tamper> {
         let falsified = self.falsified.get(&from).copied();
         let own = self.faults.get(&from).map_or(0.0, |faults| faults.corruption);
@@ -296,7 +312,7 @@ impl Model {
         }
     }
 
-    /// `node` closes its connections. Only the peers that it reaches notice.
+    /// Closes the connections of `node`. Only reachable peers notice.
     pub(super) fn leave(&mut self, node: NodeId) {
         self.set_up(node, false);
         for pair in self.pairs(Scope::Of(node)) {
@@ -309,7 +325,8 @@ impl Model {
         }
     }
 
-    /// Pairs whose connection came or went since the last call: by node, its peers and whether each is connected now.
+    /// Returns, for each node, the peers whose connection changed since the last call, and whether each is
+    /// connected now.
     pub(super) fn take_changed(&mut self) -> BTreeMap<NodeId, Vec<(NodeId, bool)>> {
         let mut by_node: BTreeMap<NodeId, Vec<(NodeId, bool)>> = BTreeMap::new();
         for pair in std::mem::take(&mut self.changed) {
@@ -347,23 +364,27 @@ impl Model {
         let mut timers = Timers::new();
         for pair in self.pairs(scope) {
             let reachable = self.connected_both_ways(pair);
-            let connection = self.connections.entry(pair).or_default();
-            if connection.reachable == reachable {
+            if self.connections.entry(pair).or_default().reachable == reachable {
                 continue;
             }
+            let handshake = self.link.handshake() + self.route(pair.0, pair.1).delay * 3;
+            let connection = self.connections.entry(pair).or_default();
+            connection.is_missed = connection.requests > 0;
             connection.reachable = reachable;
             connection.epoch += 1;
             let timer = Timer { pair, epoch: connection.epoch };
             if reachable && (!connection.up || connection.stale) {
-                timers.entry(self.link.handshake()).or_default().push(timer);
+                timers.entry(handshake).or_default().push(timer);
             } else if !reachable && connection.up {
-                timers.entry(idle_timeout).or_default().push(timer);
+                let quiet = self.quic.filter(|_| !connection.is_missed).map(|quic| quic.quiet_timeout());
+                timers.entry(quiet.unwrap_or(idle_timeout)).or_default().push(timer);
             }
         }
         timers
     }
 
-    /// Handles a timer: a handshake is complete, or the idle timeout has expired.
+    /// Applies an expired timer: opens the connection after a handshake, or closes it after the idle timeout.
+    /// Ignores the timer if reachability has changed since it was started.
     pub(super) fn fire(&mut self, timer: Timer) {
         let Some(connection) = self.connections.get_mut(&timer.pair) else { return };
         if connection.epoch != timer.epoch {
@@ -374,6 +395,31 @@ impl Model {
         self.changed.insert(timer.pair);
     }
 
+    /// Records that a request between `pair` awaits its response. If the link is down and this is the first
+    /// request during the outage, returns the idle timer that the caller must start.
+    pub(super) fn open_request(&mut self, pair: Pair) -> Option<Timer> {
+        let connection = self.connections.get_mut(&pair)?;
+        connection.requests += 1;
+        let is_first = !connection.reachable && !std::mem::replace(&mut connection.is_missed, true);
+        is_first.then_some(Timer { pair, epoch: connection.epoch })
+    }
+
+    pub(super) fn close_request(&mut self, pair: Pair) {
+        self.connections.entry(pair).and_modify(|connection| connection.requests -= 1);
+    }
+
+    pub(super) fn route(&self, from: NodeId, to: NodeId) -> Route {
+        if let Some(routes) = &self.routes {
+            return routes.link(from, to);
+        }
+        let at = |queue, node| {
+            let bytes_per_s = self.bandwidths.get(&node).copied().or(self.link.bandwidth_bytes_per_s)?;
+            Some(Bottleneck { queue, capacity: Capacity::Rate { bytes_per_s }, transmissions: 1.0 })
+        };
+        let bottlenecks = [at(Queue::Uplink(from), from), at(Queue::Downlink(to), to)];
+        Route { bottlenecks: bottlenecks.into_iter().flatten().collect(), ..Route::default() }
+    }
+
     fn delay(&self, from: NodeId, to: NodeId) -> Duration {
         let distance = |node| self.distances.get(&node).copied().unwrap_or_default();
         let fault = self.faults.get(&from).map(|faults| faults.delay).unwrap_or_default();
@@ -382,7 +428,8 @@ impl Model {
 
     /// Round-trip time of a small message on an idle link.
     pub(super) fn round_trip(&self, a: NodeId, b: NodeId) -> Duration {
-        self.delay(a, b) + self.delay(b, a) + self.link.jitter
+        let distance = self.routes.as_ref().map(|routes| routes.link(a, b).delay).unwrap_or_default();
+        self.delay(a, b) + self.delay(b, a) + distance * 2 + self.link.jitter
     }
 
     pub(super) fn send(
@@ -394,18 +441,24 @@ impl Model {
         now: Instant,
     ) -> Departure {
         let LinkSpec { jitter, loss, .. } = self.link;
-        let delay = self.delay(from, to);
-        let (leaves, takes) = self.occupy(from, lane, bytes, now);
-        let receiving = self.receiving(to, bytes);
-        let loss = 1.0 - (1.0 - loss) * (1.0 - self.lost_share(from, to).min(1.0));
-        let retransmission = self.link.retransmission_timeout();
+        let Route { delay: distance, loss: route_loss, mut bottlenecks, relays } = self.route(from, to);
+        let delay = self.delay(from, to) + distance;
+        let (first, mut leaves) = match bottlenecks.first().map(|first| first.queue) {
+            None | Some(Queue::Downlink(_)) => (now, now),
+            Some(_) => lock(&self.interfaces).pass(&bottlenecks.remove(0), lane, now, bytes),
+        };
+        let loss = 1.0 - (1.0 - loss) * (1.0 - self.lost_share(from, to).min(1.0)) * (1.0 - route_loss);
+        if self.quic.is_some() && lane == Lane::Bulk {
+            leaves = leaves.max(now + congested_time(bytes, delay * 2, loss));
+        }
+        let retransmission = self.link.retransmission_timeout() + distance * 2;
         let rng = self.rng(from, to);
         let jitter = jitter.mul_f64(rng.random::<f64>());
-        // A control message is lost as a whole, so that its exact size has no effect: the size of chitchat
-        // messages is not seeded.
+        // Treat a control message as one packet, so that its exact size does not affect the random losses.
+        // The size of chitchat's messages varies between runs with the same seed.
         let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
         let mut arrives = leaves + delay + jitter;
-        let ingress = receiving.map(|receiving| (arrives - takes, receiving));
+        let first_arrives = first + delay + jitter;
         let mut lost_packets = 0;
         for _ in 0..MAX_RETRANSMISSIONS {
             missing = (0..missing).map(|_| u64::from(loss > 0.0 && rng.random::<f64>() < loss)).sum();
@@ -415,10 +468,10 @@ impl Model {
             lost_packets += missing;
             arrives += retransmission;
         }
-        Departure { arrives, ingress, lost_packets }
+        Departure { arrives, first_arrives, bottlenecks, relays, lost_packets }
     }
 
-    /// Draws whether a request is delivered twice.
+    /// Decides randomly whether a request is delivered twice.
     pub(super) fn duplicates(&mut self, from: NodeId, to: NodeId) -> bool {
         let duplication = self.link.duplication;
         duplication > 0.0 && self.rng(from, to).random::<f64>() < duplication
@@ -428,54 +481,35 @@ impl Model {
         let seed = self.seed;
         self.rng.entry((from, to)).or_insert_with(|| rng(seed, from, to))
     }
-
-    /// Occupies the interface of `from`. Returns when the last byte has left, and how long all of them took.
-    fn occupy(&self, from: NodeId, lane: Lane, bytes: u64, now: Instant) -> (Instant, Duration) {
-        let mut interfaces = lock(&self.interfaces);
-        let takes = interfaces.takes(from, bytes, self.link.bandwidth_bytes_per_s);
-        let Some(takes) = takes else { return (now, Duration::ZERO) };
-        let medium = if interfaces.shared { NodeId(0) } else { from };
-        (pass(&mut interfaces.egress, medium, lane, now, takes), takes)
-    }
-
-    /// How long the interface of `to` takes to receive so many bytes, if it has a rate. A shared medium has carried them already.
-    fn receiving(&self, to: NodeId, bytes: u64) -> Option<Duration> {
-        let interfaces = lock(&self.interfaces);
-        if interfaces.shared { None } else { interfaces.takes(to, bytes, self.link.bandwidth_bytes_per_s) }
-    }
 }
 
 impl Interfaces {
-    /// How long `node` takes for so many bytes, if it has a rate: its own or that of the link.
-    fn takes(&self, node: NodeId, bytes: u64, of_link: Option<u64>) -> Option<Duration> {
-        let rate = self.rates.get(&node).copied().or(of_link)?;
-        Some(Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64))
-    }
-
-    /// Occupies the interface of `to` with a message that takes so long and begins to arrive at `first`. Returns when it has
-    /// passed, if its last byte has arrived by then. Messages are to come in the order in which they begin to arrive.
-    pub(super) fn receive(&mut self, to: NodeId, lane: Lane, first: Instant, takes: Duration) -> Instant {
-        pass(&mut self.ingress, to, lane, first, takes)
+    /// Queues a message at the bottleneck `at`, which its first byte reaches at the time `ready`. Returns the
+    /// times at which its first and its last byte pass the bottleneck. Calls must be made in the order of
+    /// `ready`. Control messages overtake bulk data.
+    pub(super) fn pass(
+        &mut self,
+        at: &Bottleneck,
+        lane: Lane,
+        ready: Instant,
+        bytes: u64,
+    ) -> (Instant, Instant) {
+        let start = *self.start.get_or_insert(ready);
+        let (ready, bytes) = (ready.saturating_duration_since(start), bytes as f64 * at.transmissions);
+        let busy = self.queues.entry(at.queue).or_default();
+        let behind_bulk = at.capacity.pass(&mut busy.bulk, ready, bytes);
+        let (first, last) = match lane {
+            Lane::Control => at.capacity.pass(&mut busy.control, ready, bytes),
+            Lane::Bulk => behind_bulk,
+        };
+        (start + first, start + last)
     }
 }
 
-/// Passes a message through the interface of `node`, from `begins` on or when it is its turn. Returns when it has passed.
-fn pass(
-    interfaces: &mut BTreeMap<NodeId, Busy>,
-    node: NodeId,
-    lane: Lane,
-    begins: Instant,
-    takes: Duration,
-) -> Instant {
-    let busy = interfaces.entry(node).or_insert(Busy { control: begins, bulk: begins });
-    busy.bulk = busy.bulk.max(begins) + takes;
-    match lane {
-        Lane::Control => {
-            busy.control = busy.control.max(begins) + takes;
-            busy.control
-        }
-        Lane::Bulk => busy.bulk,
-    }
+/// Returns how long congestion control lets `bytes` take on a lossy path (Mathis and others, 1997).
+fn congested_time(bytes: u64, round_trip: Duration, loss: f64) -> Duration {
+    let packets_per_round_trip = 1.22 / loss.sqrt();
+    round_trip.mul_f64((bytes / PACKET_BYTES) as f64 / packets_per_round_trip)
 }
 
 impl Connection {

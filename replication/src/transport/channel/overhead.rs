@@ -1,10 +1,16 @@
-//! What QUIC adds to frames, for datagram counts that are to agree with a capture.
+//! A model of QUIC's overhead, so that simulated datagram counts match a packet capture.
 //!
-//! Measured with [`quic`](crate::transport::quic) between ten nodes in network namespaces (`harness run --placement netns`): a
-//! packet of [`PACKET_BYTES`] carries 1172 bytes of bulk; a control message has its packet to itself, and takes an acknowledgement along if
-//! one is due or if it is the first after a pause; an acknowledgement that finds no message within [`MAX_ACK_DELAY`], or that is due for
-//! two messages, has a packet of its own; a connection that is quiet for the keep-alive interval has a ping and its acknowledgement; and
-//! one packet closes it. Handshakes are not counted.
+//! Measured with [`quic`](crate::transport::quic) between ten nodes in network namespaces (`harness run
+//! --placement netns`):
+//! - A packet of [`PACKET_BYTES`] carries 1172 bytes of bulk data.
+//! - Each control message uses a separate packet. An acknowledgement is piggybacked on it if one is pending,
+//!   or if it is the first message after a pause.
+//! - An acknowledgement needs a separate packet if no message is sent within [`MAX_ACK_DELAY`], or if it
+//!   covers two messages.
+//! - An idle connection costs a ping and its acknowledgement per keep-alive interval.
+//! - Closing a connection takes one packet.
+//!
+//! Handshakes are not counted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,16 +19,19 @@ use tokio::time::Instant;
 
 use super::PACKET_BYTES;
 use crate::checkpoint::NodeId;
-use crate::transport::{DatagramCount, Lane};
+use crate::transport::{DatagramCount, IdleTimeouts, Lane};
 
-/// Short header, tag, and header of a stream frame.
+/// QUIC's overhead per data packet: the short header, the authentication tag and the header of a stream
+/// frame.
 const HEADER_BYTES: u64 = 28;
-/// What an acknowledgement adds to a packet.
+/// Size of a piggybacked acknowledgement.
 const ACKNOWLEDGEMENT_BYTES: u64 = 10;
-/// A packet without data: a ping, an acknowledgement, or the end of a connection.
+/// Size of a packet without data: a ping, an acknowledgement, or a connection close.
 const BARE_BYTES: u64 = 36;
+/// The UDP, IP and Ethernet headers, which take time on a link but are not in datagram counts.
+const OUTER_HEADER_BYTES: u64 = 42;
 
-/// How long an acknowledgement waits for a message that takes it along.
+/// How long an acknowledgement waits for a message to piggyback on.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 
 /// Datagrams and their bytes.
@@ -33,11 +42,15 @@ pub(super) struct Cost {
 }
 
 impl Cost {
+    pub(super) fn link_bytes(self) -> u64 {
+        self.bytes + self.datagrams * OUTER_HEADER_BYTES
+    }
+
     fn bare(datagrams: u64) -> Self {
         Self { datagrams, bytes: datagrams * BARE_BYTES }
     }
 
-    /// Counts it as sent.
+    /// Adds this cost to the sent counters of `count`.
     pub(super) fn add_to(self, count: &mut DatagramCount) {
         count.sent_datagrams += self.datagrams;
         count.sent_bytes += self.bytes;
@@ -49,7 +62,7 @@ pub(super) fn of_frame(bytes: u64) -> Cost {
     Cost { datagrams, bytes: bytes + datagrams * HEADER_BYTES }
 }
 
-/// The acknowledgement of a response with bulk data.
+/// Returns the cost of acknowledging a bulk response.
 pub(super) fn of_acknowledgement() -> Cost {
     Cost::bare(1)
 }
@@ -58,23 +71,29 @@ pub(super) fn of_acknowledgement() -> Cost {
 #[derive(Debug, Default)]
 pub(super) struct KeepAlive {
     last_used: BTreeMap<(NodeId, Lane), Instant>,
-    /// Peers with a control message that is not acknowledged yet, and when it arrived.
+    /// The number of open requests from or to each peer.
+    requests: BTreeMap<NodeId, u32>,
+    /// For each peer that is reached through relays, the number of relays. The pings that the relays forward
+    /// are added to this node's counters.
+    pub(super) relays: BTreeMap<NodeId, u64>,
+    /// Arrival time of the unacknowledged control message of each peer.
     unacknowledged: BTreeMap<NodeId, Instant>,
 }
 
 impl KeepAlive {
-    /// A control message of `peer` has arrived. Returns the acknowledgement that had to go by itself, if one had.
+    /// Records a control message from `peer`. Returns the cost of a standalone acknowledgement, if one was
+    /// needed.
     pub(super) fn received(&mut self, peer: NodeId, now: Instant) -> Cost {
         let Some(first) = self.unacknowledged.insert(peer, now) else { return Cost::default() };
         if now < first + MAX_ACK_DELAY {
-            // It is for both.
+            // One acknowledgement covers both messages.
             self.unacknowledged.remove(&peer);
         }
         Cost::bare(1)
     }
 
-    /// A control message goes to `peer`, before which the connection was last [used](Self::used). Returns the acknowledgement that it
-    /// takes along, and the one that could not wait for it.
+    /// Records a control message to `peer`. Must be called before [`Self::used`]. Returns the cost of the
+    /// piggybacked acknowledgement, plus that of a standalone one if it was overdue.
     pub(super) fn sent(&mut self, peer: NodeId, now: Instant) -> Cost {
         let since = |then: Instant| now.saturating_duration_since(then);
         let waited = self.unacknowledged.remove(&peer).map(since);
@@ -85,46 +104,87 @@ impl KeepAlive {
         Cost { bytes: alone.bytes + along, ..alone }
     }
 
+    /// Adds `by` to the number of open requests from or to `peer`, which determines the keep-alive interval.
+    /// Returns the cost of the pings that were sent before this change.
+    pub(super) fn change_requests(
+        &mut self,
+        peer: NodeId,
+        by: i32,
+        now: Instant,
+        timeouts: IdleTimeouts,
+    ) -> Cost {
+        let key = (peer, Lane::Control);
+        let idle = self.last_used.get(&key).map(|last| now - *last);
+        let pings = idle.map_or_else(Cost::default, |idle| self.pings(key, idle, timeouts));
+        if idle > Some(MAX_ACK_DELAY) {
+            // Backdate the last use by `MAX_ACK_DELAY`, so that the next message still counts as the first
+            // one after a pause.
+            self.last_used.insert(key, now - MAX_ACK_DELAY);
+        }
+        let open = self.requests.entry(peer).or_default();
+        *open = open.saturating_add_signed(by);
+        pings
+    }
+
     pub(super) fn opened(&mut self, peer: NodeId, lane: Lane, now: Instant) {
         self.last_used.insert((peer, lane), now);
     }
 
-    /// The connection of `lane` to `peer` is lost. Returns what kept it alive since it was last used.
-    pub(super) fn lost(&mut self, peer: NodeId, lane: Lane, now: Instant, interval: Duration) -> Cost {
+    /// Records the loss of the `lane` connection to `peer`. Returns the cost of its keep-alives since its
+    /// last use.
+    pub(super) fn lost(&mut self, peer: NodeId, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
         if lane == Lane::Control {
-            // Nobody waits for it any more.
+            // A lost connection needs no acknowledgement.
             self.unacknowledged.remove(&peer);
         }
         let last = self.last_used.remove(&(peer, lane));
-        last.map_or_else(Cost::default, |last| pings(last, now, lane.idle_time(interval)))
+        last.map_or_else(Cost::default, |last| self.pings((peer, lane), now - last, timeouts))
     }
 
-    /// A message passes between this node and `peer`. Returns what kept the connection alive since the last one.
-    pub(super) fn used(&mut self, peer: NodeId, lane: Lane, now: Instant, interval: Duration) -> Cost {
+    /// Records a message to or from `peer`. Returns the cost of the keep-alives since the previous message.
+    pub(super) fn used(&mut self, peer: NodeId, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
         let last = self.last_used.insert((peer, lane), now);
-        last.map_or_else(Cost::default, |last| pings(last, now, lane.idle_time(interval)))
+        last.map_or_else(Cost::default, |last| self.pings((peer, lane), now - last, timeouts))
     }
 
-    /// What has kept the connections of `lane` alive since they were last used.
-    pub(super) fn since(&self, lane: Lane, now: Instant, interval: Duration) -> Cost {
+    /// Returns the cost of the keep-alives on all connections of `lane` since their last use.
+    pub(super) fn since(&self, lane: Lane, now: Instant, timeouts: IdleTimeouts) -> Cost {
         let of_lane = self.last_used.iter().filter(|((_, of), _)| *of == lane);
-        Cost::bare(of_lane.map(|(_, last)| pings(*last, now, lane.idle_time(interval)).datagrams).sum())
+        Cost::bare(of_lane.map(|(key, last)| self.pings(*key, now - *last, timeouts).datagrams).sum())
     }
 
-    /// Closes every connection. Returns what that costs on `lane`.
+    /// Returns the cost of closing all connections of `lane`.
     pub(super) fn close(&self, lane: Lane) -> Cost {
         Cost::bare(self.last_used.keys().filter(|(_, of)| *of == lane).count() as u64)
     }
-}
 
-/// Each end sends a packet in every interval: one the ping, the other its acknowledgement.
-fn pings(last: Instant, now: Instant, interval: Duration) -> Cost {
-    Cost::bare((now.saturating_duration_since(last).as_nanos() / interval.as_nanos().max(1)) as u64)
+    /// Returns the cost of the keep-alives that this node sends on a connection that is unused for `idle`.
+    /// Each end sends one packet per interval: the ping or its acknowledgement.
+    fn pings(&self, (peer, lane): (NodeId, Lane), idle: Duration, timeouts: IdleTimeouts) -> Cost {
+        let is_waiting = lane == Lane::Control && self.requests.get(&peer).is_some_and(|open| *open > 0);
+        let interval =
+            if is_waiting { timeouts.keep_alive } else { lane.idle_time(timeouts.quiet_keep_alive) };
+        let hops = 1 + self.relays.get(&peer).copied().unwrap_or(0);
+        Cost::bare((idle.as_nanos() / interval.as_nanos().max(1)) as u64 * hops)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn every(interval: Duration) -> IdleTimeouts {
+        IdleTimeouts { keep_alive: interval / 10, idle_timeout: interval, quiet_keep_alive: interval }
+    }
+
+    #[test]
+    fn a_connection_is_pinged_more_often_while_a_request_is_open() {
+        let (start, second, peer) = (Instant::now(), Duration::from_secs(1), NodeId(2));
+        let mut keeps = KeepAlive::default();
+        keeps.opened(peer, Lane::Control, start);
+        keeps.change_requests(peer, 1, start, every(second));
+        assert_eq!(keeps.since(Lane::Control, start + second, every(second)).datagrams, 10);
+    }
 
     #[test]
     fn frames_have_headers_and_fill_their_packets() {
@@ -133,13 +193,13 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_waits_for_a_message_but_not_long_and_not_for_a_third_one() {
+    fn an_acknowledgement_is_piggybacked_unless_overdue_or_for_two_messages() {
         let (start, peer, hour) = (Instant::now(), NodeId(2), Duration::from_secs(3600));
         let at = |ms| start + Duration::from_millis(ms);
         let along = Cost { datagrams: 0, bytes: ACKNOWLEDGEMENT_BYTES };
         let both = Cost { datagrams: 1, bytes: BARE_BYTES + ACKNOWLEDGEMENT_BYTES };
         let mut keeps = KeepAlive::default();
-        keeps.used(peer, Lane::Control, at(0), hour);
+        keeps.used(peer, Lane::Control, at(0), every(hour));
         assert_eq!([keeps.received(peer, at(0)), keeps.sent(peer, at(20))], [Cost::default(), along]);
         assert_eq!(keeps.sent(peer, at(21)), Cost::default(), "nothing was left to be acknowledged");
         assert_eq!(
@@ -156,11 +216,11 @@ mod tests {
     }
 
     #[test]
-    fn a_new_connection_has_nothing_to_acknowledge_of_a_lost_one() {
+    fn a_new_connection_does_not_acknowledge_messages_of_a_lost_one() {
         let (start, second, peer) = (Instant::now(), Duration::from_secs(1), NodeId(2));
         let mut keeps = KeepAlive::default();
         keeps.received(peer, start);
-        keeps.lost(peer, Lane::Control, start, second);
+        keeps.lost(peer, Lane::Control, start, every(second));
         keeps.opened(peer, Lane::Control, start + second);
         assert_eq!(keeps.sent(peer, start + second), Cost::default());
     }
@@ -171,13 +231,13 @@ mod tests {
         let mut keeps = KeepAlive::default();
         keeps.opened(peer, Lane::Control, start);
         keeps.opened(peer, Lane::Bulk, start);
-        assert_eq!(keeps.used(peer, Lane::Control, start + second / 2, second), Cost::default());
-        assert_eq!(keeps.used(peer, Lane::Control, start + second * 3, second).datagrams, 2);
+        assert_eq!(keeps.used(peer, Lane::Control, start + second / 2, every(second)), Cost::default());
+        assert_eq!(keeps.used(peer, Lane::Control, start + second * 3, every(second)).datagrams, 2);
         let now = start + second * 19;
-        let quiet = [Lane::Control, Lane::Bulk].map(|lane| keeps.since(lane, now, second).datagrams);
-        assert_eq!(quiet, [16, 2], "one for bulk data is quiet for eight times as long");
+        let quiet = [Lane::Control, Lane::Bulk].map(|lane| keeps.since(lane, now, every(second)).datagrams);
+        assert_eq!(quiet, [16, 2], "the bulk keep-alive interval is eight times as long");
         assert_eq!(keeps.close(Lane::Bulk).datagrams, 1);
-        assert_eq!(keeps.lost(peer, Lane::Bulk, now, second).datagrams, 2);
-        assert_eq!(keeps.since(Lane::Bulk, now + second, second), Cost::default());
+        assert_eq!(keeps.lost(peer, Lane::Bulk, now, every(second)).datagrams, 2);
+        assert_eq!(keeps.since(Lane::Bulk, now + second, every(second)), Cost::default());
     }
 }

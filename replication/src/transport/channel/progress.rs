@@ -1,5 +1,5 @@
-//! Progress of bulk messages. The simulated network delivers a message as a whole, so a message counts as
-//! moving for as long as it is in flight on a working link.
+//! Progress of bulk messages. The simulated network delivers messages atomically, so a message counts as
+//! making progress while it is in flight on a working link.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,7 +13,7 @@ struct Flow {
     progress: u64,
 }
 
-/// The bulk messages of a network, by node and peer, whichever of them sends.
+/// The bulk messages of a network, by node and peer. Both directions count.
 #[derive(Default)]
 pub(super) struct Flows(Mutex<BTreeMap<NodeId, BTreeMap<NodeId, Flow>>>);
 
@@ -29,7 +29,8 @@ impl Flows {
         InFlight { flows: self, ends: (from, to) }
     }
 
-    /// See [`Transport::progress`](crate::transport::Transport::progress). `works` tells whether the link to a peer does.
+    /// See [`Transport::progress`](crate::transport::Transport::progress). `works` returns whether the link
+    /// to a peer is working.
     pub(super) fn progress(&self, node: NodeId, peer: Option<NodeId>, works: impl Fn(NodeId) -> bool) -> u64 {
         let mut flows = lock(&self.0);
         let peers = peer.map_or(NodeId(0)..=NodeId(u64::MAX), |peer| peer..=peer);

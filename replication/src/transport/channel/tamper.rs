@@ -15,7 +15,7 @@ use crate::transport::{Class, Falsify, Frame};
 pub(super) enum Tamper {
     /// One bit of the encoded frame flips in transit.
     Flip,
-    /// The sender lies before it encodes the frame: the checksum is valid, the content is not.
+    /// The sender falsifies the frame before encoding it: the checksum is valid, the content is not.
     Falsify(Falsify),
 }
 
@@ -51,12 +51,12 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
+    use crate::byzantine::falsify;
     use crate::checkpoint::NodeId;
-    use crate::lies::falsify;
     use crate::transport::channel::Sealer;
 
     #[test]
-    fn the_codec_detects_a_flipped_bit_but_no_lie() {
+    fn the_codec_detects_a_flipped_bit_but_not_a_falsified_frame() {
         let frame = Frame::new(7, "head").with_segment("body".into());
         let sealer = Sealer { secret: [1; 32], local: NodeId(1) };
         for seed in 0..200 {

@@ -1,6 +1,9 @@
-//! Fault injection: flips bits between the codec and the connection. Below the connection, TLS would turn a
-//! flipped bit into a lost datagram. Here it arrives, and the codec of the peer must detect it. A node that lies does so before the
-//! codec, so that only the protocol above can notice it.
+//! Fault injection: flips bits in encoded frames before they are written to the connection. The corrupt frame
+//! reaches the peer, whose decoder must detect the damage. (A bit that was flipped after encryption would
+//! only cause a lost datagram, because TLS would reject it.)
+//!
+//! This module also simulates a Byzantine node, which falsifies frames before encoding them. Their checksum
+//! is valid, so only the replication protocol can detect the change.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,11 +15,12 @@ use super::pool::lock;
 use crate::transport::signer::Signer;
 use crate::transport::{Falsify, Frame};
 
-/// The corruption of the frames that an endpoint sends; none by default. Clones share it.
+/// Settings for corrupting the frames that an endpoint sends. By default no frame is corrupted. Clones share
+/// the settings.
 #[derive(Debug, Clone, Default)]
 pub struct Corruption {
     flips: Arc<Mutex<Option<Flips>>>,
-    lies: Arc<Mutex<Option<(Flips, Falsify)>>>,
+    byzantine: Arc<Mutex<Option<(Flips, Falsify)>>>,
 }
 
 #[derive(Debug)]
@@ -37,24 +41,26 @@ impl Flips {
 }
 
 impl Corruption {
-    /// Flips one bit in this share of the frames from now on, drawn from `seed`.
+    /// From now on, flips one bit in the fraction `share` of all frames. `seed` determines which frames and
+    /// bits.
     pub fn set(&self, share: f64, seed: u64) {
         *lock(&self.flips) = Flips::new(share, seed);
     }
 
-    /// Replaces this share of the frames by lies from now on, drawn from `seed`.
-    pub fn set_lies(&self, share: f64, seed: u64, falsify: Falsify) {
-        *lock(&self.lies) = Flips::new(share, seed).map(|flips| (flips, falsify));
+    /// From now on, passes the fraction `share` of all frames through `falsify`. `seed` determines which
+    /// frames.
+    pub fn set_byzantine(&self, share: f64, seed: u64, falsify: Falsify) {
+        *lock(&self.byzantine) = Flips::new(share, seed).map(|flips| (flips, falsify));
     }
 
-    /// A lie in place of `frame`; `None` if it is to be sent as it is.
-    pub(super) fn lie(&self, frame: &Frame, signer: &dyn Signer) -> Option<Frame> {
-        let mut lies = lock(&self.lies);
-        let (flips, falsify) = lies.as_mut()?;
+    /// Returns a falsified replacement for `frame`, or `None` if it should be sent unchanged.
+    pub(super) fn falsified(&self, frame: &Frame, signer: &dyn Signer) -> Option<Frame> {
+        let mut byzantine = lock(&self.byzantine);
+        let (flips, falsify) = byzantine.as_mut()?;
         flips.happens().then(|| falsify(frame, signer, &mut flips.rng))
     }
 
-    /// Corrupts an encoded frame, or leaves it as it is.
+    /// With the configured probability, flips one bit of the encoded frame in `buffers`.
     pub(super) fn apply(&self, buffers: &mut [Bytes]) {
         let mut flips = lock(&self.flips);
         let Some(flips) = flips.as_mut() else { return };

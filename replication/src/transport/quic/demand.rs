@@ -1,8 +1,10 @@
-//! Connections for bulk data in large clusters: made for a request, and ended when there was none for a while.
+//! On-demand bulk connections for large clusters. Such a connection is opened when a request needs it, and
+//! closed after a period without requests.
 //!
-//! The node that dialled ends one, and only if no request is open in either direction. A request of the peer that crosses
-//! the end has not been read, so the peer repeats it on a connection that it dials. A peer that knows of fewer nodes, and
-//! so wants a connection to each, also dials, and as its dialler keeps that one.
+//! Only the node that dialled the connection closes it, and only if no request is open in either direction.
+//! If the peer sends a request just as the connection closes, the request is not read, so the peer can safely
+//! dial a new connection and retry. A peer that knows too few nodes to use on-demand connections also dials
+//! again, and then keeps its new connection open.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -16,10 +18,10 @@ use super::pool::Link;
 use crate::checkpoint::NodeId;
 use crate::transport::Lane;
 
-/// How often the use of a connection is looked at before it ends.
+/// Number of usage checks within the period after which an unused connection is closed.
 const LOOKS: u32 = 4;
 
-/// Says that a request needs a connection for bulk data, until it is dropped.
+/// A guard that marks the bulk connection to a peer as needed by a request.
 pub(super) struct Need<'a> {
     shared: &'a Shared,
     peer: NodeId,
@@ -34,16 +36,17 @@ impl Drop for Need<'_> {
                     requests.remove();
                 }
             }
-            // Nobody waits for this.
+            // Do not notify the watchers: they only wait for a connection to become needed.
             false
         });
     }
 }
 
-/// When a connection was last used, as far as that was seen.
+/// The last observed use of a connection.
 #[derive(Debug)]
 pub(super) struct Usage {
-    /// Frames with data of requests and answers until then. Pings and acknowledgements are none.
+    /// Number of STREAM frames that the connection had carried at the time `last`. Pings and acknowledgements
+    /// do not count as use.
     frames: u64,
     last: Instant,
 }
@@ -53,7 +56,8 @@ impl Usage {
         Self { frames: 0, last: now }
     }
 
-    /// For how long the connection has not been used, now that it has carried so many `frames`. A `pending` request is use.
+    /// Returns how long the connection has been unused, given its current total of `frames`. A `pending`
+    /// request counts as use.
     fn unused_for(&mut self, frames: u64, pending: bool, now: Instant) -> Duration {
         if pending || frames != self.frames {
             *self = Self { frames, last: now };
@@ -62,7 +66,8 @@ impl Usage {
     }
 }
 
-/// Whether the peer ended `connection` because it was unused. It has read no request that was open then.
+/// Returns whether the peer closed `connection` as unused. If so, it has not read any request that was still
+/// open.
 pub(super) fn ended_unused(connection: &Connection) -> bool {
     matches!(
         connection.close_reason(),
@@ -71,16 +76,18 @@ pub(super) fn ended_unused(connection: &Connection) -> bool {
 }
 
 impl Shared {
-    /// Whether connections for bulk data are made when there is some.
+    /// Returns whether bulk connections are opened on demand.
     pub(super) fn bulk_on_demand(&self) -> bool {
         !self.config.keeps_bulk && self.peers().len() > MAX_BULK_MESH
     }
 
-    /// To be held by a request with bulk data from before it looks for a connection until its end.
+    /// Returns a guard that a bulk request must take before it looks up a connection, and hold until it
+    /// completes.
     pub(super) fn need_bulk(&self, peer: NodeId) -> Need<'_> {
         self.bulk_needs.send_if_modified(|needs| {
             *needs.entry(peer).or_default() += 1;
-            // If there is no connection, the request tells those who can make one.
+            // Do not notify the watchers yet. If the request finds no connection, it wakes the dialling tasks
+            // itself.
             false
         });
         Need { shared: self, peer }
@@ -91,23 +98,24 @@ impl Shared {
         self.config.bulk_unused_after.unwrap_or_else(quiet)
     }
 
-    /// When to call [`Shared::end_unused`].
+    /// Returns the timer for calling [`Shared::end_unused`].
     pub(super) fn looks(&self) -> Interval {
         interval((self.unused_after() / LOOKS).max(Duration::from_millis(1)))
     }
 
-    /// Ends a connection that this node dialled, if it was made on demand and has long been unused. `handling`: a request
-    /// that came on it is.
+    /// Closes a connection that this node dialled on demand, if it has been unused for long enough.
+    /// `handling` is true while a request received on it is being handled.
     pub(super) fn end_unused(&self, link: &Link, usage: &mut Usage, handling: bool) {
         let on_demand = self.bulk_on_demand();
-        // Held until the connection is closed, so that no request of this node begins on it.
+        // Hold this borrow until the connection is closed, so that this node cannot start a request on the
+        // connection in the meantime.
         let needs = self.bulk_needs.borrow();
         let stats = link.connection.stats();
         let frames = stats.frame_tx.stream + stats.frame_rx.stream;
         let pending = handling || needs.contains_key(&link.peer);
         let unused = usage.unused_for(frames, pending, Instant::now());
         if on_demand && unused >= self.unused_after() {
-            tracing::debug!(peer = %link.peer, ?unused, "connection for bulk data unused");
+            tracing::debug!(peer = %link.peer, ?unused, "closing unused bulk connection");
             link.connection.close(code::UNUSED, b"");
         }
     }
@@ -118,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn data_and_pending_requests_are_use() {
+    fn data_and_pending_requests_count_as_use() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut usage = Usage::since(start);
@@ -126,6 +134,6 @@ mod tests {
             |frames, pending, seconds| usage.unused_for(frames, pending, at(seconds)).as_secs();
         assert_eq!([unused_for(0, false, 3), unused_for(0, false, 5)], [3, 5]);
         assert_eq!([unused_for(7, false, 6), unused_for(7, false, 9)], [0, 3], "there was data");
-        assert_eq!([unused_for(7, true, 60), unused_for(7, false, 61)], [0, 1], "an answer was due");
+        assert_eq!([unused_for(7, true, 60), unused_for(7, false, 61)], [0, 1], "a request was pending");
     }
 }

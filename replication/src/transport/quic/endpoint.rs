@@ -21,12 +21,12 @@ use crate::checkpoint::NodeId;
 pub(super) struct Bound {
     pub(super) endpoint: Endpoint,
     pub(super) socket: Arc<Releasable>,
-    /// The one that the system knows.
+    /// The operating system's socket, without wrappers.
     bare_socket: Weak<dyn AsyncUdpSocket>,
     pub(super) addr: SocketAddr,
     /// Receive buffer as the kernel granted it, in bytes.
     pub(super) granted_buffer: usize,
-    /// Limits the first attempts to connect that run at once.
+    /// Limits the number of concurrent first connection attempts.
     pub(super) first_attempts: Arc<Semaphore>,
 }
 
@@ -75,8 +75,8 @@ impl Running {
         self.bound.endpoint.set_server_config(Some(server));
     }
 
-    /// Closes the connections, stops the tasks, and waits until the socket is released, unless other clients share it.
-    /// The peers of `connections` are told.
+    /// Closes `connections` and notifies their peers, then stops the tasks. Unless other clients share the
+    /// socket, also waits until the socket is released.
     pub(super) async fn shut_down(mut self, connections: Vec<Connection>) {
         if Arc::strong_count(&self.bound) == 1 {
             self.bound.close();
@@ -91,7 +91,8 @@ impl Running {
         self.accepting.shutdown().await;
         let Some(bound) = Arc::into_inner(self.bound) else { return };
         bound.socket.release();
-        // An impaired socket first sends what it has delayed, and tells nobody when it is done.
+        // Poll until the socket is dropped. A socket with injected delay first sends its delayed datagrams,
+        // and does not signal when it is done.
         let released = async {
             while bound.bare_socket.strong_count() > 0 {
                 sleep(Duration::from_millis(1)).await;

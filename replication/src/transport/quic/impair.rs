@@ -1,9 +1,10 @@
-//! Seeded delay, jitter, loss and reordering of the datagrams that an endpoint sends.
+//! Injects delay, jitter, loss and reordering into the datagrams that an endpoint sends. A seed determines
+//! all random choices. Bandwidth is not limited.
 //!
-//! [`Schedule`] is pure and decides what happens to each datagram. [`wrapper`] applies it between the
-//! endpoint and its socket. A lost datagram never reaches the operating system, so captures do not show it,
-//! as if it were lost at the far end of a link. The rate is not limited. [`InjectedFaults`] change a running
-//! endpoint: they lose datagrams on single links, up to a partition, or delay everything.
+//! [`Schedule`] decides what happens to each datagram, without any I/O. [`wrapper`] applies these decisions
+//! between the endpoint and its socket. A lost datagram never reaches the operating system, so packet
+//! captures do not show it. [`InjectedFaults`] adds faults while the endpoint runs: packet loss on single
+//! links (total loss simulates a partition), or a delay of all datagrams.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,9 +26,10 @@ use tokio::time::{Instant, sleep_until};
 use super::SocketWrapper;
 use super::pool::lock;
 
-/// Most datagrams in the delay queue. Further ones are lost.
+/// Capacity of the delay queue, in datagrams. Further ones are dropped.
 pub const MAX_DELAYED_DATAGRAMS: usize = 16_384;
 
+/// Constant delay, jitter, loss and reordering of an endpoint's outgoing datagrams.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Impairment {
     /// Delay of every datagram.
@@ -49,7 +51,7 @@ pub struct Schedule {
 
 /// What happens to a datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum DatagramFate {
     Lost,
     /// It is sent at once, before those in the delay queue.
     Overtakes,
@@ -63,17 +65,18 @@ impl Schedule {
         Self { impairment, rng: ChaCha8Rng::seed_from_u64(seed) }
     }
 
-    /// Decides the fate of the next datagram, on a link with additional loss. Always draws three random
-    /// numbers, so that one setting does not affect the results of another.
-    pub fn next_fate(&mut self, link_loss: f64) -> Fate {
+    /// Decides whether the next datagram is lost, delayed or reordered. `link_loss` is the loss probability
+    /// of the datagram's link, in addition to the endpoint's own. Always consumes three random numbers, so
+    /// that changing one setting does not affect the decisions for another.
+    pub fn next_fate(&mut self, link_loss: f64) -> DatagramFate {
         let [loss, reorder, jitter]: [f64; 3] = self.rng.random();
         let Impairment { delay, jitter: most, loss: all_loss, .. } = self.impairment;
         if loss < 1.0 - (1.0 - all_loss) * (1.0 - link_loss) {
-            Fate::Lost
+            DatagramFate::Lost
         } else if reorder < self.impairment.reorder {
-            Fate::Overtakes
+            DatagramFate::Overtakes
         } else {
-            Fate::Leaves(delay + most.mul_f64(jitter))
+            DatagramFate::Leaves(delay + most.mul_f64(jitter))
         }
     }
 }
@@ -84,6 +87,8 @@ pub struct InjectedFaults(Arc<Mutex<Faults>>);
 
 #[derive(Debug, Default)]
 struct Faults {
+    /// Permanent delay by destination.
+    distances: BTreeMap<SocketAddr, Duration>,
     /// Share of lost datagrams by destination, from 0 to 1.
     losses: BTreeMap<SocketAddr, f64>,
     /// Additional delay of all datagrams.
@@ -94,18 +99,26 @@ impl InjectedFaults {
     /// Sets the share of lost datagrams by destination, from 0 to 1, and an additional delay of all
     /// datagrams. Replaces the previous faults. Datagrams to other destinations are not lost.
     pub fn set(&self, losses: BTreeMap<SocketAddr, f64>, delay: Duration) {
-        *lock(&self.0) = Faults { losses, delay };
+        let faults = &mut *lock(&self.0);
+        (faults.losses, faults.delay) = (losses, delay);
     }
 
-    /// The share of datagrams to `destination` that are lost, and the additional delay.
+    /// Sets a permanent delay for each destination. Later calls of [`set`](Self::set) do not change these
+    /// delays.
+    pub fn set_distances(&self, distances: BTreeMap<SocketAddr, Duration>) {
+        lock(&self.0).distances = distances;
+    }
+
+    /// Returns the share of datagrams to `destination` that are lost, and the additional delay.
     fn towards(&self, destination: SocketAddr) -> (f64, Duration) {
         let faults = lock(&self.0);
-        (faults.losses.get(&destination).copied().unwrap_or(0.0), faults.delay)
+        let distance = faults.distances.get(&destination).copied().unwrap_or_default();
+        (faults.losses.get(&destination).copied().unwrap_or(0.0), faults.delay + distance)
     }
 
     fn is_none(&self) -> bool {
         let faults = lock(&self.0);
-        faults.losses.is_empty() && faults.delay.is_zero()
+        faults.losses.is_empty() && faults.distances.is_empty() && faults.delay.is_zero()
     }
 }
 
@@ -152,8 +165,8 @@ struct ImpairedSocket {
 
 struct Decided {
     schedule: Schedule,
-    /// When the last datagram of the delay queue is sent.
-    last_due: Instant,
+    /// When the last delayed datagram to each destination is sent.
+    last_due: BTreeMap<SocketAddr, Instant>,
 }
 
 impl ImpairedSocket {
@@ -162,25 +175,36 @@ impl ImpairedSocket {
         let (delayed, waiting) = mpsc::channel(MAX_DELAYED_DATAGRAMS);
         // The task ends after the socket was dropped and the queue is empty.
         tokio::spawn(release(inner.clone(), waiting));
-        let decided = Mutex::new(Decided { schedule, last_due: Instant::now() });
+        let decided = Mutex::new(Decided { schedule, last_due: BTreeMap::new() });
         Self { inner, faults, decided, always, delayed }
     }
 }
 
-/// Sends the datagrams of the delay queue when they are due. The queue is sorted by time.
-async fn release(socket: Arc<dyn AsyncUdpSocket>, mut waiting: mpsc::Receiver<Delayed>) {
+/// Sends the delayed datagrams when they are due.
+async fn release(socket: Arc<dyn AsyncUdpSocket>, mut arriving: mpsc::Receiver<Delayed>) {
     let mut poller = socket.clone().create_io_poller();
-    while let Some(datagram) = waiting.recv().await {
-        sleep_until(datagram.due).await;
-        loop {
-            match socket.try_send(&datagram.transmit()) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.is_err() {
-                        return;
-                    }
-                }
-                // Any other error loses the datagram.
-                _ => break,
+    // The sequence number in the key keeps datagrams with the same due time in order.
+    let (mut waiting, mut number) = (BTreeMap::<(Instant, u64), Delayed>::new(), 0);
+    loop {
+        let due = waiting.first_key_value().map(|((due, _), _)| *due);
+        tokio::select! {
+            biased;
+            Some(datagram) = arriving.recv(), if waiting.len() < MAX_DELAYED_DATAGRAMS => {
+                number += 1;
+                waiting.insert((datagram.due, number), datagram);
+                continue;
+            }
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+            else => return,
+        }
+        let Some((_, datagram)) = waiting.pop_first() else { continue };
+        // Any other error loses the datagram.
+        while socket
+            .try_send(&datagram.transmit())
+            .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        {
+            if std::future::poll_fn(|cx| poller.as_mut().poll_writable(cx)).await.is_err() {
+                return;
             }
         }
     }
@@ -201,30 +225,34 @@ impl AsyncUdpSocket for ImpairedSocket {
         let (link_loss, delay) = self.faults.towards(transmit.destination);
         let mut decided = lock(&self.decided);
         let now = Instant::now();
-        // After an injected delay has ended, later datagrams still do not overtake delayed ones.
-        if !self.always && delay.is_zero() && decided.last_due <= now {
-            let lost = link_loss > 0.0 && decided.schedule.next_fate(link_loss) == Fate::Lost;
+        // Bypass the delay queue only if no earlier datagram to this destination is still in it. Otherwise
+        // datagrams would be reordered when an injected delay ends.
+        if !self.always && delay.is_zero() && decided.last_due.get(&transmit.destination) <= Some(&now) {
+            let lost = link_loss > 0.0 && decided.schedule.next_fate(link_loss) == DatagramFate::Lost;
             return if lost { Ok(()) } else { self.inner.try_send(transmit) };
         }
         let due = match decided.schedule.next_fate(link_loss) {
-            Fate::Lost => return Ok(()),
-            // If the socket is full, the datagram is queued. Its fate is not drawn again.
-            Fate::Overtakes => match self.inner.try_send(transmit) {
+            DatagramFate::Lost => return Ok(()),
+            // If the socket is full, queue the datagram without deciding its fate again.
+            DatagramFate::Overtakes => match self.inner.try_send(transmit) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => now,
                 outcome => return outcome,
             },
-            Fate::Leaves(after) => now + after + delay,
+            DatagramFate::Leaves(after) => now + after + delay,
         };
-        decided.last_due = decided.last_due.max(due);
+        decided.last_due.retain(|_, last| *last > now);
+        let last_due = decided.last_due.entry(transmit.destination).or_insert(due);
+        *last_due = due.max(*last_due);
         let delayed = Delayed {
-            due: decided.last_due,
+            due: *last_due,
             destination: transmit.destination,
             ecn: transmit.ecn,
             contents: Bytes::copy_from_slice(transmit.contents),
             segment_size: transmit.segment_size,
             src_ip: transmit.src_ip,
         };
-        // Under the lock, so that the queue stays sorted. A full queue loses the datagram.
+        // Enqueue while holding the lock, so that datagrams enter the queue in order. If the queue is full,
+        // the datagram is lost.
         let _ = self.delayed.try_send(delayed);
         Ok(())
     }
@@ -243,8 +271,8 @@ impl AsyncUdpSocket for ImpairedSocket {
     }
 
     fn max_transmit_segments(&self) -> usize {
-        // Each datagram needs its own fate. A burst that was assembled just before a fault was injected is
-        // lost or sent as a whole.
+        // Disable batching while faults are active, so that each datagram is lost or delayed independently. A
+        // batch that was assembled just before a fault was injected is lost or sent as a whole.
         if !self.always && self.faults.is_none() { self.inner.max_transmit_segments() } else { 1 }
     }
 
@@ -263,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    fn fates(impairment: Impairment, seed: u64, count: usize) -> Vec<Fate> {
+    fn fates(impairment: Impairment, seed: u64, count: usize) -> Vec<DatagramFate> {
         let mut schedule = Schedule::new(impairment, seed);
         (0..count).map(|_| schedule.next_fate(0.0)).collect()
     }
@@ -276,20 +304,23 @@ mod tests {
     };
 
     #[test]
-    fn a_seed_repeats_and_another_differs() {
+    fn the_seed_determines_the_schedule() {
         assert_eq!(fates(ROUGH, 1, 1000), fates(ROUGH, 1, 1000));
         assert_ne!(fates(ROUGH, 1, 1000), fates(ROUGH, 2, 1000));
     }
 
     #[test]
-    fn shares_and_spans_are_as_asked() {
+    fn loss_reordering_and_delay_match_the_settings() {
         let fates = fates(ROUGH, 7, 10_000);
         let count = |fate| fates.iter().filter(|other| **other == fate).count();
-        assert!((900..1100).contains(&count(Fate::Lost)), "{}", count(Fate::Lost));
+        assert!((900..1100).contains(&count(DatagramFate::Lost)), "{}", count(DatagramFate::Lost));
         // Share of the datagrams that are not lost.
-        assert!((380..520).contains(&count(Fate::Overtakes)), "{}", count(Fate::Overtakes));
-        let spans =
-            || fates.iter().filter_map(|fate| if let Fate::Leaves(span) = fate { Some(*span) } else { None });
+        assert!((380..520).contains(&count(DatagramFate::Overtakes)), "{}", count(DatagramFate::Overtakes));
+        let spans = || {
+            fates
+                .iter()
+                .filter_map(|fate| if let DatagramFate::Leaves(span) = fate { Some(*span) } else { None })
+        };
         assert!(spans().min().unwrap() < ROUGH.delay + Duration::from_millis(1));
         assert!(spans().max().unwrap() > ROUGH.delay + Duration::from_millis(9));
         assert!(spans().all(|span| (ROUGH.delay..=ROUGH.delay + ROUGH.jitter).contains(&span)));
@@ -298,7 +329,7 @@ mod tests {
     #[test]
     fn one_setting_does_not_affect_the_results_of_another() {
         let lost = |impairment| -> Vec<bool> {
-            fates(impairment, 3, 1000).into_iter().map(|fate| fate == Fate::Lost).collect()
+            fates(impairment, 3, 1000).into_iter().map(|fate| fate == DatagramFate::Lost).collect()
         };
         assert_eq!(lost(ROUGH), lost(Impairment { jitter: Duration::ZERO, reorder: 0.0, ..ROUGH }));
     }
@@ -324,23 +355,24 @@ mod tests {
         }
         // The lost datagrams are known in advance, so the test does not wait for them.
         let expected =
-            fates(impairment, 5, count as usize).iter().filter(|fate| **fate != Fate::Lost).count();
+            fates(impairment, 5, count as usize).iter().filter(|fate| **fate != DatagramFate::Lost).count();
         let mut arrived = Vec::new();
         let mut buffer = [0; 4];
         while arrived.len() < expected {
             let receive = tokio::time::timeout(Duration::from_secs(10), receiver.recv(&mut buffer));
-            assert_eq!(receive.await.expect("a datagram in delay arrives").unwrap(), 4);
+            assert_eq!(receive.await.expect("a delayed datagram should arrive").unwrap(), 4);
             arrived.push((u32::from_be_bytes(buffer), begun.elapsed()));
         }
         arrived
     }
 
     #[tokio::test]
-    async fn datagrams_arrive_late_in_order_and_without_the_lost() {
+    async fn datagrams_that_are_not_lost_arrive_delayed_and_in_order() {
         let impairment = Impairment { reorder: 0.0, ..ROUGH };
         let arrived = through(impairment, 100).await;
         let expected = fates(impairment, 5, 100);
-        let kept: Vec<u32> = (0..100).filter(|number| expected[*number as usize] != Fate::Lost).collect();
+        let kept: Vec<u32> =
+            (0..100).filter(|number| expected[*number as usize] != DatagramFate::Lost).collect();
         assert_eq!(arrived.iter().map(|(number, _)| *number).collect::<Vec<_>>(), kept);
         assert!(arrived.iter().all(|(_, took)| *took >= ROUGH.delay), "{arrived:?}");
     }
@@ -350,10 +382,14 @@ mod tests {
         let impairment = Impairment { loss: 0.0, ..ROUGH };
         let arrived = through(impairment, 100).await;
         let fates = fates(impairment, 5, 100);
-        let ahead = fates.iter().filter(|fate| **fate == Fate::Overtakes).count();
+        let ahead = fates.iter().filter(|fate| **fate == DatagramFate::Overtakes).count();
         assert!(ahead > 0);
         for (place, (number, _)) in arrived.iter().enumerate() {
-            assert_eq!(fates[*number as usize] == Fate::Overtakes, place < ahead, "{place}: {arrived:?}");
+            assert_eq!(
+                fates[*number as usize] == DatagramFate::Overtakes,
+                place < ahead,
+                "{place}: {arrived:?}"
+            );
         }
     }
 
@@ -374,7 +410,7 @@ mod tests {
     fn the_loss_of_a_link_adds_to_the_general_loss() {
         let lost = |link_loss| {
             let mut schedule = Schedule::new(ROUGH, 3);
-            (0..10_000).filter(|_| schedule.next_fate(link_loss) == Fate::Lost).count()
+            (0..10_000).filter(|_| schedule.next_fate(link_loss) == DatagramFate::Lost).count()
         };
         // One of ten is lost by the general loss, and half of the remaining nine by the loss of the link.
         assert!((5350..5650).contains(&lost(0.5)), "{}", lost(0.5));
@@ -435,7 +471,7 @@ mod tests {
         let mut buffer = [0];
         for _ in 0..2 {
             let receive = tokio::time::timeout(Duration::from_secs(10), receiver.recv(&mut buffer));
-            receive.await.expect("a datagram in delay arrives").unwrap();
+            receive.await.expect("a delayed datagram should arrive").unwrap();
             arrived.push(buffer[0]);
         }
         assert_eq!(arrived, [1, 2]);

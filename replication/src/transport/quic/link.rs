@@ -10,11 +10,12 @@
 //! In TLS 1.3 the handshake of the dialler completes before the acceptor has checked its certificate. A
 //! connection therefore counts as live only after the response to the greeting.
 //!
-//! Control connections are kept to all peers. The lower id dials at once, the higher one only if no connection arrives
-//! within [`HIGHER_ID_DELAY`]. So either node reconnects after a restart, and connections rarely cross. Bulk connections
-//! are kept likewise among few nodes. With more than [`MAX_BULK_MESH`] peers one is dialled by the node that first has
-//! something to send on it ([`Shared::connection`]), and ended when it is unused ([`super::demand`]): most pairs of a large
-//! cluster never need one.
+//! A node keeps control connections to all peers. The lower id dials immediately, the higher one only if no
+//! connection arrives within [`HIGHER_ID_DELAY`]. Either node can therefore reconnect after a restart, and
+//! both rarely dial at the same time. Small clusters maintain bulk connections in the same way. With more
+//! than [`MAX_BULK_MESH`] peers, a bulk connection is dialled by the first node that has data to send
+//! ([`Shared::connection`]) and closed when unused ([`super::demand`]), because most pairs in a large cluster
+//! never need one.
 
 use std::fmt;
 use std::pin::pin;
@@ -32,6 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::demand::Usage;
 use super::pool::{Counting, Duplicate, Link, Origin, PoolEntry, lock};
+use super::silence::until_silent;
 use super::socket::{CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS};
 use super::stream::answer;
 use super::{ConnectFailure, Shared};
@@ -51,11 +53,12 @@ pub const HIGHER_ID_DELAY: Duration = Duration::from_millis(100);
 /// How long a request waits for a bulk connection to a peer that has a control connection.
 const BULK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Up to so many peers a node has a bulk connection to each before it needs one. So nothing waits for a handshake.
+/// With up to this many peers, a node opens all bulk connections in advance, so that no request waits for a
+/// handshake.
 pub const MAX_BULK_MESH: usize = 16;
 
-/// Most first attempts of an endpoint that run at once. If many nodes start together on few cores,
-/// simultaneous handshakes would all exceed their timeout, again and again.
+/// Maximum number of concurrent first connection attempts per endpoint. Without a limit, the handshakes of
+/// many nodes starting on few cores would all time out, repeatedly.
 pub const MAX_FIRST_ATTEMPTS: usize = 8;
 
 /// Pause after the first failed attempt. It doubles with each further one.
@@ -65,10 +68,17 @@ pub const FIRST_BACKOFF: Duration = Duration::from_millis(20);
 /// it.
 pub const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// How long requests may continue on a connection that was replaced by another one of the same two processes.
+/// During a long outage, the pause between connection attempts grows beyond [`MAX_BACKOFF`], to the duration
+/// of the outage divided by this number. This saves traffic, because each attempt to reach a silent host
+/// sends several kilobytes. A peer that restarts dials this node itself, so it need not wait for the pause.
+const OUTAGE_PER_BACKOFF: u32 = 8;
+const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(20);
+
+/// How long requests may continue on an old connection after a new connection between the same two processes
+/// has replaced it.
 pub const RETIREMENT: Duration = Duration::from_secs(1);
 
-/// Most handshakes that are accepted at once. Further ones are refused, and their diallers try again.
+/// Maximum number of concurrent incoming handshakes. Further ones are refused, and their diallers retry.
 pub const MAX_HANDSHAKES: usize = 256;
 
 /// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
@@ -85,7 +95,8 @@ pub(super) mod code {
     pub(in super::super) const UNUSED: VarInt = VarInt::from_u32(4);
 }
 
-/// The first message of the dialler, and its response, which has attempt 0.
+/// The first message on a new connection. The dialling node sends it, and the accepting node responds with a
+/// greeting whose `attempt` is 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Greeting {
     incarnation: u64,
@@ -105,7 +116,7 @@ impl Greeting {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Failure> {
-        let [m0, m1, version, rest @ ..] = bytes else { return Err(Failure::refused("a short greeting")) };
+        let [m0, m1, version, rest @ ..] = bytes else { return Err(Failure::refused("truncated greeting")) };
         if [*m0, *m1] != frame::MAGIC {
             return Err(Failure::refused(frame::FrameError::Foreign));
         }
@@ -119,16 +130,16 @@ impl Greeting {
             |at: usize| rest.get(at..at + 8).and_then(|word| word.try_into().ok()).map(u64::from_be_bytes);
         match (word(0), word(8)) {
             (Some(incarnation), Some(attempt)) => Ok(Self { incarnation, attempt }),
-            _ => Err(Failure::refused("a short greeting")),
+            _ => Err(Failure::refused("truncated greeting")),
         }
     }
 }
 
-/// Decodes a greeting, for [`crate::fuzz`]. An accepted greeting is encoded to the same bytes; others may
-/// follow.
+/// Decodes a greeting, for [`crate::fuzz`], and asserts that it encodes to the same bytes. Trailing bytes are
+/// ignored.
 ///
 /// # Errors
-/// What is wrong with it.
+/// The greeting is invalid.
 #[cfg(feature = "fuzz")]
 pub fn greeting(bytes: &[u8]) -> Result<(), crate::transport::Refusal> {
     let greeting = Greeting::decode(bytes);
@@ -149,7 +160,7 @@ enum Failure {
         by_peer: bool,
         reason: String,
     },
-    /// Another connection is kept.
+    /// The two nodes already have another connection, which is kept instead.
     Duplicate,
     /// The peer did not respond, or stopped responding.
     Lost(String),
@@ -162,7 +173,7 @@ impl Failure {
 
     /// The reason why a stream of `connection` failed: the loss of the connection, or an error of the stream.
     fn of(connection: &Connection, error: &dyn fmt::Display) -> Self {
-        connection.close_reason().map_or_else(|| Self::Refused(format!("the greeting: {error}")), Self::from)
+        connection.close_reason().map_or_else(|| Self::Refused(format!("bad greeting: {error}")), Self::from)
     }
 }
 
@@ -173,7 +184,7 @@ impl fmt::Display for Failure {
             | Self::RefusedByPeer(reason)
             | Self::Tls { reason, .. }
             | Self::Lost(reason) => f.write_str(reason),
-            Self::Duplicate => f.write_str("another connection is kept"),
+            Self::Duplicate => f.write_str("duplicate connection"),
         }
     }
 }
@@ -208,7 +219,7 @@ impl From<ConnectionError> for Failure {
     }
 }
 
-/// Maintains one live connection to `peer` on `lane` for as long as the task runs, and it is needed.
+/// Maintains one live connection to `peer` on `lane` whenever it is needed, until the task is stopped.
 pub(super) async fn maintain(
     shared: Arc<Shared>,
     endpoint: Endpoint,
@@ -219,24 +230,33 @@ pub(super) async fn maintain(
     let mut rng = ChaCha8Rng::seed_from_u64(shared.config.seed);
     rng.set_stream(stream);
     let mut serving = JoinSet::new();
-    let mut failures = 0;
+    let (mut failures, mut failing_since) = (0, Instant::now());
     let waits = shared.local > peer && !shared.is_client();
     loop {
         while serving.try_join_next().is_some() {}
         until_liveness(&shared, peer, lane, false).await;
         let when_needed = lane == Lane::Bulk && shared.bulk_on_demand();
         if when_needed {
-            // The sender lives as long as `shared`.
+            // Waiting cannot fail, because `shared` owns the sender of the watch channel.
             let _ = shared.bulk_needs.subscribe().wait_for(|needs| needs.contains_key(&peer)).await;
         }
         let delay = if waits && !when_needed { HIGHER_ID_DELAY } else { Duration::ZERO };
-        let pause = delay + backoff(&mut rng, failures);
+        if failures == 0 {
+            failing_since = Instant::now();
+        } else if lane == Lane::Bulk && shared.pool.live(peer, Lane::Control).is_none() {
+            // While the peer is down, retry only the control connection. Dial the bulk connection once that
+            // has succeeded.
+            until_liveness(&shared, peer, Lane::Control, true).await;
+            failures = 0;
+            continue;
+        }
+        let pause = delay + backoff(&mut rng, failures, failing_since.elapsed());
         if timeout(pause, until_liveness(&shared, peer, lane, true)).await.is_ok() {
             failures = 0;
             continue;
         }
-        // Only first attempts are limited. Later ones back off, and attempts to dead peers must not delay
-        // those to live ones.
+        // Limit the concurrency of first attempts only. Retries are already spaced by the backoff, and
+        // retries to dead peers must not delay attempts to reach live peers.
         let turn = if failures == 0 { first_attempts.acquire().await.ok() } else { None };
         if shared.pool.live(peer, lane).is_some() {
             continue;
@@ -261,16 +281,17 @@ pub(super) async fn maintain(
     }
 }
 
-fn backoff(rng: &mut ChaCha8Rng, failures: u32) -> Duration {
+fn backoff(rng: &mut ChaCha8Rng, failures: u32, outage: Duration) -> Duration {
     let Some(doublings) = failures.checked_sub(1) else { return Duration::ZERO };
     let ceiling = FIRST_BACKOFF.saturating_mul(1 << doublings.min(16)).min(MAX_BACKOFF);
-    ceiling.mul_f64(rng.random_range(0.5..=1.0))
+    ceiling.max((outage / OUTAGE_PER_BACKOFF).min(MAX_OUTAGE_BACKOFF)).mul_f64(rng.random_range(0.5..=1.0))
 }
 
-/// Waits until there is, or is not, a live connection.
+/// Waits until a live connection to `peer` on `lane` exists (if `live` is true) or no longer exists (if
+/// false).
 async fn until_liveness(shared: &Shared, peer: NodeId, lane: Lane, live: bool) {
     let mut changes = shared.pool.changes();
-    // The pool lives as long as `shared`.
+    // Waiting cannot fail, because `shared` keeps the pool alive.
     let _ = changes.wait_for(|_| shared.pool.live(peer, lane).is_some() == live).await;
 }
 
@@ -292,8 +313,9 @@ async fn dial(
     };
     let connection = tokio::select! {
         biased;
-        // The first packet was lost, because the peer had yet to begin, and the peer has dialled meanwhile. It admits nobody without a
-        // greeting, so this connection can be given up. After the greeting it may have been admitted, and has to be finished.
+        // Abandon this attempt if the peer has connected to this node in the meantime, for example because
+        // the peer was not up yet when the first packet was sent. That is safe only before the greeting is
+        // sent: afterwards the peer may have accepted this connection, and the attempt must be completed.
         () = until_liveness(shared, peer, lane, true) => return Err(Failure::Duplicate),
         connection = connecting => connection?,
     };
@@ -314,7 +336,7 @@ async fn dial(
     };
     let answer = greeted.await.inspect_err(|failure| close_on(&connection, failure))?;
     let origin = Origin { dialled_by: shared.local, attempt, peer_incarnation: answer.incarnation };
-    Ok((Link { peer, lane, origin, connection }, counting))
+    Ok((Link::new(peer, lane, origin, connection), counting))
 }
 
 fn close_on(connection: &Connection, failure: &Failure) {
@@ -363,7 +385,7 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
 }
 
 enum Admitted {
-    /// A connection to a peer, and the one that it replaces.
+    /// A new connection to a peer, and the old connection that it replaces, if any.
     Peer(PoolEntry, Option<Link>),
     Client(Link, Counting),
 }
@@ -388,12 +410,12 @@ async fn accept_connection(
         .inspect_err(|failure| close_on(&connection, failure))?;
     let origin =
         Origin { dialled_by: peer, attempt: greeting.attempt, peer_incarnation: greeting.incarnation };
-    let link = Link { peer, lane, origin, connection };
+    let link = Link::new(peer, lane, origin, connection);
     if peer == CLIENT {
         return Ok((Admitted::Client(link, counting), send));
     }
     let (entry, replaced) = shared.pool.admit(link, counting).map_err(|Duplicate(entry)| {
-        // The dialler does not use it before the response to its greeting.
+        // Closing immediately is safe: the dialling node sends no requests until its greeting is answered.
         entry.link.connection.close(code::DUPLICATE, b"");
         Failure::Duplicate
     })?;
@@ -433,7 +455,8 @@ fn identify(shared: &Shared, connection: &Connection) -> Result<(NodeId, Lane), 
         .ok_or_else(|| Failure::refused("it speaks another protocol"))
 }
 
-/// Handles the requests of the peer until the connection ends.
+/// Answers the peer's requests on the connection `entry` until that connection ends. Also closes `replaced`,
+/// the previous connection to the peer.
 async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let link = &entry.link;
     lock(&shared.failures).remove(&link.peer);
@@ -443,8 +466,13 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let mut retirement = pin!(retire(replaced.map(Retiring), link.origin.peer_incarnation));
     let ends_unused = link.lane == Lane::Bulk && link.origin.dialled_by == shared.local;
     let (mut usage, mut looks) = (Usage::since(Instant::now()), shared.looks());
+    let is_watched = link.lane == Lane::Control && shared.config.quiet_keep_alive.is_some();
+    let mut silence = pin!(until_silent(&link.connection, &link.requests, &shared.config));
     let reason = loop {
         tokio::select! {
+            () = &mut silence, if is_watched => break ConnectionError::TimedOut,
+            // Discards pings.
+            Ok(_) = link.connection.read_datagram() => {}
             stream = link.connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
                     handlers.spawn(answer(shared.clone(), link.peer, link.lane, send, recv));
@@ -474,8 +502,8 @@ async fn serve_client(shared: Arc<Shared>, link: Link, counting: Counting) {
     drop(counting);
 }
 
-/// Serves a connection that was not kept in favour of a crossing one. The peer has responded to its greeting,
-/// so it may be sending requests on it already.
+/// Answers requests on a redundant connection for a short time, then closes it. If two nodes dial each other
+/// simultaneously, only one connection is kept, but the peer may already have sent requests on the other.
 async fn serve_briefly(shared: Arc<Shared>, entry: PoolEntry) {
     let connection = entry.link.connection.clone();
     let mut serving = pin!(serve(shared, entry, None));
@@ -493,7 +521,8 @@ impl Drop for Retiring {
     }
 }
 
-/// Lets the requests on a replaced connection finish, unless the process of the peer has ended.
+/// Closes the replaced connection `old`. First gives its requests time to finish, unless the peer has
+/// restarted.
 async fn retire(old: Option<Retiring>, peer_incarnation: u64) {
     if old.as_ref().is_some_and(|old| old.0.origin.peer_incarnation == peer_incarnation) {
         sleep(RETIREMENT).await;
@@ -501,8 +530,8 @@ async fn retire(old: Option<Retiring>, peer_incarnation: u64) {
 }
 
 impl Shared {
-    /// The live connection to `peer`. One for bulk data is made if there is none and the peer is connected; who asks for it
-    /// holds a [need](Self::need_bulk).
+    /// Returns the live connection to `peer`. Opens a missing bulk connection if the peer has a control
+    /// connection; for this the caller must hold a [guard](Self::need_bulk).
     pub(super) async fn connection(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         let live = |lane| self.pool.live(peer, lane);
         if lane == Lane::Bulk && !self.is_client() && live(lane).is_none() {
@@ -542,7 +571,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_greeting_survives_and_garbage_is_refused() {
+    fn a_greeting_round_trips_and_garbage_is_refused() {
         let greeting = Greeting { incarnation: u64::MAX - 3, attempt: 9 };
         let bytes = greeting.encode();
         assert_eq!(Greeting::decode(&bytes).unwrap(), greeting);
@@ -560,17 +589,19 @@ mod tests {
     #[test]
     fn backoff_starts_short_grows_and_stays_below_its_ceiling() {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
-        assert_eq!(backoff(&mut rng, 0), Duration::ZERO);
+        assert_eq!(backoff(&mut rng, 0, Duration::ZERO), Duration::ZERO);
         for failures in 1..100 {
-            let pause = backoff(&mut rng, failures);
+            let pause = backoff(&mut rng, failures, Duration::ZERO);
             assert!(pause >= FIRST_BACKOFF / 2 && pause <= MAX_BACKOFF, "{failures}: {pause:?}");
         }
-        assert!(backoff(&mut rng, 1) <= FIRST_BACKOFF);
-        assert!(backoff(&mut rng, 50) >= MAX_BACKOFF / 2);
+        assert!(backoff(&mut rng, 1, Duration::ZERO) <= FIRST_BACKOFF);
+        assert!(backoff(&mut rng, 50, Duration::ZERO) >= MAX_BACKOFF / 2);
+        let after_a_day = backoff(&mut rng, 5000, Duration::from_secs(86_400));
+        assert!((MAX_OUTAGE_BACKOFF / 2..=MAX_OUTAGE_BACKOFF).contains(&after_a_day));
     }
     proptest::proptest! {
         #[test]
-        fn any_bytes_are_a_greeting_or_refused(bytes in proptest::collection::vec(0_u8.., 0..40)) {
+        fn any_bytes_decode_to_a_greeting_or_fail(bytes in proptest::collection::vec(0_u8.., 0..40)) {
             for bytes in [bytes.clone(), [&frame::MAGIC[..], &[frame::VERSION], &bytes].concat()] {
                 if let Ok(greeting) = Greeting::decode(&bytes) {
                     proptest::prop_assert_eq!(&greeting.encode()[..], &bytes[..GREETING_BYTES]);

@@ -1,28 +1,31 @@
 //! The transport between processes and hosts: QUIC with mutual authentication, one endpoint per plane.
 //!
 //! ```text
-//!   mod      QuicTransport: open, request, close       socket   UDP socket, buffers, windows, timers
-//!   endpoint the socket in use, and its tasks          release  a socket that is free once the peers are told, and counts what it sends
-//!   link     dials, accepts, maintains the mesh        stream   one request and its response on one stream
-//!   demand   connections that last as long as they are used
-//!   pool     the live connection per peer and lane; datagram counters
-//!   probe    detects that the process of a peer has ended
-//!   impair   seeded delay, jitter, loss and reordering between endpoint and socket
-//!   corrupt  flipped bits between codec and connection
+//!   mod       QuicTransport: open, request, close
+//!   socket    UDP socket, buffers, windows, timers
+//!   endpoint  the bound socket and its tasks
+//!   release   frees the socket early on close, and counts sent datagrams
+//!   link      dials, accepts, maintains the mesh
+//!   stream    one request and its response on one stream
+//!   demand    on-demand bulk connections
+//!   pool      the live connection per peer and lane; datagram counters
+//!   probe     detects that a peer's process has exited
+//!   impair    seeded delay, jitter, loss and reordering between endpoint and socket
+//!   corrupt   flipped bits between codec and connection
 //! ```
 //!
-//! Each pair of nodes has a control connection, and one for bulk data: in large clusters only while there is some ([`Lane`]).
-//! Both nodes send requests on them, whichever dialled. They are kept alive and re-established in the background. A
-//! request to a peer without a live control connection fails at once.
+//! Each pair of nodes has a control connection and a bulk connection ([`Lane`]); large clusters open the
+//! latter on demand. Both nodes send requests on them, whichever dialled. They are kept alive and
+//! re-established in the background. A request to a peer without a live control connection fails immediately.
 //!
-//! A killed peer is detected when a request to it is pending, because its host reports the closed port, or
-//! when its successor answers the old connection with a stateless reset. A stopped or partitioned peer is
-//! detected by the idle timeout. In all cases pending requests end as
+//! A killed peer is detected when its host reports the closed port during a pending request, or when the
+//! restarted process answers the old connection with a stateless reset. A stopped or partitioned peer is
+//! detected by the idle timeout. In all cases pending requests fail with
 //! [`Interrupted`](TransportError::Interrupted).
 //!
 //! Bulk data does not delay control messages, because they use separate connections. Congestion control is
 //! quinn's default (Cubic): paths are short and shared with other flows, and the gain of BBR on long lossy
-//! paths is not worth its unfairness. This module knows neither the meaning of frames nor which peer matters.
+//! paths is not worth its unfairness. This module does not interpret frames and treats all peers alike.
 
 #[cfg(feature = "fuzz")]
 pub use link::greeting;
@@ -34,6 +37,7 @@ mod link;
 mod pool;
 mod probe;
 mod release;
+mod silence;
 mod socket;
 mod stream;
 
@@ -66,7 +70,7 @@ pub use stream::{MAX_BULK_HANDLERS, MAX_CONTROL_HANDLERS};
 use super::count::FrameCounters;
 use super::identity::{self, Identity, IdentityError, Plane};
 use super::signer::Signer;
-use super::{Class, DatagramCount, Frame, Handler, Lane, Traffic, Transport, TransportError};
+use super::{Class, DatagramCount, Frame, Handler, IdleTimeouts, Lane, Traffic, Transport, TransportError};
 use crate::checkpoint::{MAX_PARAMETER_BYTES, NodeId};
 
 /// How long [`Transport::close`] waits for the socket to be released.
@@ -75,34 +79,40 @@ pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Wraps the socket of an endpoint, for example to inject delay and loss.
 pub type SocketWrapper = Arc<dyn Fn(Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> + Send + Sync>;
 
+/// Configuration of a [`QuicTransport`].
 #[derive(Clone)]
 pub struct QuicConfig {
     /// Identity of this node. [`Transport::local`] is its id.
     pub identity: Identity,
     pub plane: Plane,
-    /// With port 0 the system chooses a port.
+    /// The local address to bind. With port 0 the system chooses a port.
     pub bind: SocketAddr,
     /// The other nodes' addresses on this plane. Can be set later, see [`QuicTransport::set_peers`].
     pub peers: BTreeMap<NodeId, SocketAddr>,
     /// Limit on the body of a frame in both directions, in bytes.
     pub max_body_bytes: u64,
-    /// A connection for control is lost after this long without a packet of the peer, one for bulk data after
+    /// A control connection is lost after this long without a packet from the peer, a bulk connection after
     /// [eight times](super::BULK_IDLE_FACTOR) as long. The shorter value of the two endpoints applies.
     pub control_idle_timeout: Duration,
-    /// The dialling endpoint sends a keep-alive after this long without traffic, on a connection for bulk data after eight times
-    /// as long.
+    /// The dialling endpoint sends a keep-alive after this long without traffic; on a bulk connection, after
+    /// eight times as long.
     pub keep_alive: Duration,
-    /// Interval at which a pending request probes whether the process of the peer has ended.
+    /// The keep-alive interval of a control connection on which no request is waiting. Such a connection is
+    /// closed after three of these intervals without a packet. If this is set, `keep_alive` and
+    /// `control_idle_timeout` apply only while a request is waiting for the peer.
+    pub quiet_keep_alive: Option<Duration>,
+    /// Interval at which a pending request probes whether the peer's process has exited.
     pub probe_after: Duration,
     pub handshake_timeout: Duration,
-    /// Send and receive buffer asked of the kernel, in bytes.
+    /// Size of the send and receive buffers to request from the kernel, in bytes.
     pub socket_buffer_bytes: usize,
     /// Receive window of each bulk connection in bytes, instead of the one derived from the socket's buffer.
     pub bulk_window_bytes: Option<u32>,
-    /// With more than [`MAX_BULK_MESH`] peers a connection for bulk data ends after this long without a request, instead of
-    /// after as long as it may be quiet.
+    /// With more than [`MAX_BULK_MESH`] peers, a bulk connection is closed after this long without a request.
+    /// Defaults to its idle timeout.
     pub bulk_unused_after: Option<Duration>,
-    /// Whether connections for bulk data are kept however many peers there are. For an endpoint that its peers cannot dial.
+    /// Keeps bulk connections open regardless of the number of peers. Intended for an endpoint that its peers
+    /// cannot dial.
     pub keeps_bulk: bool,
     /// Seed of the random pauses between attempts to connect.
     pub seed: u64,
@@ -110,7 +120,7 @@ pub struct QuicConfig {
     /// only. They are not peers.
     pub clients: bool,
     pub wrap_socket: Option<SocketWrapper>,
-    /// What happens to frames between codec and connection.
+    /// Injected corruption of outgoing frames.
     pub corruption: Corruption,
 }
 
@@ -128,6 +138,7 @@ impl QuicConfig {
             max_body_bytes: MAX_PARAMETER_BYTES,
             control_idle_timeout: Duration::from_secs(5),
             keep_alive: Duration::from_secs(1),
+            quiet_keep_alive: None,
             probe_after: Duration::from_millis(100),
             handshake_timeout: HANDSHAKE_TIMEOUT,
             socket_buffer_bytes: SOCKET_BUFFER_BYTES,
@@ -137,6 +148,14 @@ impl QuicConfig {
             wrap_socket: None,
             corruption: Corruption::default(),
         }
+    }
+
+    /// Returns the keep-alive interval and the idle timeout that quinn applies to a control connection.
+    fn quic_timers(&self) -> (Duration, Duration) {
+        let (keep_alive, idle_timeout) = (self.keep_alive, self.control_idle_timeout);
+        self.quiet_keep_alive.map_or((keep_alive, idle_timeout), |quiet_keep_alive| {
+            (quiet_keep_alive, IdleTimeouts { keep_alive, idle_timeout, quiet_keep_alive }.quiet_timeout())
+        })
     }
 }
 
@@ -150,6 +169,7 @@ impl fmt::Debug for QuicConfig {
             .field("max_body_bytes", &self.max_body_bytes)
             .field("control_idle_timeout", &self.control_idle_timeout)
             .field("keep_alive", &self.keep_alive)
+            .field("quiet_keep_alive", &self.quiet_keep_alive)
             .field("probe_after", &self.probe_after)
             .field("socket_buffer_bytes", &self.socket_buffer_bytes)
             .field("bulk_window_bytes", &self.bulk_window_bytes)
@@ -162,6 +182,7 @@ impl fmt::Debug for QuicConfig {
     }
 }
 
+/// An error while opening or reconfiguring a [`QuicTransport`].
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     #[error("UDP port {} of {} is already in use by another process", .addr.port(), .addr.ip())]
@@ -187,7 +208,7 @@ pub struct Refusals {
     pub by_peers: u64,
     /// Streams of authenticated peers without a valid request.
     pub frames: u64,
-    /// The last refusal: who, and why.
+    /// The peer and reason of the last refusal.
     pub last: Option<String>,
 }
 
@@ -204,13 +225,13 @@ pub enum ConnectFailure {
     Refused(String),
 }
 
-/// Most refusals that are remembered, so as to log each only once.
+/// Maximum number of refusals that are remembered in order to log each only once.
 const MAX_LOGGED_REFUSALS: usize = 256;
 
 /// The state that the transport's tasks share.
 struct Shared {
     local: NodeId,
-    /// Distinguishes this process from earlier ones of the same node.
+    /// A random number that distinguishes this process from earlier processes of the same node.
     incarnation: u64,
     config: QuicConfig,
     signer: Arc<dyn Signer>,
@@ -218,8 +239,8 @@ struct Shared {
     attempts: AtomicU64,
     routes: Mutex<Routes>,
     pool: Arc<Pool>,
-    /// How many requests with bulk data there are to a peer, from before they have a connection until their end. Watchers are told
-    /// only of those that lack one.
+    /// Number of bulk requests per peer, including those still waiting for a connection. Watchers are
+    /// notified only when a request finds no connection.
     bulk_needs: watch::Sender<BTreeMap<NodeId, u32>>,
     frames: FrameCounters,
     handlers: HandlerSlots,
@@ -233,7 +254,7 @@ struct Shared {
 
 /// Addresses of the peers, and the configurations to dial them.
 struct Routes {
-    /// Replaces that of the configuration.
+    /// The current identity. Overrides the one in the configuration.
     identity: Identity,
     peers: BTreeMap<NodeId, SocketAddr>,
     control: ClientConfig,
@@ -307,7 +328,7 @@ impl Shared {
 pub struct QuicTransport {
     shared: Arc<Shared>,
     addr: SocketAddr,
-    /// What the socket has sent.
+    /// Datagrams sent through the socket.
     sent: Arc<Mutex<DatagramCount>>,
     running: Mutex<Option<Running>>,
     /// Held while closing, so that a second call waits for the first.
@@ -343,7 +364,7 @@ impl QuicTransport {
     /// See [`BindError`].
     pub fn bind_clients(config: &QuicConfig, count: usize) -> Result<Vec<Arc<Self>>, BindError> {
         if config.identity.node() != identity::CLIENT {
-            return Err(BindError::Config("only clients share a socket".into()));
+            return Err(BindError::Config("only clients can share a socket".into()));
         }
         let bound = Arc::new(Bound::open(config)?);
         // Different seeds, so that refused clients do not all retry at the same time.
@@ -420,7 +441,8 @@ impl QuicTransport {
         self.reconfigure(identity, peers)
     }
 
-    /// Like [`set_peers`](Self::set_peers), and authenticates new connections with `identity`, which must be of the same node.
+    /// Like [`set_peers`](Self::set_peers), but also authenticates new connections with `identity`, which
+    /// must belong to the same node.
     ///
     /// # Errors
     /// As [`set_peers`](Self::set_peers).
@@ -468,13 +490,15 @@ impl QuicTransport {
         self.shared.refusals.subscribe()
     }
 
-    /// Why `peer` is not connected; `None` if it is, or if no attempt has failed since.
+    /// Returns why `peer` is not connected. `None` if it is connected, or if no attempt has failed since it
+    /// last was.
     #[must_use]
     pub fn failure(&self, peer: NodeId) -> Option<ConnectFailure> {
         let failure = lock(&self.shared.failures).get(&peer).cloned();
         failure.filter(|_| !self.is_live(peer, Lane::Control))
     }
 
+    /// Returns whether there is a live connection to `peer` on `lane`.
     #[must_use]
     pub fn is_live(&self, peer: NodeId, lane: Lane) -> bool {
         self.shared.pool.live(peer, lane).is_some()
@@ -484,18 +508,19 @@ impl QuicTransport {
     pub async fn any_ready(&self) {
         let mut changes = self.shared.pool.changes();
         let live = |id: NodeId| self.is_live(id, Lane::Control);
-        // The pool lives as long as this transport.
+        // Waiting cannot fail, because this transport keeps the pool alive.
         let _ = changes.wait_for(|_| self.shared.peers().into_iter().any(live)).await;
     }
 
     /// Waits until there are live control connections to all of `peers`. Has no timeout of its own.
     pub async fn ready(&self, peers: &[NodeId]) {
         let mut changes = self.shared.pool.changes();
-        // The pool lives as long as this transport.
+        // Waiting cannot fail, because this transport keeps the pool alive.
         let _ = changes.wait_for(|_| peers.iter().all(|id| self.is_live(*id, Lane::Control))).await;
     }
 
-    /// Receive buffer of the socket, in bytes, as the kernel granted it (of [`QuicConfig::socket_buffer_bytes`]).
+    /// Returns the size of the receive buffer that the kernel granted, in bytes. It may be smaller than
+    /// [`QuicConfig::socket_buffer_bytes`].
     #[must_use]
     pub fn granted_buffer_bytes(&self) -> usize {
         self.shared.granted_buffer
@@ -528,7 +553,12 @@ impl Transport for QuicTransport {
 
     async fn request(&self, to: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError> {
         let request = stream::request(&self.shared, to, class, request);
-        probe::unless_ended(&self.shared, to, request).await
+        let mut open = self.shared.pool.requests(to).map(silence::Requests::open);
+        let response = probe::unless_ended(&self.shared, to, request).await;
+        if let Some(open) = &mut open {
+            open.answered = matches!(response, Ok(_) | Err(TransportError::Refused { .. }));
+        }
+        response
     }
 
     fn serve(&self, handler: Arc<dyn Handler>) {
@@ -559,7 +589,7 @@ impl Transport for QuicTransport {
         let rest = |of: fn(&DatagramCount) -> u64| of(&sent).saturating_sub(of(&control) + of(&bulk));
         let mut traffic =
             Traffic { frames: self.shared.frames.snapshot(), control, bulk, ..Traffic::default() };
-        // Clients may share a socket.
+        // Skip clients: they may share a socket, so its counters include the datagrams of other clients.
         if !self.shared.is_client() {
             traffic.unconnected.sent_datagrams = rest(|count| count.sent_datagrams);
             traffic.unconnected.sent_bytes = rest(|count| count.sent_bytes);
@@ -575,7 +605,7 @@ impl Transport for QuicTransport {
             running.shut_down(self.shared.pool.connections()).await;
         }
         self.shared.pool.remove_unless(|_| false);
-        // The handler often owns this transport, so this breaks a cycle.
+        // Drop the handler to break a reference cycle: the handler often owns this transport.
         self.shared.handler.send_replace(None);
     }
 }

@@ -14,23 +14,29 @@ use std::time::Duration;
 
 use quinn::Connection;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::link::code;
+use super::silence::Requests;
 use crate::checkpoint::NodeId;
 use crate::transport::{DatagramCount, Lane};
+
+/// Two connections that were dialled at the same time are established within this time of each other.
+const MAX_CROSSING_TIME: Duration = Duration::from_secs(5);
 
 /// Locks `mutex`, also after a panic: every update is a single assignment, so the state is consistent.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The origin of a connection, as both nodes know it.
+/// Which node dialled a connection, and in which attempt. Both nodes know these facts, so they agree on which
+/// of two connections to keep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) dialled_by: NodeId,
     /// The number of the dialler's attempt.
     pub(super) attempt: u64,
-    /// A random number that the process of the peer drew when it bound its socket.
+    /// A random number that the peer's process chose when it bound its socket.
     pub(super) peer_incarnation: u64,
 }
 
@@ -54,6 +60,20 @@ pub(super) struct Link {
     pub(super) lane: Lane,
     pub(super) origin: Origin,
     pub(super) connection: Connection,
+    pub(super) requests: Arc<Requests>,
+    established: Instant,
+}
+
+impl Link {
+    pub(super) fn new(peer: NodeId, lane: Lane, origin: Origin, connection: Connection) -> Self {
+        Self { peer, lane, origin, connection, requests: Arc::default(), established: Instant::now() }
+    }
+
+    /// Returns whether this connection is so recent that a new one may have been dialled at the same time. If
+    /// it is older, a new connection means that the peer has abandoned this one.
+    fn is_recent(&self) -> bool {
+        self.established.elapsed() < MAX_CROSSING_TIME
+    }
 }
 
 /// An entry of the pool. When it is dropped, the connection is closed and removed.
@@ -74,7 +94,8 @@ impl Drop for PoolEntry {
     }
 }
 
-/// Another connection is kept, and this one is not in the pool. The peer may have admitted it, however.
+/// A connection that was not added to the pool because another one takes precedence. The peer may still have
+/// admitted it.
 #[derive(Debug)]
 pub(super) struct Duplicate(pub(super) PoolEntry);
 
@@ -94,7 +115,7 @@ impl State {
     }
 }
 
-/// See the module's documentation.
+/// The live connections of an endpoint: at most one per peer and lane.
 #[derive(Debug)]
 pub(super) struct Pool {
     state: Mutex<State>,
@@ -116,6 +137,11 @@ impl Pool {
         lock(&self.state).live(peer, lane).map(|link| link.connection.clone())
     }
 
+    /// Returns the tracker of the open requests to `peer`, or `None` if the peer is not connected.
+    pub(super) fn requests(&self, peer: NodeId) -> Option<Arc<Requests>> {
+        lock(&self.state).links.get(&(peer, Lane::Control)).map(|link| link.requests.clone())
+    }
+
     /// Round-trip times of the live control connections.
     pub(super) fn round_trips(&self) -> Vec<(NodeId, Duration)> {
         let state = lock(&self.state);
@@ -123,7 +149,8 @@ impl Pool {
         peers.filter_map(|peer| Some((peer, state.live(peer, Lane::Control)?.connection.rtt()))).collect()
     }
 
-    /// STREAM frames sent and received on the bulk connections to `peer`, or to all peers. Keep-alives do not count,
+    /// Returns the number of STREAM frames sent and received on the bulk connections to `peer`, or to all
+    /// peers if `peer` is `None`. The number grows only while data gets through: keep-alives do not count,
     /// and congestion control stops a sender whose frames do not arrive.
     pub(super) fn bulk_stream_frames(&self, peer: Option<NodeId>) -> u64 {
         let state = lock(&self.state);
@@ -142,15 +169,17 @@ impl Pool {
         let current = {
             let mut state = lock(&self.state);
             let current = state.live(link.peer, link.lane).cloned();
-            let stays = |current: &Link| !link.origin.supersedes(&current.origin);
+            let stays = |current: &Link| current.is_recent() && !link.origin.supersedes(&current.origin);
             if current.as_ref().is_some_and(stays) {
                 drop(state);
                 return Err(Duplicate(PoolEntry { pool: self.clone(), link, _counting: counting }));
             }
             state.links.insert((link.peer, link.lane), link.clone());
-            // What is left of an earlier process of the peer would be noticed much later.
+            // Close the bulk connection to the peer's previous incarnation now; it would time out much later.
             let earlier = state.live(link.peer, Lane::Bulk).filter(|bulk| {
-                link.lane == Lane::Control && bulk.origin.peer_incarnation != link.origin.peer_incarnation
+                let given_up = current.as_ref().is_some_and(|old| !old.is_recent()) && !bulk.is_recent();
+                link.lane == Lane::Control
+                    && (given_up || bulk.origin.peer_incarnation != link.origin.peer_incarnation)
             });
             if let Some(earlier) = earlier {
                 earlier.connection.close(code::REPLACED, b"");
@@ -161,8 +190,8 @@ impl Pool {
         Ok((PoolEntry { pool: self.clone(), link, _counting: counting }, current))
     }
 
-    /// Removes `link`, unless another connection has replaced it. With the last one for control the one for bulk data ends, whose own
-    /// timeout is much later.
+    /// Removes `link`, unless another connection has replaced it. Removing the control connection also closes
+    /// the bulk connection, which would time out much later.
     fn remove(&self, link: &Link) {
         {
             let mut state = lock(&self.state);
@@ -217,8 +246,8 @@ impl Pool {
         self.changes.send_modify(|changes| *changes = changes.wrapping_add(1));
     }
 
-    /// Counts all datagrams of `connection`. Called once per connection. The sum is kept when the guard is
-    /// dropped.
+    /// Adds the datagrams of `connection` to the pool's traffic counters. Must be called once per connection.
+    /// When the returned guard is dropped, the connection's final counts stay in the totals.
     pub(super) fn count(self: &Arc<Self>, lane: Lane, connection: Connection) -> Counting {
         let mut state = lock(&self.state);
         let serial = state.next_serial;
@@ -227,7 +256,7 @@ impl Pool {
         Counting { pool: self.clone(), serial }
     }
 
-    /// All that are open, whether in use or replaced.
+    /// Returns all open connections, including replaced ones.
     pub(super) fn connections(&self) -> Vec<Connection> {
         lock(&self.state).counting.values().map(|(_, connection)| connection.clone()).collect()
     }
@@ -243,7 +272,7 @@ impl Pool {
     }
 }
 
-/// Keeps the statistics of a connection when it is dropped.
+/// A guard that adds the final datagram counts of a connection to the pool's totals when it is dropped.
 #[derive(Debug)]
 pub(super) struct Counting {
     pool: Arc<Pool>,
@@ -282,8 +311,8 @@ mod tests {
 
     #[test]
     fn both_nodes_keep_the_same_one_of_two_crossing_connections() {
-        // The two nodes differ only in the incarnation of the other, which is constant within a pair of
-        // processes.
+        // Checking one node's view is enough. The other node sees the same origins except for
+        // `peer_incarnation`, which is the same for both connections.
         let (by_lower, by_higher) = (origin(1, 1, 7), origin(2, 5, 7));
         assert!(by_lower.supersedes(&by_higher));
         assert!(!by_higher.supersedes(&by_lower));

@@ -1,4 +1,4 @@
-//! Detects that the process of a peer has ended while a request to it is pending.
+//! Detects that a peer's process has exited while a request to it is pending.
 //!
 //! A host responds to a datagram for a closed port with ICMP "port unreachable" (RFC 1122, 4.1.3.1). Linux
 //! reports that to the sending socket if it is connected. So an empty datagram detects the end of a process
@@ -17,13 +17,13 @@ use super::{Shared, link};
 use crate::checkpoint::NodeId;
 use crate::transport::{Lane, TransportError};
 
-/// Most probes of an endpoint in flight. Further ones are postponed.
+/// Maximum number of probes in flight per endpoint. Further ones are postponed.
 pub(super) const MAX_PROBES: usize = 32;
 
-/// How long a host may take to respond, beyond the round trip.
+/// How long a probe waits for the host's "port unreachable" response, in addition to the round-trip time.
 const GRACE: Duration = Duration::from_millis(20);
 
-/// The result of `request` to `peer`, or an error once the process of the peer has ended.
+/// Awaits `request` to `peer`, or fails as soon as the peer's process has exited.
 pub(super) async fn unless_ended<T>(
     shared: &Shared,
     peer: NodeId,
@@ -43,7 +43,8 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
     loop {
         sleep(shared.config.probe_after).await;
         let Ok(_permit) = shared.probes.try_acquire() else { continue };
-        // Taken before the probe, so that connections to a restarted process remain open.
+        // Collect the connections before probing, so that a new connection to a restarted peer is not closed
+        // by mistake.
         let lanes = [Lane::Control, Lane::Bulk];
         let connections: Vec<Connection> =
             lanes.into_iter().filter_map(|lane| shared.pool.live(peer, lane)).collect();

@@ -1,7 +1,8 @@
 //! A socket that can be released while quinn still holds it, and that counts what quinn sends.
 //!
-//! quinn keeps its socket until every closed connection is drained, which takes three probe timeouts: a second or more where a busy
-//! machine answered the handshake late. A node that ends need not wait for that once its peers are told.
+//! quinn keeps its socket until every closed connection is drained, which takes three probe timeouts: a
+//! second or more if a busy machine answered the handshake late. A node that shuts down need not wait for
+//! that once it has notified its peers.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -17,12 +18,14 @@ use crate::transport::DatagramCount;
 
 type Socket = Arc<dyn AsyncUdpSocket>;
 
-/// Passes everything on to a socket, until that is released. From then on it receives nothing, and loses what it is given.
+/// Forwards all calls to a socket until it is released. Afterwards it receives nothing and drops outgoing
+/// datagrams.
 #[derive(Debug)]
 pub(super) struct Releasable {
     addr: SocketAddr,
     socket: RwLock<Option<Socket>>,
-    /// Everything that was sent, also by no connection. What is received is counted by connections only.
+    /// All sent datagrams, including those outside any connection. Received datagrams are only counted per
+    /// connection.
     pub(super) sent: Arc<Mutex<DatagramCount>>,
 }
 
@@ -32,7 +35,7 @@ impl Releasable {
         Ok(Arc::new(Self { addr, socket: RwLock::new(Some(socket)), sent: Arc::default() }))
     }
 
-    /// Drops the socket. Its port is free when whatever wraps it has sent what it still holds.
+    /// Drops the socket. The port becomes free once any wrappers have sent their queued datagrams.
     pub(super) fn release(&self) {
         self.socket.write().unwrap_or_else(PoisonError::into_inner).take();
     }
@@ -84,7 +87,7 @@ impl AsyncUdpSocket for Releasable {
     }
 }
 
-/// Holds the socket only while it waits for it, so that it can be released.
+/// A poller that holds the socket only while waiting, so that the socket can be released.
 #[derive(Debug)]
 struct Writable {
     socket: Arc<Releasable>,

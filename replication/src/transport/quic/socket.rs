@@ -55,17 +55,21 @@ pub const CONTROL_WINDOW_BYTES: u32 = 64 * 1024;
 /// Bytes a connection may have sent without acknowledgement.
 const SEND_WINDOW_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Smallest step of the search for the path's MTU, between 1200 and 1452 bytes. More than half of the range, so that the first probe
-/// has the size of Ethernet. A search in small steps sends five probes, which were nine tenths of what a cluster sends to start.
+/// Smallest step of path MTU discovery, which searches for a packet size between 1200 and 1452 bytes. The
+/// step exceeds half of that range, so the first probe already tests the size that Ethernet allows. With
+/// small steps the search needs five probes, which made up 90% of a cluster's start-up traffic.
 const LEAST_MTU_STEP_BYTES: u16 = 127;
 
-/// Most concurrent requests of a peer on a control connection. Further ones wait at the sender.
+/// Maximum number of concurrent requests of a peer on a control connection. Further ones wait at the sender.
 pub const MAX_CONTROL_STREAMS: u32 = 256;
 /// As [`MAX_CONTROL_STREAMS`], on bulk connections.
 pub const MAX_BULK_STREAMS: u32 = 32;
 
 /// Initial estimate of the round trip. A lost first packet of a handshake is repeated after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
+
+/// QUIC datagrams serve only as [pings](super::silence) of one byte.
+const PING_BUFFER_BYTES: usize = 256;
 
 const CONNECTION_ID_BYTES: usize = 8;
 
@@ -98,9 +102,9 @@ pub(super) fn bulk_window(granted: usize, peers: usize) -> u32 {
     share.clamp(MIN_BULK_WINDOW_BYTES, MAX_BULK_WINDOW_BYTES)
 }
 
-/// Parameters of the endpoint. Peers accept the stateless resets of a restarted node, because their key is
-/// derived from its identity, and because it does not reject the connection ids of its previous life before
-/// it considers a reset.
+/// Returns the QUIC endpoint configuration. It lets a restarted node end the connections of its previous
+/// process with stateless resets. Peers accept these resets because the reset key is derived from the node's
+/// identity, and the node sends them because it does not discard the old connection ids as invalid.
 pub(super) fn endpoint_config(config: &QuicConfig) -> Result<EndpointConfig, BindError> {
     let key = ResetKey(config.identity.derive_key("checkpoint transport, stateless reset key, 1"));
     let mut endpoint = EndpointConfig::new(Arc::new(key));
@@ -115,8 +119,9 @@ pub(super) fn server_config(config: &QuicConfig, bulk_window: u32) -> Result<qui
     let tls = config.identity.server_config(config.plane)?;
     let crypto = QuicServerConfig::try_from(tls).map_err(|error| BindError::Crypto(error.to_string()))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(crypto));
-    // The lane is known only after the handshake, so accepted connections start with the parameters of bulk;
-    // see `link`.
+    // Whether an accepted connection is a control or a bulk connection is known only after the handshake. So
+    // every accepted connection starts with the bulk parameters, and `link` adjusts control connections
+    // later.
     server.transport_config(Arc::new(transport_config(config, Lane::Bulk, bulk_window, None)?));
     server.migration(false);
     Ok(server)
@@ -131,20 +136,21 @@ pub(super) fn client_config(
     let tls = config.identity.client_config(config.plane, lane)?;
     let crypto = QuicClientConfig::try_from(tls).map_err(|error| BindError::Crypto(error.to_string()))?;
     let mut client = quinn::ClientConfig::new(Arc::new(crypto));
-    let keep_alive = lane.idle_time(config.keep_alive);
+    let keep_alive = lane.idle_time(config.quic_timers().0);
     client.transport_config(Arc::new(transport_config(config, lane, bulk_window, Some(keep_alive))?));
     Ok(client)
 }
 
-/// Only the dialling endpoint sends keep-alives; their acknowledgements serve both. If both sent them, their timers
-/// would expire together, and an idle connection would cost 1.7 times as much.
+/// Returns the QUIC transport parameters of a connection on `lane`. Only the dialling endpoint passes a
+/// `keep_alive`, because a ping and its acknowledgement keep both ends alive. If both ends sent pings, their
+/// timers would expire together, and an idle connection would cause 1.7 times as much traffic.
 fn transport_config(
     config: &QuicConfig,
     lane: Lane,
     bulk_window: u32,
     keep_alive: Option<Duration>,
 ) -> Result<TransportConfig, BindError> {
-    let idle = IdleTimeout::try_from(lane.idle_time(config.control_idle_timeout))
+    let idle = IdleTimeout::try_from(lane.idle_time(config.quic_timers().1))
         .map_err(|_| BindError::Config("the idle timeout is too long for QUIC".into()))?;
     let (window, streams) = match lane {
         Lane::Control => (CONTROL_WINDOW_BYTES, MAX_CONTROL_STREAMS),
@@ -163,7 +169,8 @@ fn transport_config(
         .max_idle_timeout(Some(idle))
         .keep_alive_interval(keep_alive)
         .initial_rtt(INITIAL_RTT)
-        .datagram_receive_buffer_size(None);
+        .datagram_send_buffer_size(PING_BUFFER_BYTES)
+        .datagram_receive_buffer_size(Some(PING_BUFFER_BYTES));
     Ok(transport)
 }
 
@@ -192,8 +199,8 @@ impl HmacKey for ResetKey {
     }
 }
 
-/// Random connection ids. quinn's own ids are keyed per process, so a restarted node would drop packets that
-/// it should answer with a reset.
+/// Generates random connection ids. quinn's default ids are validated with a per-process key, so a restarted
+/// node would drop the packets of its old connections instead of answering them with a stateless reset.
 #[derive(Debug)]
 struct RandomIds(ChaCha20Rng);
 

@@ -1,8 +1,9 @@
-//! One request and its response on a bidirectional stream.
+//! Sends one request and its response over one bidirectional QUIC stream.
 //!
-//! The requester sends a frame, finishes its half, and reads a frame. If the request is dropped, it resets
-//! its half and stops the other, which drops the future of the handler at the peer. The responder reads
-//! within limits and answers any invalid frame with a refusal: the stream ends, the connection remains.
+//! The requester writes a frame, finishes its sending direction, and reads the response frame. If the
+//! request's future is dropped, the requester aborts both directions of the stream, and the peer then drops
+//! the future of its handler. The responder enforces the size limits and answers any invalid frame with a
+//! refusal, which ends the stream but not the connection.
 
 use std::sync::Arc;
 
@@ -16,10 +17,11 @@ use crate::checkpoint::NodeId;
 use crate::transport::frame::{self, Decoder, FrameError, Header, Status};
 use crate::transport::{Class, Frame, Lane, TransportError};
 
-/// Most requests that are handled at once on the control lane, over all peers. Further ones wait before their
-/// body is read.
+/// Maximum number of requests handled concurrently on the control lane, over all peers. Further ones wait
+/// before their body is read.
 pub const MAX_CONTROL_HANDLERS: usize = 1024;
-/// As [`MAX_CONTROL_HANDLERS`], on the bulk lane, where each may hold a body in memory.
+/// Maximum number of requests handled concurrently on the bulk lane. It is lower than
+/// [`MAX_CONTROL_HANDLERS`], because each bulk request may hold a large body in memory.
 pub const MAX_BULK_HANDLERS: usize = 64;
 
 /// Error code of a stream that the requester cancelled.
@@ -27,7 +29,7 @@ const CANCELLED: VarInt = VarInt::from_u32(1);
 /// Error code of a stream whose bytes were refused.
 const REFUSED: VarInt = VarInt::from_u32(2);
 
-/// Most bytes read from a stream at once.
+/// Maximum size of one read from a stream.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Limits the running handlers, separately by lane, so that bulk never delays a vote.
@@ -54,14 +56,15 @@ impl HandlerSlots {
 struct Halves {
     send: SendStream,
     recv: RecvStream,
-    /// The exchange is complete. Data in flight must still arrive.
+    /// Whether the exchange is complete. If so, the stream is not reset on drop, so that data in flight still
+    /// arrives.
     done: bool,
 }
 
 impl Drop for Halves {
     fn drop(&mut self) {
         if !self.done {
-            // Both fail only on a half that has already ended.
+            // Ignore errors: each call fails only if its direction of the stream has already ended.
             let _ = self.send.reset(CANCELLED);
             let _ = self.recv.stop(CANCELLED);
         }
@@ -88,7 +91,7 @@ pub(super) async fn request(
     class: Class,
     request: Frame,
 ) -> Result<Frame, TransportError> {
-    let request = shared.config.corruption.lie(&request, shared.signer.as_ref()).unwrap_or(request);
+    let request = shared.config.corruption.falsified(&request, shared.signer.as_ref()).unwrap_or(request);
     let lane = class.lane();
     let _need = (lane == Lane::Bulk).then(|| shared.need_bulk(peer));
     let mut repeated = false;
@@ -99,7 +102,8 @@ pub(super) async fn request(
         let connection = shared.connection(peer, lane).await;
         let connection = connection.ok_or_else(|| shared.gone(TransportError::Unreachable { peer }))?;
         let answer = ask(shared, (peer, &connection), class, (&request, buffers)).await;
-        // The peer had ended the connection before it read the request. That cannot happen to the next one so soon.
+        // Retry once if the peer closed the connection as unused before it read the request. A new connection
+        // cannot be closed that soon.
         if answer.is_ok() || repeated || !ended_unused(&connection) {
             return answer;
         }
@@ -127,7 +131,8 @@ async fn ask(
         }
         // The peer stopped reading. Its response says why.
         Err(WriteError::Stopped(_)) => {}
-        // The text of this error does not contain the reason.
+        // Describe the inner error, because the text of `WriteError` does not say why the connection was
+        // lost.
         Err(WriteError::ConnectionLost(error)) => return Err(interrupted(lost(&error))),
         Err(error) => return Err(interrupted(error.to_string())),
     }
@@ -145,7 +150,8 @@ async fn ask(
     }
 }
 
-/// Within a connection, votes and heartbeats take precedence over other small messages.
+/// Returns the stream priority of `class`. Within a connection, votes and heartbeats take precedence over
+/// other messages.
 fn priority(class: Class) -> i32 {
     i32::from(matches!(class, Class::Election | Class::Heartbeat))
 }
@@ -219,7 +225,8 @@ async fn exchange(shared: &Shared, peer: NodeId, lane: Lane, halves: &mut Halves
 async fn refuse(shared: &Shared, peer: NodeId, reason: &str, halves: &mut Halves) {
     shared.refused_frame(peer, reason);
     let _ = halves.recv.stop(REFUSED);
-    // The requester checks the status; the class is a placeholder. A refusal has no body and a short head.
+    // The class is only a placeholder, because the requester checks the status. Encoding cannot fail: a
+    // refusal has no body and a short head.
     let encoded = frame::encode(Status::Refusal, Class::Heartbeat, &frame::refusal(reason), 0);
     let Ok(mut buffers) = encoded else { return };
     if halves.send.write_all_chunks(&mut buffers).await.is_ok() {
@@ -236,15 +243,15 @@ async fn respond(
     response: &Frame,
     halves: &mut Halves,
 ) {
-    let lie = shared.config.corruption.lie(response, shared.signer.as_ref());
-    let response = lie.as_ref().unwrap_or(response);
+    let falsified = shared.config.corruption.falsified(response, shared.signer.as_ref());
+    let response = falsified.as_ref().unwrap_or(response);
     let (mut buffers, bytes) = match frame::encode(status, class, response, shared.config.max_body_bytes) {
         Ok(buffers) => (buffers, frame::encoded_len(response)),
         Err(error) => {
             tracing::error!(%peer, ?class, %error, "a handler's response cannot be sent");
             let refusal = frame::refusal(&format!("the response cannot be sent: {error}"));
             let bytes = frame::encoded_len(&refusal);
-            // A refusal has no body and a short head.
+            // Encoding cannot fail: a refusal has no body and a short head.
             let Ok(buffers) = frame::encode(Status::Refusal, class, &refusal, u64::MAX) else { return };
             (buffers, bytes)
         }

@@ -1,42 +1,43 @@
-//! Linearizability of a key-value store whose operations touch one key each. Keys are checked one by one
-//! (Herlihy and Wing 1990: locality), by the search of Wing and Gong (1993) with the memory of tried
-//! configurations of Lowe (2017).
+//! A linearizability checker for histories of single-key operations. Each key is checked separately
+//! (locality, Herlihy and Wing 1990), using the search of Wing and Gong (1993) with the memoisation of Lowe
+//! (2017).
 //!
-//! A configuration is the set of operations that have taken effect, and the resulting value. An operation may
-//! take effect next if every operation that ended before its start already has. Reads that match the value
-//! take effect at once, which excludes no order, because they do not change it. An operation of unknown
-//! outcome may take effect at any time after its start, or never.
+//! A configuration is the set of operations that have taken effect, plus the resulting value. An operation
+//! may take effect next if all operations that finished before it started have taken effect. Reads that match
+//! the current value are applied immediately; this is safe because they do not change the value. An operation
+//! with an unknown outcome may take effect at any time after its start, or never.
 //!
 //! Each value is written once, so its reads come after its write and before the next write. If no read of the
-//! current value is pending, a write that can come next together with all its reads may come first without
-//! excluding any order. So a history without deletes needs no backtracking (Gibbons and Korach 1997 show that
-//! this case is easy).
+//! current value is pending, and some write can be applied together with all its reads, then applying that
+//! write first loses no valid order. A history without deletes therefore needs no backtracking (Gibbons and
+//! Korach 1997 show that this case is easy).
 
 use std::collections::{HashMap, HashSet};
 
 use super::super::history::{Ended, Kind, Operation};
 use super::by_key;
 
-/// Most configurations tried for one key before the search gives up.
+/// Maximum number of configurations tried for one key before the search gives up.
 const MAX_CONFIGURATIONS: usize = 2_000_000;
-/// Most configurations tried to find a better explanation of a violation that is certain.
+/// Maximum number of configurations tried to pinpoint a violation that has already been found.
 const MAX_EXPLAINING: usize = 20_000;
 
+/// The result of [`linearizable`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// There is a valid order of the operations.
     Linearizable,
     Violation {
         key: u32,
-        /// An operation that fits no valid order of those before it.
+        /// An operation that cannot be appended to any valid order of the earlier ones.
         operation: Operation,
     },
-    /// The search gave up.
+    /// The search reached its limit for this key without a result.
     Undecided { key: u32 },
 }
 
-/// Whether there is an order of the operations that explains every response, with each operation between its
-/// start and its end.
+/// Checks whether some order of the operations explains every response, with each operation taking effect
+/// between its start and its end.
 #[must_use]
 pub fn linearizable(history: &[Operation]) -> Verdict {
     let mut undecided = None;
@@ -45,8 +46,9 @@ pub fn linearizable(history: &[Operation]) -> Verdict {
         match search.run(Mode::Pruned) {
             Found::Order => {}
             Found::None { stuck_at } => {
-                // A pruned search stops early. The exhaustive one gets as far as possible, and names a more
-                // telling operation.
+                // The pruned search gives up on an order early. Run the exhaustive search too: it gets
+                // further into the history, so the operation that it reports is closer to the actual
+                // violation.
                 let explained = search.run(Mode::Exhaustive);
                 let operation = if let Found::None { stuck_at } = explained { stuck_at } else { stuck_at };
                 return Verdict::Violation { key, operation };
@@ -66,14 +68,15 @@ enum Found {
 /// How the search continues from a configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// Skips candidates that cannot lead to a valid order, and tries only one if no other can do better.
+    /// Skips writes that cannot lead to a valid order. If one write is provably safe to apply next, tries
+    /// only that write.
     Pruned,
     Exhaustive,
 }
 
 /// Operations of one key.
 struct Search<'a> {
-    /// Acknowledged operations, by start.
+    /// Acknowledged operations, sorted by start time.
     certain: Vec<&'a Operation>,
     /// Writes of unknown outcome.
     uncertain: Vec<&'a Operation>,
@@ -83,11 +86,11 @@ struct Search<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Configuration {
-    /// Every certain operation before this index has taken effect; this one has not.
+    /// Index of the first acknowledged operation that has not taken effect. All operations before it have.
     low: usize,
-    /// Certain operations after it that have taken effect, ascending.
+    /// Indices above `low` of the acknowledged operations that have taken effect, in ascending order.
     beyond: Vec<usize>,
-    /// Uncertain operations that have taken effect, ascending.
+    /// Indices of the writes with an unknown outcome that have taken effect, in ascending order.
     happened: Vec<usize>,
     value: Option<u64>,
 }
@@ -107,7 +110,7 @@ impl<'a> Search<'a> {
         {
             readers.entry(operation.value).or_default().push(at);
         }
-        // A write whose value no read returned explains nothing.
+        // A write with an unknown outcome can be ignored if no read returned its value.
         let matters = |operation: &Operation| match operation.kind {
             Kind::Get => false,
             Kind::Set => operation.value.is_some() && readers.contains_key(&operation.value),
@@ -151,7 +154,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Certain operations that may take effect next.
+    /// Returns the acknowledged operations that may take effect next.
     fn open(&self, configuration: &Configuration) -> Vec<usize> {
         let mut first_end = u64::MAX;
         let mut open = Vec::new();
@@ -169,7 +172,7 @@ impl<'a> Search<'a> {
         open
     }
 
-    /// Writes that may take effect next. The last one is tried first.
+    /// Returns the writes that may take effect next. The last one is tried first.
     fn candidates(&self, configuration: &Configuration, mode: Mode) -> Vec<Candidate> {
         let open = self.open(configuration);
         let first_end = open.iter().map(|at| self.certain[*at].end_ns).min().unwrap_or(u64::MAX);
@@ -184,8 +187,9 @@ impl<'a> Search<'a> {
         if mode == Mode::Exhaustive { all } else { self.worth_trying(configuration, all) }
     }
 
-    /// Those of `all` after which no read of an overwritten value is pending. One candidate is enough if it
-    /// leaves no read pending.
+    /// Keeps only the candidate writes whose reads can all be applied directly after them, and all deletes.
+    /// If such a write can be applied without overwriting a value that a pending read returned, returns only
+    /// that write.
     fn worth_trying(&self, configuration: &Configuration, all: Vec<Candidate>) -> Vec<Candidate> {
         let may_overwrite = !self.has_pending_read(configuration);
         let mut worth = Vec::new();
@@ -203,7 +207,7 @@ impl<'a> Search<'a> {
         worth
     }
 
-    /// Whether a read of the current value is pending.
+    /// Returns whether a read of the current value is pending.
     fn has_pending_read(&self, configuration: &Configuration) -> bool {
         let Some(readers) = self.readers.get(&configuration.value) else { return false };
         let rest = &readers[readers.partition_point(|at| *at < configuration.low)..];
@@ -237,7 +241,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Applies every read that matches the value.
+    /// Applies every read that may take effect next and that returned the configuration's current value.
     fn take_reads(&self, configuration: &mut Configuration) {
         loop {
             let fits = |at: &usize| {
@@ -304,7 +308,8 @@ mod tests {
         assert!(violated(&[set(1, 0, 1), failed, get(2, 5, 6)]).is_some());
     }
 
-    /// Many concurrent writes in each round, and one read after it: many orders, few of them valid.
+    /// Each round has 40 concurrent writes followed by one read. The writes have many possible orders, and
+    /// few of these are valid.
     #[test]
     fn many_concurrent_writes_need_no_backtracking() {
         let mut history = Vec::new();
@@ -315,7 +320,7 @@ mod tests {
             history.push(get(100 * round + (17 * round) % 40, to + 2, to + 4));
         }
         assert_eq!(violated(&history), None);
-        // A value of the previous round.
+        // Add a stale read, which returns a value from the previous round.
         history.push(get(100 * 198, 100 * 199 + 95, 100 * 199 + 96));
         assert!(violated(&history).is_some());
     }
@@ -362,7 +367,7 @@ mod tests {
         proptest::collection::vec(one, 0..7).prop_map(|drawn| {
             let mut history = Vec::new();
             for (number, (kind, value, start, length, ended)) in drawn.into_iter().enumerate() {
-                // Values are written once.
+                // Give every write a unique value, as the checker requires.
                 let (kind, value) = match kind {
                     0 => (Kind::Get, value.checked_sub(1)),
                     1 => (Kind::Set, Some(number as u64)),

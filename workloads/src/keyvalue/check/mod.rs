@@ -1,4 +1,4 @@
-//! Checks of a history against the guarantees of a store. Pure functions of its operations.
+//! Checks a recorded history for linearizability and measures the staleness of its reads.
 
 mod linear;
 mod stale;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use super::history::Operation;
 
-/// The operations of each key, in the order of their starts.
+/// Groups the operations by key, sorted by start time.
 fn by_key(history: &[Operation]) -> BTreeMap<u32, Vec<&Operation>> {
     let mut keys: BTreeMap<u32, Vec<&Operation>> = BTreeMap::new();
     for operation in history {
@@ -26,7 +26,7 @@ fn by_key(history: &[Operation]) -> BTreeMap<u32, Vec<&Operation>> {
 pub(super) mod tests {
     use super::super::history::{Ended, Kind, Operation, Stage};
 
-    /// An operation on key 0, from `start` to `end`.
+    /// Builds an operation on key 0 that runs from `start` to `end`.
     pub(super) fn operation(kind: Kind, value: Option<u64>, start: u64, end: u64) -> Operation {
         Operation {
             stage: Stage::Load,

@@ -1,21 +1,23 @@
-//! Staleness of reads, for stores that allow it: the time between the acknowledgement of a write and a later
-//! read that still returned the replaced value.
+//! Measures how stale reads are, for stores that allow stale reads. Staleness is the time from the
+//! acknowledgement of a write to a later read that still returns the old value.
 
 use super::super::history::{Ended, Kind, Operation};
 use super::by_key;
 
+/// Statistics about stale reads in a history, as returned by [`staleness`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Staleness {
-    /// Reads that were answered.
+    /// Number of successful reads.
     pub reads: u64,
-    /// Reads that returned a replaced value.
+    /// Number of reads that returned an overwritten value.
     pub stale: u64,
-    /// The largest time since the replacement was acknowledged, in nanoseconds.
+    /// Maximum staleness of any read, in nanoseconds.
     pub most_ns: u64,
-    /// Reads of a value that no client wrote.
+    /// Number of reads that returned a value that no client wrote.
     pub made_up: u64,
 }
 
+/// Measures the staleness of all successful reads in `history`.
 #[must_use]
 pub fn staleness(history: &[Operation]) -> Staleness {
     let mut total = Staleness::default();
@@ -24,7 +26,7 @@ pub fn staleness(history: &[Operation]) -> Staleness {
             operations.iter().copied().filter(|operation| operation.kind != Kind::Get).collect();
         let acknowledged: Vec<&Operation> =
             writes.iter().copied().filter(|operation| operation.ended == Ended::Ok).collect();
-        // For each index the earliest end of that write and all later ones.
+        // `first_ends[i]` is the earliest end time among the acknowledged writes from index `i` on.
         let mut first_ends = vec![u64::MAX; acknowledged.len() + 1];
         for at in (0..acknowledged.len()).rev() {
             first_ends[at] = first_ends[at + 1].min(acknowledged[at].end_ns);
@@ -44,15 +46,15 @@ pub fn staleness(history: &[Operation]) -> Staleness {
     total
 }
 
-/// The end of the write whose value a read returned; `None`: no client wrote it. A write of unknown outcome
-/// may take effect late, so nothing is known to have replaced it.
+/// Returns the end time of the write whose value `read` returned, or `None` if no client wrote that value. A
+/// write with an unknown outcome may take effect arbitrarily late, so its end time is `u64::MAX`.
 fn written_until(writes: &[&Operation], read: &Operation) -> Option<u64> {
     let end = |write: &&Operation| if write.ended == Ended::Ok { write.end_ns } else { u64::MAX };
     match read.value {
         Some(_) => {
             writes.iter().find(|write| write.value == read.value && write.start_ns <= read.end_ns).map(end)
         }
-        // The latest of all deletes that the read may have seen.
+        // The read found no value. Use the latest end time among the deletes that the read may have seen.
         None => {
             let deletes = writes
                 .iter()

@@ -1,5 +1,5 @@
-//! The web service on two nodes that share a memory store: its responses, and that its description covers all
-//! of them.
+//! Tests the HTTP API on two nodes that share a memory store, and checks that `openapi.json` lists every
+//! status returned.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use super::*;
 use crate::keyvalue::{self, Server};
 use crate::leaderboard::{MAX_NAME_CHARS, MAX_PLAYERS, board};
 
-/// Node 1 leads, node 2 follows.
+/// A test cluster of two nodes, with node 1 as the leader and node 2 as the follower.
 struct Nodes {
     cluster: MemoryCluster,
     network: ChannelNetwork,
@@ -43,7 +43,7 @@ fn nodes() -> Nodes {
 }
 
 impl Nodes {
-    /// Sends a request to a node, and checks that the status of the response is described.
+    /// Sends a request to a node, and checks that `openapi.json` lists the response's status.
     async fn send(&self, node: usize, request: Request<Body>) -> (StatusCode, HeaderMap, Value) {
         let (method, path) = (request.method().as_str().to_lowercase(), request.uri().path().to_owned());
         let response = self.routers[node - 1].clone().oneshot(request).await.unwrap();
@@ -144,7 +144,7 @@ async fn bad_input_is_refused_with_a_reason() {
 }
 
 #[test]
-fn the_description_has_the_limits_of_the_service() {
+fn the_openapi_limits_match_the_service() {
     let described: Value = serde_json::from_str(OPENAPI).unwrap();
     let player = &described["components"]["schemas"]["Vote"]["properties"]["player"];
     assert_eq!(player["maxLength"], MAX_NAME_CHARS);
@@ -153,9 +153,9 @@ fn the_description_has_the_limits_of_the_service() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_board_takes_no_further_player() {
+async fn a_full_board_rejects_new_players() {
     let nodes = nodes();
-    // After this vote node 1 is ready to lead.
+    // Cast one vote over HTTP first. Once it succeeds, node 1 has loaded its state and serves as the leader.
     assert_eq!(nodes.vote(1, r#"{"player": "player-0"}"#, None).await.0, StatusCode::OK);
     let leader = &nodes.servers[0];
     let votes = (1..MAX_PLAYERS).map(|number| async move {

@@ -1,9 +1,10 @@
 //! Nodes as child processes, each in a network namespace of its own.
 //!
-//! The namespaces are anonymous: when the controller and the nodes are gone, however they ended, so are the namespaces
-//! and their interfaces. Several runs may use the same addresses side by side.
+//! The namespaces are anonymous, so they and their interfaces disappear when the controller and the nodes
+//! exit, for whatever reason. Concurrent runs can use the same addresses.
 //!
-//! Captures run in this process, a thread in each node's namespace: they begin before the node and outlive its death.
+//! Captures run in this process, with one thread in each node's namespace, so they start before the node and
+//! outlive it.
 
 pub mod namespace;
 pub mod network;
@@ -27,13 +28,13 @@ use crate::capture::{Capture, Settings};
 use crate::control::Captured;
 use crate::meter::Usage;
 
-/// Intervals that wait for the controller, about a minute of 244 nodes; beyond that captures wait.
+/// Capacity of the queue of capture intervals, about a minute for 244 nodes. When it is full, captures block.
 const WAITING_INTERVALS: usize = 16_384;
 
 /// Child processes on this host, each at its own end of a virtual link.
 #[derive(Debug)]
 pub struct Namespaces {
-    // In this order: nodes and captures end before what they run in is let go.
+    // Drop order matters: nodes and captures must stop before their network is released.
     processes: Processes,
     captures: Vec<Capture>,
     captured: mpsc::Receiver<(NodeId, Captured)>,
@@ -41,30 +42,30 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Makes the network of `plan`, in which `processes` starts the nodes.
+    /// Creates the network of `plan`, in which `processes` starts the nodes.
     ///
     /// # Errors
-    /// If the network cannot be made, or if captures are required and cannot begin.
+    /// If the network cannot be created, or if captures are required and cannot start.
     pub fn build(plan: &Plan, processes: Processes) -> anyhow::Result<Self> {
         let network =
             Network::build(&plan.members, &plan.link, plan.workload.settings().learning_plane().clients);
-        let network = network.context("cannot make the nodes' network")?;
+        let network = network.context("cannot create the nodes' network")?;
         let (tell, captured) = mpsc::sync_channel(WAITING_INTERVALS);
         let captures = match plan.capture {
             CaptureMode::Off => Vec::new(),
             CaptureMode::Auto | CaptureMode::Required => match capture(plan, &network, &tell) {
                 Err(error) if plan.capture == CaptureMode::Auto => {
-                    tracing::warn!("no capture: {error:#}");
+                    tracing::warn!("cannot capture: {error:#}");
                     Vec::new()
                 }
-                captures => captures.context("no capture, which --capture required asks for")?,
+                captures => captures.context("cannot capture packets (--capture required)")?,
             },
         };
         Ok(Self { processes, captures, captured, network })
     }
 }
 
-/// Begins a capture on every node's interface.
+/// Starts a capture on every node's interface.
 fn capture(
     plan: &Plan,
     network: &Network,
@@ -75,11 +76,11 @@ fn capture(
         let namespace = network.namespace(node).with_context(|| format!("node {node} has no namespace"))?;
         let tell = tell.clone();
         let tell = move |interval| {
-            // Nobody listens any more only when the run is over.
+            // The receiver is only dropped when the run is over.
             let captured = Captured { interface: NODE_INTERFACE.into(), loopback: false, interval };
             let _ = tell.send((node, captured));
         };
-        // The capture's thread is in the namespace of the one that starts it.
+        // The capture thread inherits the namespace of the thread that starts it.
         let capture = namespace.run(|| Capture::start(&settings, tell).map_err(io::Error::other))?;
         anyhow::Ok(capture)
     };

@@ -1,5 +1,5 @@
-//! An anonymous network namespace. It has no name in the file system: a descriptor of this process and the processes
-//! inside hold it, and the kernel removes it with all of its interfaces once they are gone, however they ended.
+//! An anonymous network namespace. Only a descriptor in this process and the processes inside keep it alive.
+//! Once they are gone, the kernel removes it with all its interfaces.
 
 use std::fs::File;
 use std::io;
@@ -12,12 +12,12 @@ use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space,
 pub struct Namespace(OwnedFd);
 
 impl Namespace {
-    /// A new namespace with a loopback interface that is down.
+    /// Creates a namespace whose loopback interface is down.
     ///
     /// # Errors
-    /// If the system refuses, which it does without root.
+    /// If the OS refuses, for example without root.
     pub fn new() -> io::Result<Self> {
-        // A namespace belongs to a thread: a short-lived one makes it, so that no other of this process moves.
+        // Namespaces are per thread. Use a temporary thread, so that no other thread changes its namespace.
         in_a_thread(|| {
             // SAFETY: only this new thread's network namespace is left; its descriptors are those of the process.
             unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
@@ -25,10 +25,10 @@ impl Namespace {
         })
     }
 
-    /// Runs `work` inside, on a thread of its own.
+    /// Runs `work` inside the namespace, on a new thread.
     ///
     /// # Errors
-    /// If the namespace cannot be entered, or what `work` failed with.
+    /// If the namespace cannot be entered or `work` fails.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         in_a_thread(|| {
             enter(&self.0)?;
@@ -36,13 +36,13 @@ impl Namespace {
         })
     }
 
-    /// A path under which a child of this process finds the namespace while it exists.
+    /// Returns a path by which a child of this process can refer to the namespace.
     #[must_use]
     pub fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    /// For [`enter`] in a child, between fork and exec.
+    /// Returns a descriptor that a child can pass to [`enter`] between fork and exec.
     ///
     /// # Errors
     /// If the process has no descriptor left.

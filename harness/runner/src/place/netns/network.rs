@@ -5,12 +5,12 @@
 //!   node 2: eth0 10.x.y.12 --- node2 | switch (a bridge), air0  |   all anonymous: no name outlives the processes
 //! ```
 //!
-//! Decides which commands of iproute2 make that (`Step`s, pure), and runs them. The rate of a link is a token bucket
-//! at both of its ends; air that all share is one token bucket on an IFB device, through which the bridge's ports
-//! redirect what nodes send.
+//! This module builds the iproute2 commands for that network (`Step`s) and runs them. A link's rate is
+//! enforced by a token bucket at each end. A shared wireless medium is a single token bucket on an IFB
+//! device, to which the bridge ports redirect the nodes' outgoing traffic.
 //!
-//! Nodes know each other's hardware addresses from the beginning. The kernel keeps what it finds out for all namespaces in
-//! one table of 1,024 entries, which 33 nodes overflow. Who has a wrong one for another node is cut off from it.
+//! Nodes get static neighbour entries for each other, because the kernel keeps the learned entries of all
+//! namespaces in one table of 1,024 entries, which 33 nodes overflow. A link is cut by setting a wrong entry.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -26,28 +26,29 @@ use schema::plan::Member;
 use super::namespace::{Namespace, enter};
 use crate::offload;
 
-/// The node's interface, as it sees it.
+/// Name of the interface inside a node's namespace.
 pub const NODE_INTERFACE: &str = "eth0";
-/// The last byte of the address that clients of the nodes have, and a load balancer.
+/// The last byte of the address of the clients and the load balancer.
 pub const CLIENTS_HOST: u8 = 254;
 /// Name of the bridge in its namespace.
 const BRIDGE: &str = "switch";
-/// The device whose token bucket is the air that all share.
+/// The device whose token bucket models the shared medium.
 const AIR: &str = "air0";
 /// Largest packet, in bytes, IP header included.
 const MTU: &str = "1500";
-/// What may leave at once, as the token bucket needs it to keep up its rate between two timer ticks, in bytes.
+/// Minimum burst size in bytes. The token bucket needs it to sustain its rate between two timer ticks.
 const MIN_BURST_BYTES: u64 = 4_000;
-/// A bucket fills within this, in milliseconds, so that a burst is no longer than that.
+/// The token bucket holds this many milliseconds of traffic at the link's rate, which limits the size of a
+/// burst.
 const BURST_MS: u64 = 2;
 
-/// The namespaces of a run. Dropping it leaves them to the processes inside.
+/// The namespaces of a run. After it is dropped, each lives on until the processes inside it exit.
 #[derive(Debug)]
 pub struct Network {
-    /// Held, not used any more: with it the bridge would go.
+    /// Held only to keep the bridge alive.
     _switch: Namespace,
     nodes: BTreeMap<NodeId, Namespace>,
-    /// Who is in it, clients included.
+    /// All members of the network, including the clients.
     members: Vec<Member>,
     /// Where clients of the nodes run.
     clients: Option<Namespace>,
@@ -57,13 +58,13 @@ pub struct Network {
 type Step = Vec<String>;
 
 impl Network {
-    /// Makes the network of `members`, who share a /24. With `clients` there is one more namespace in it, at [`CLIENTS_HOST`] and
-    /// without the limits of a link.
+    /// Creates the network of `members`, which share a /24. If `clients` is set, adds a namespace at
+    /// [`CLIENTS_HOST`] without link limits.
     ///
     /// # Errors
-    /// If the system refuses, or a command of iproute2 fails, with its words.
+    /// If the OS refuses or an iproute2 command fails. The error includes the command's output.
     pub fn build(members: &[Member], link: &Link, clients: bool) -> anyhow::Result<Self> {
-        let new = || Namespace::new().context("cannot make a network namespace");
+        let new = || Namespace::new().context("cannot create a network namespace");
         let switch = new()?;
         execute(&switch, &switch_steps(link))?;
         let outside = members.first().filter(|_| clients).map(|member| {
@@ -91,7 +92,7 @@ impl Network {
         Ok(Self { _switch: switch, nodes, members: everyone, clients })
     }
 
-    /// Where clients of the nodes run, if there are any.
+    /// Returns the clients' namespace, if there is one.
     #[must_use]
     pub fn clients(&self) -> Option<&Namespace> {
         self.clients.as_ref()
@@ -102,10 +103,10 @@ impl Network {
         self.nodes.get(&node)
     }
 
-    /// Loses what `node` sends to `others` from now on, and nothing else that it sends.
+    /// Drops all traffic from `node` to `others` from now on, and restores its other links.
     ///
     /// # Errors
-    /// If there is no such node, or `ip` fails, with its words.
+    /// If there is no such node or `ip` fails.
     pub fn cut(&self, node: NodeId, others: &[NodeId]) -> anyhow::Result<()> {
         let member = self.members.iter().find(|member| member.node == node);
         let (member, inside) =
@@ -114,10 +115,10 @@ impl Network {
     }
 }
 
-/// Whether the commands that a network needs are there.
+/// Checks that `ip` and `tc` are installed.
 ///
 /// # Errors
-/// The one that is not.
+/// The name of the missing command.
 pub fn check_tools() -> Result<(), &'static str> {
     let works = |program: &&str| {
         let mut command = Command::new(program);
@@ -130,12 +131,12 @@ pub fn check_tools() -> Result<(), &'static str> {
     }
 }
 
-/// Whether the kernel has netem.
+/// Checks that the kernel supports netem.
 ///
 /// # Errors
-/// What `tc` says.
+/// The error from `tc`.
 pub fn check_netem() -> anyhow::Result<()> {
-    let namespace = Namespace::new().context("cannot make a network namespace")?;
+    let namespace = Namespace::new().context("cannot create a network namespace")?;
     execute(&namespace, &[step("tc qdisc add dev lo root netem delay 1ms")])
 }
 
@@ -163,7 +164,7 @@ fn switch_steps(link: &Link) -> Vec<Step> {
     steps
 }
 
-/// One port of the bridge and the interface at its other end, in the namespace at `path`.
+/// Returns the commands that create a bridge port and its peer interface in the namespace at `path`.
 fn port_steps(port: &str, path: &str, link: &Link) -> Vec<Step> {
     let mut steps = vec![
         step(&format!(
@@ -193,7 +194,7 @@ fn node_steps(member: &Member, link: &Link) -> Vec<Step> {
     ];
     let bucket = if link.shared_air { None } else { bucket(NODE_INTERFACE, link) };
     if let Some(netem) = link.netem_arguments() {
-        // Behind the bucket, so that a packet has its rate before it has its delay.
+        // Attach netem below the bucket, so that packets are rate-limited before they are delayed.
         let parent = if bucket.is_some() { "parent 1:1" } else { "root" };
         steps.extend(bucket);
         steps.push(step(&format!("tc qdisc add dev {NODE_INTERFACE} {parent} netem {netem}")));
@@ -203,14 +204,15 @@ fn node_steps(member: &Member, link: &Link) -> Vec<Step> {
     steps
 }
 
-/// The hardware address of the node at `ip`: locally administered, and as unique as that.
+/// Derives a locally administered MAC address from `ip`.
 fn hardware_address(ip: Ipv4Addr) -> String {
     let [a, b, c, d] = ip.octets();
     format!("02:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-/// What `ip -batch` reads to make the others of `members` known to `member` for good. What it sends to those that are `lost` has its
-/// own hardware address, and a bridge returns nothing to the port that it came from.
+/// Returns `ip -batch` input that gives `member` permanent neighbour entries for the other `members`. Nodes
+/// in `lost` get the MAC address of `member` itself. The bridge drops such frames, because it never forwards
+/// to the port of origin.
 fn neighbours(member: &Member, members: &[Member], lost: &[NodeId]) -> String {
     let others = members.iter().filter(|other| other.node != member.node);
     let line = |other: &Member| {
@@ -221,7 +223,7 @@ fn neighbours(member: &Member, members: &[Member], lost: &[NodeId]) -> String {
     others.map(line).collect()
 }
 
-/// A token bucket with the link's rate, if it has one.
+/// Returns the command for a token bucket with the link's rate, if it has one.
 fn bucket(device: &str, link: &Link) -> Option<Step> {
     let rate = link.rate_bits_per_s()?;
     let burst = (rate / 8 * BURST_MS / 1000).max(MIN_BURST_BYTES);
@@ -243,16 +245,17 @@ fn execute(namespace: &Namespace, steps: &[Step]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has one `ip` carry out `lines`.
+/// Runs `lines` in a single `ip` process.
 fn execute_batch(namespace: &Namespace, lines: &str) -> anyhow::Result<()> {
     let line = "ip -batch -";
     let mut command = inside(namespace, "ip")?;
     command.args(["-batch", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot run `{line}`"))?;
-    // What it has to say is less than a pipe holds, so it reads to the end. If it does not, it says why.
+    // The output fits into the pipe, so `ip` reads all input without blocking. If it exits early, stderr has
+    // the reason.
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(lines.as_bytes()));
     succeeded(line, &child.wait_with_output().with_context(|| format!("cannot run `{line}`"))?)?;
-    written.transpose().with_context(|| format!("`{line}` does not read"))?;
+    written.transpose().with_context(|| format!("cannot write to `{line}`"))?;
     Ok(())
 }
 
@@ -307,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn netem_stands_behind_a_node_s_bucket_or_alone() {
+    fn netem_is_attached_below_the_bucket_or_at_the_root() {
         let member = Member { node: NodeId(3), ip: "10.1.2.13".parse().unwrap() };
         let last = |text: &str| lines(&node_steps(&member, &parse("test", text).unwrap())).pop().unwrap();
         let with_rate = last("netem = true\ndelay_ms = 1\nrate_mbit_per_s = 100");
@@ -336,7 +339,7 @@ mod tests {
             neighbours(&members[1], &members, &[NodeId(3)]),
             "neigh replace 10.1.2.11 lladdr 02:00:0a:01:02:0b nud permanent dev eth0\n\
              neigh replace 10.1.2.13 lladdr 02:00:0a:01:02:0c nud permanent dev eth0\n",
-            "what is for node 3 has the address of node 2, which sends it"
+            "frames for node 3 are addressed to node 2, the sender"
         );
     }
 

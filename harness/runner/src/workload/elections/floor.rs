@@ -1,21 +1,23 @@
-//! The least time that detection can take: analytic, from the timers and seeded draws; nothing of it is measured but the age of
-//! the last heartbeat. docs/METHODOLOGY.md has the formula.
+//! The floor: a lower bound on the failure detection time. It is computed from the timer settings and seeded
+//! random samples; only the age of the last heartbeat is measured. See docs/METHODOLOGY.md for the formula.
 
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 use replication::{NodeId, Settings};
 
-/// What bounds one trial from below.
+/// The inputs for computing the floor, a lower bound on the failure detection time, of one election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Bound {
-    /// Survivors whose deadlines compete.
+    /// Number of surviving nodes that could win the election. The first of their timeouts to expire
+    /// determines the lower bound.
     pub(super) eligible: u64,
-    /// Whether the end of a lifeline tells, so that no deadline has to pass.
+    /// Whether a closed liveness connection reveals the failure without a timeout.
     pub(super) told_at_once: bool,
 }
 
-/// How many survivors can be the first candidate and win: with equal logs every surviving voter, with unequal ones those
-/// with the longer log (`ahead`); in a fixed order of succession, or at one timeout for all, one.
+/// Returns how many surviving nodes could be the first to time out and win the election. If all logs are
+/// equal, every surviving voter could. Otherwise only the `ahead` nodes with the longer log could. Returns 1
+/// for a backend with a fixed order of succession or a timeout common to all nodes.
 pub(super) fn eligible(settings: &Settings, nodes: &[NodeId], ahead: Option<u64>) -> u64 {
     if !settings.description().has_log {
         return 1;
@@ -23,8 +25,10 @@ pub(super) fn eligible(settings: &Settings, nodes: &[NodeId], ahead: Option<u64>
     ahead.unwrap_or(settings.rules().electorate(nodes).len() as u64 - 1)
 }
 
-/// The earliest of the eligible survivors' deadlines after the fault, in ns: each draws from the detection window, as the
-/// nodes do, counted from a heartbeat that was `heartbeat_age_ns` old; without one, its age is drawn from the interval.
+/// Returns the time in ns from the fault until the first election timeout expires on a survivor that could
+/// win. Like a real node, each survivor picks a random election timeout, which starts at the last heartbeat.
+/// That heartbeat arrived `heartbeat_age_ns` before the fault; if the age is unknown, a random age within one
+/// heartbeat interval is used.
 pub(super) fn floor_ns(
     settings: &Settings,
     bound: Bound,
@@ -60,8 +64,8 @@ mod tests {
         Settings {
             scheme,
             shared: Shared {
-                window_lo_ns: 150 * MS,
-                window_hi_ns: 300 * MS,
+                election_timeout_lo_ns: 150 * MS,
+                election_timeout_hi_ns: 300 * MS,
                 heartbeat_ns: 30 * MS,
                 ..schema::example::plan(5).backend.shared
             },
@@ -72,10 +76,10 @@ mod tests {
         (1..=count).map(NodeId).collect()
     }
 
-    /// The minimum of four draws has the median 150 + 150 (1 - 0.5^(1/4)) = 173.9 ms, and a heartbeat is 15 ms old at the
-    /// median.
+    /// The minimum of four samples has the median 150 + 150 (1 - 0.5^(1/4)) = 173.9 ms, and the median
+    /// heartbeat age is 15 ms.
     #[test]
-    fn the_earliest_of_four_draws_less_the_heartbeat_s_age_is_about_160_ms() {
+    fn the_median_floor_of_four_survivors_is_about_160_ms() {
         let plan = plan(Scheme::Raft);
         let bound = Bound { eligible: eligible(&plan, &nodes(5), None), told_at_once: false };
         assert_eq!(bound.eligible, 4);
@@ -97,9 +101,13 @@ mod tests {
     }
 
     #[test]
-    fn gossip_has_one_timeout_and_a_lifeline_none() {
-        let gossip =
-            plan(Scheme::Gossip(Gossip { holders: 3, fan_out: 2, phi_milli: 7500, detector: Detector::Phi }));
+    fn gossip_has_a_fixed_floor_and_fast_failover_has_none() {
+        let gossip = plan(Scheme::Gossip(Gossip {
+            replicas: 3,
+            fan_out: 2,
+            suspicion_milli: 7500,
+            detector: Detector::Swim,
+        }));
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         let bound = Bound { eligible: 1, told_at_once: false };
         assert_eq!(floor_ns(&gossip, bound, Some(5 * MS), &mut rng), 220 * MS);

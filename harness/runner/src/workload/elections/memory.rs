@@ -1,4 +1,4 @@
-//! The folder in memory that elections keep their stores in.
+//! A temporary in-memory folder for the stores of the election benchmark.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -6,14 +6,14 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
 
-/// Files here are in memory.
+/// A memory-backed file system.
 const MEMORY_FOLDER: &str = "/dev/shm";
 
-/// Removes the folder that is its argument when its standard input ends.
+/// Shell script that removes the folder in its argument when its standard input closes.
 const KEEPER: &str = r#"cat; rm -rf -- "$1""#;
 
-/// A folder for the time of this command, in memory where there is such a place. A process of its own removes it, because
-/// this one may be killed.
+/// A temporary folder, in memory if possible. A separate process removes it, because this process may be
+/// killed.
 pub(crate) struct MemoryFolder {
     pub(crate) path: PathBuf,
     keeper: Child,
@@ -24,10 +24,10 @@ impl MemoryFolder {
         let mut folder = tempfile::Builder::new();
         let folder = folder.prefix("harness-election-");
         let made = folder.tempdir_in(Path::new(MEMORY_FOLDER)).or_else(|_| folder.tempdir());
-        let made = made.context("cannot make a folder for the stores; name one with --store")?;
+        let made = made.context("cannot create a folder for the stores; specify one with --store")?;
         let mut keeper = Command::new("sh");
         keeper.args(["-c", KEEPER, "sh"]).arg(made.path()).stdin(Stdio::piped()).stdout(Stdio::null());
-        // Its own group: Ctrl-C in a terminal does not reach it.
+        // A separate process group keeps Ctrl-C in a terminal from reaching it.
         let keeper = keeper.process_group(0).spawn().context("cannot start sh")?;
         Ok(Self { path: made.keep(), keeper })
     }
@@ -37,7 +37,7 @@ impl Drop for MemoryFolder {
     fn drop(&mut self) {
         drop(self.keeper.stdin.take());
         if let Err(error) = self.keeper.wait() {
-            tracing::warn!("{} may be left: {error}", self.path.display());
+            tracing::warn!("{} may not have been removed: {error}", self.path.display());
         }
     }
 }
@@ -47,10 +47,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_in_memory_goes_when_its_command_ends_however_that_ends() {
+    fn the_folder_is_removed_even_if_the_process_is_killed() {
         let mut folder = MemoryFolder::make().unwrap();
         std::fs::write(folder.path.join("node-1.redb"), "").unwrap();
-        // What the kernel does for a process that is killed.
+        // The kernel closes the pipe like this when the process is killed.
         drop(folder.keeper.stdin.take());
         assert!(folder.keeper.wait().unwrap().success());
         assert!(!folder.path.exists());

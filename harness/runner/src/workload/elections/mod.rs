@@ -1,12 +1,13 @@
-//! Repeated elections on a warm cluster as a workload: break the aggregator, wait until every survivor follows a new one, bring
-//! the node back, and again.
+//! The election benchmark. Each trial injects a fault into the aggregator of a warm cluster, waits until
+//! every survivor follows a new one, and brings the node back.
 //!
-//! Nodes keep their stores and do nothing else. The next trial begins once every node follows the same aggregator, is connected
-//! to all others, and has what the new aggregator wrote: conditions, no pauses. Only the moment of the fault is drawn, uniform
-//! over a heartbeat. `trial` knows what the nodes said and is pure, as are `floor` and `summary`.
+//! Nodes run only their stores. The next trial starts once every node follows the same aggregator, is
+//! connected to all others, and has the new aggregator's write; these are checked conditions, not fixed
+//! pauses. Only the time of the fault is random, uniform over one heartbeat interval. `trial` tracks the
+//! nodes' events. It does no I/O, nor do `floor` and `summary`.
 //!
-//! A voter that forgot its votes must not come back under its id: stores are on disk, in memory of the kernel (`/dev/shm`)
-//! unless a folder is named. Other hosts have them on their disks.
+//! A voter that forgot its votes must not rejoin under the same id, so stores are files. They are in
+//! `/dev/shm` unless a folder is given. Remote hosts keep them on their own disks.
 
 mod floor;
 mod memory;
@@ -43,16 +44,17 @@ use crate::progress::Progress;
 use crate::record::write_row;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
 
-/// How long a cluster may take to become whole, the first time and after each trial.
+/// Time limit for the cluster to become fully healthy, at the start and after each trial.
 const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an election may take beyond ten detection windows.
+/// Time limit for an election, on top of ten times the maximum detection time.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// A write that failed is asked for again after this.
+/// Delay before a failed write is retried.
 const WRITE_AGAIN: Duration = Duration::from_millis(100);
-/// Heartbeats after the last write before the fault, so that it is a heartbeat that is heard last.
+/// Number of heartbeats between the last write and the fault, so that the aggregator's last message is a
+/// heartbeat.
 const SETTLED_HEARTBEATS: u64 = 2;
 
-/// Why it is over before the last trial.
+/// The reason for stopping before the last trial.
 #[derive(Debug)]
 enum Halt {
     Stopped(Stop),
@@ -65,17 +67,17 @@ impl From<anyhow::Error> for Halt {
     }
 }
 
-/// Runs the elections of a trial, to their end.
+/// Runs all elections of a trial.
 ///
 /// # Errors
-/// If they cannot be begun, or their results cannot be written.
+/// If the run cannot be started or its results cannot be written.
 pub(super) async fn run(
     setup: Setup,
     elections: Elections,
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Summary> {
-    // Removed once the run is over.
+    // The folder is removed when the run finishes.
     let (setup, _memory) = in_memory(setup)?;
     let progress = progress.without_details();
     let run = nodes_of(setup, progress, stops).await?;
@@ -83,7 +85,7 @@ pub(super) async fn run(
     Box::pin(run::carry_out(run, elections)).await
 }
 
-/// Gives the stores a folder in memory, unless they have one, or other hosts make theirs.
+/// Creates an in-memory folder for the stores, unless a folder is given or the nodes are remote.
 fn in_memory(mut setup: Setup) -> anyhow::Result<(Setup, Option<MemoryFolder>)> {
     if setup.trial.plan.placement.is_remote() {
         return Ok((setup, None));
@@ -94,21 +96,21 @@ fn in_memory(mut setup: Setup) -> anyhow::Result<(Setup, Option<MemoryFolder>)> 
     Ok((setup, Some(memory)))
 }
 
-/// Elections, as far as they have come.
+/// The state of the election benchmark.
 #[derive(Debug)]
 struct Repeated {
     elections: Elections,
     cluster: Cluster,
     rng: ChaCha8Rng,
-    /// The newest round that was asked for.
+    /// The last round that the aggregator was asked to write.
     round: u64,
     rows: Vec<rows::Election>,
-    /// elections.csv: a row is on disk as soon as its trial has ended.
+    /// elections.csv. Each row is written as soon as its trial finishes.
     table: csv::Writer<File>,
 }
 
 impl Repeated {
-    /// These elections, with the nodes of `run`.
+    /// Prepares the elections on the nodes of `run`.
     ///
     /// # Errors
     /// If elections.csv cannot be written.
@@ -135,7 +137,7 @@ impl Repeated {
             write_row(&mut self.table, &row)?;
             let (agreed, whole) = (show_ns(row.agreed_ns), show_ns(row.whole_ns));
             run.progress.note(&format!(
-                "trial {trial}/{}: node {} after node {} in {agreed} (whole again after {whole})",
+                "trial {trial}/{}: node {} replaced node {} in {agreed} (fully recovered after {whole})",
                 self.elections.trials, row.new_node, row.killed_node
             ));
             self.rows.push(row);
@@ -144,7 +146,8 @@ impl Repeated {
         Ok(())
     }
 
-    /// Injects the fault into the aggregator of `epoch`; returns the trial's row, and the epoch in force once the cluster is whole again.
+    /// Injects the fault into the aggregator of `epoch`. Returns the trial's row, and the current epoch once
+    /// the cluster has recovered.
     async fn trial(
         &mut self,
         run: &mut Controller,
@@ -161,7 +164,7 @@ impl Repeated {
         };
         let survivors = run.trial.plan.nodes().into_iter().filter(|node| *node != killed).collect();
         self.pause(run, phase).await?;
-        // Before anything is done: what follows from it must not be earlier.
+        // Take the timestamp first, so that no effect of the fault precedes it.
         let injection = Injection { at_ns: clock::monotonic_ns(), epoch, survivors };
         match self.elections.fault {
             ElectionFault::Kill => run.kill_for_a_while(killed)?,
@@ -183,14 +186,14 @@ impl Repeated {
                 run.send(killed, ToNode::Impair(Impair::default()));
                 run.end_fault(against(killed, Kind::Stop), &[killed])?;
             }
-            // Nothing is wrong with any link then.
+            // This restores all links.
             ElectionFault::Partition => run.end_fault(against(killed, Kind::Partition), &[killed])?,
         }
         let next = self.become_whole(run, Some(killed)).await?;
-        // Another host has told by now when the signal reached the node.
+        // By now a remote host has reported when the signal reached the node.
         let injected_at_ns = run.failovers.injected_ns(killed).unwrap_or(injection.at_ns);
         let since = |at_ns: u64| at_ns.saturating_sub(injected_at_ns);
-        // A message that was under way then may have been heard later: its age was 0.
+        // A message in flight may have arrived after the fault; its age counts as 0.
         let heartbeat_age_ns = election.heard_at_ns.map(|at_ns| injected_at_ns.saturating_sub(at_ns));
         let nodes = run.trial.plan.nodes();
         let eligible = floor::eligible(&plan, &nodes, ahead);
@@ -201,8 +204,8 @@ impl Repeated {
             nodes: nodes.len() as u64,
             trial,
             seed: run.trial.plan.seed(),
-            window_lo_ns: plan.shared.window_lo_ns,
-            window_hi_ns: plan.shared.window_hi_ns,
+            window_lo_ns: plan.shared.election_timeout_lo_ns,
+            window_hi_ns: plan.shared.election_timeout_hi_ns,
             heartbeat_ns: plan.shared.heartbeat_ns,
             fast_failover: plan.shared.fast_failover,
             equal_logs: ahead.is_none(),
@@ -224,21 +227,23 @@ impl Repeated {
         Ok((row, next))
     }
 
-    /// Lets heartbeats pass, and draws the moment of the next fault: uniform over one of their intervals.
+    /// Returns the delay until the next fault: a few heartbeats plus a uniformly random part of a heartbeat
+    /// interval.
     async fn settle(&mut self, run: &mut Controller) -> Result<Duration, Halt> {
         let heartbeat_ns = run.trial.plan.backend.shared.heartbeat_ns;
         let phase = Duration::from_nanos(self.rng.random_range(0..heartbeat_ns.max(1)));
         let heartbeats = Duration::from_nanos(SETTLED_HEARTBEATS * heartbeat_ns);
         if self.elections.logs == Logs::Unequal {
-            // The write comes last, and the heartbeats before it are as old as that.
+            // For unequal logs, the fault must come directly after a write. So wait for the heartbeats now,
+            // before that write, instead of before the fault.
             self.pause(run, heartbeats).await?;
             return Ok(Duration::ZERO);
         }
         Ok(heartbeats + phase)
     }
 
-    /// Cuts the aggregator off from as many survivors as an acknowledgement can do without, and has it write. Returns how many
-    /// survivors have what it wrote.
+    /// Makes the logs unequal: disconnects the aggregator from as many followers as it can lose while keeping
+    /// a majority, then asks it to write. Returns the number of followers that have the write.
     async fn let_some_fall_behind(&mut self, run: &mut Controller, epoch: Epoch) -> Result<u64, Halt> {
         let phase = self.rng.random_range(0..run.trial.plan.backend.shared.heartbeat_ns.max(1));
         self.pause(run, Duration::from_nanos(phase)).await?;
@@ -250,14 +255,14 @@ impl Repeated {
         let losses = behind.iter().map(|to| LinkLoss { to: *to, share: 1.0 }).collect();
         run.send(epoch.node, ToNode::Impair(Impair { losses, ..Impair::default() }));
         let round = self.write(run, epoch);
-        let written = self.wait(run, WHOLE_TIMEOUT, "what was written while some were cut off", |cluster| {
+        let written = self.wait(run, WHOLE_TIMEOUT, "a write with some nodes disconnected", |cluster| {
             cluster.holds(round, &[]).then_some(())
         });
         written.await?;
         Ok((survivors - behind.len()) as u64)
     }
 
-    /// Has the aggregator of `epoch` write; returns which round.
+    /// Asks the aggregator of `epoch` to write, and returns the round number.
     fn write(&mut self, run: &Controller, epoch: Epoch) -> u64 {
         self.round += 1;
         run.send(epoch.node, ToNode::Put { round: self.round });
@@ -275,8 +280,9 @@ impl Repeated {
         self.wait(run, timeout, what, |cluster| cluster.election(injection)).await
     }
 
-    /// Waits until everyone follows the same aggregator and is connected to everyone, and until what that aggregator writes
-    /// then has arrived: where all nodes store, everywhere; where some do, on the one that came `back`.
+    /// Waits until all nodes are connected and follow the same aggregator, and until a new write by that
+    /// aggregator is acknowledged. With a backend that has a log, the write must also reach every node or, if
+    /// the backend stores data on only some nodes, the node `back` that has just recovered from the fault.
     async fn become_whole(&mut self, run: &mut Controller, back: Option<NodeId>) -> Result<Epoch, Halt> {
         let deadline = Instant::now() + WHOLE_TIMEOUT;
         loop {
@@ -285,24 +291,24 @@ impl Repeated {
             let epoch = self.wait(run, left, what, |cluster| cluster.whole()).await?;
             let round = self.write(run, epoch);
             let backend = &run.trial.plan.backend;
-            let holders = match backend.description().has_log {
+            let replicas = match backend.description().has_log {
                 true if backend.rules().stores_everywhere() => run.trial.plan.nodes(),
                 true => back.into_iter().collect(),
                 false => Vec::new(),
             };
-            let written = self.wait(run, left, "what the aggregator wrote", |cluster| {
-                let held = cluster.holds(round, &holders).then_some(true);
+            let written = self.wait(run, left, "the aggregator's write", |cluster| {
+                let held = cluster.holds(round, &replicas).then_some(true);
                 held.or_else(|| cluster.take_failure().map(|_| false))
             });
             if written.await? && self.cluster.whole() == Some(epoch) {
                 return Ok(epoch);
             }
-            // Its term may have ended meanwhile.
+            // The aggregator's term may have ended in the meantime.
             self.pause(run, WRITE_AGAIN).await?;
         }
     }
 
-    /// Takes news until `look` sees `what` is waited for.
+    /// Processes events until `look` returns a value. `what` describes the condition for the timeout error.
     async fn wait<T>(
         &mut self,
         run: &mut Controller,
@@ -322,14 +328,14 @@ impl Repeated {
         }
     }
 
-    /// Takes news for so long.
+    /// Processes events for `time`.
     async fn pause(&mut self, run: &mut Controller, time: Duration) -> Result<(), Halt> {
         let deadline = Instant::now() + time;
         while self.next(run, deadline).await? {}
         Ok(())
     }
 
-    /// Takes the next news, unless there is none until `deadline`.
+    /// Processes the next event. Returns `false` if `deadline` passes first.
     async fn next(&mut self, run: &mut Controller, deadline: Instant) -> Result<bool, Halt> {
         let heard = tokio::select! {
             biased;
@@ -350,14 +356,14 @@ impl Repeated {
 }
 
 fn bail_out(node: NodeId, why: &str, run: &Controller) -> anyhow::Result<()> {
-    bail!("node {node} cannot go on: {why}; see {}", run.recorder.node_log(node).display())
+    bail!("node {node} failed: {why}; see {}", run.recorder.node_log(node).display())
 }
 
 const fn against(node: NodeId, kind: Kind) -> Fault {
     Fault { kind, who: Who::Node(node), when: When::Time(0), lasts_ns: None }
 }
 
-/// Loses everything between `node` and the others, in both directions.
+/// Drops all traffic between `node` and the others, in both directions.
 fn cut_off(run: &Controller, node: NodeId) {
     let nodes = run.trial.plan.nodes();
     for from in &nodes {

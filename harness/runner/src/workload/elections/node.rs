@@ -1,5 +1,5 @@
-//! What a node does while elections happen to it: it keeps its store, writes a few bytes where it is told to, so that there is a log,
-//! and tells when it is connected.
+//! The node side of the election benchmark. A node runs its store, writes a few bytes on request so that
+//! there is a log, and reports its connections.
 
 use std::sync::Arc;
 
@@ -14,15 +14,15 @@ use crate::control::node_end::{Command, Outbox};
 use crate::control::{Lifecycle, NodeEvent, Start};
 use crate::node::Node;
 
-/// Bytes of a checkpoint: so few that they are nothing beside an election's messages.
+/// Checkpoint size; negligible compared to the messages of an election.
 const CHECKPOINT_BYTES: usize = 64;
-/// Orders to write that wait.
+/// Capacity of the queue of write requests.
 const WAITING_WRITES: usize = 16;
 
-/// Runs until the node is told to finish.
+/// Runs until the controller tells the node to finish.
 ///
 /// # Errors
-/// What keeps it from running, in words for the controller's user; nothing secret.
+/// If the node fails. The message is shown to the user and contains no secrets.
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
@@ -33,15 +33,15 @@ pub(crate) async fn run(
     let (writes, rounds) = mpsc::channel(WAITING_WRITES);
     let put = |round| {
         if writes.try_send(round).is_err() {
-            tracing::warn!(round, "ignored an order to write");
+            tracing::warn!(round, "dropped a write request");
         }
     };
     let keeping = keep(node.store.clone(), node.planes.replication.clone(), outbox.clone(), rounds);
     node.work(&start.plan, &outbox, commands, put, keeping).await
 }
 
-/// Writes each of `rounds` as it comes, and tells of connections, until `rounds` closes. A store that fails says so in
-/// [`Lifecycle::Written`].
+/// Writes a checkpoint for each of `rounds` and reports connection changes, until `rounds` closes. Failed
+/// writes are reported in [`Lifecycle::Written`].
 async fn keep(
     store: AnyStore,
     transport: Arc<dyn Transport>,

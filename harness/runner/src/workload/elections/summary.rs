@@ -1,4 +1,5 @@
-//! Many elections in a few numbers: medians, tails, shares below limits, and how far from the floor. Pure.
+//! Summarizes elections: medians, tail latencies, the share below each limit, and the ratio to the floor. No
+//! I/O.
 
 use std::fmt::Write as _;
 
@@ -9,11 +10,11 @@ use serde::Serialize;
 
 use crate::record::{AnySummary, RunSummary, pretty};
 
-/// Limits of which the share of elections below is told, in ms.
+/// Limits in ms; the summary reports the share of elections faster than each.
 pub const LIMITS_MS: [u64; 9] = [50, 80, 100, 150, 200, 300, 500, 1000, 2000];
 const CONFIDENCE: f64 = 0.95;
 
-/// summary.json; what `--json` prints. docs/RESULTS.md explains the fields.
+/// The contents of summary.json, also printed by `--json`. docs/RESULTS.md explains the fields.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Summary {
     #[serde(flatten)]
@@ -22,9 +23,10 @@ pub struct Summary {
     pub trials_finished: u64,
     pub median_ns: Stages,
     pub p99_ns: Stages,
-    /// Median agreed by median floor; none without a floor.
+    /// The median time until all survivors agree on a new aggregator, divided by the median floor (the lower
+    /// bound on the failure detection time). `None` if there is no floor.
     pub agreed_by_floor: Option<f64>,
-    /// The ends of its 95 % interval, by bootstrap.
+    /// Bounds of the ratio's 95 % bootstrap interval.
     pub agreed_by_floor_lo: Option<f64>,
     pub agreed_by_floor_hi: Option<f64>,
     pub shares: Vec<Share>,
@@ -37,7 +39,7 @@ impl AsMut<RunSummary> for Summary {
     }
 }
 
-/// A figure of each stage, in ns since the fault. docs/RESULTS.md explains the stages.
+/// One statistic per stage, in ns since the fault. docs/RESULTS.md explains the stages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Stages {
     pub floor: Option<u64>,
@@ -46,12 +48,12 @@ pub struct Stages {
     pub agreed: Option<u64>,
 }
 
-/// How many elections were agreed below a limit.
+/// How many elections reached agreement within a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub struct Share {
     pub below_ms: u64,
     pub elections: u64,
-    /// Their share of all.
+    /// The fraction of all elections that reached agreement within the limit.
     pub share: f64,
 }
 
@@ -83,13 +85,15 @@ impl Samples {
 }
 
 impl Summary {
-    /// Of `rows`, as many as there are of `trials`; `run` is what the nodes came to.
+    /// Summarizes the finished `rows` out of `trials` planned ones. `run` is the workload-independent
+    /// summary.
     pub(super) fn of(mut run: RunSummary, trials: u64, rows: &[Election]) -> Self {
         let samples = Samples::of(rows);
         let by_floor = ratio(&samples.agreed, &samples.floor, CONFIDENCE);
-        // Here it is known which nodes had been broken before.
+        // Take the number of false suspicions from the election rows. They are more accurate than the general
+        // summary, because they account for the faults that this workload injects.
         run.false_suspicions = rows.iter().map(|row| row.false_suspicions).sum();
-        // Shares of nothing are none.
+        // Shares are undefined without any election.
         let limits = LIMITS_MS.iter().filter(|_| !rows.is_empty());
         let shares = limits.map(|below_ms| {
             let elections = samples.agreed.iter().filter(|ns| **ns < below_ms * 1_000_000).count();
@@ -135,16 +139,16 @@ impl Summary {
         if let (Some(ratio), Some(lo), Some(hi)) =
             (self.agreed_by_floor, self.agreed_by_floor_lo, self.agreed_by_floor_hi)
         {
-            let _ = writeln!(text, "median agreed by median floor: {ratio:.3} (95 %: {lo:.3} to {hi:.3})");
+            let _ = writeln!(text, "median agreed / median floor: {ratio:.3} (95 %: {lo:.3} to {hi:.3})");
         }
         let below =
             self.shares.iter().map(|share| format!("{} ms {:.1} %", share.below_ms, share.share * 100.0));
         if !self.shares.is_empty() {
-            let _ = writeln!(text, "agreed below: {}", below.collect::<Vec<_>>().join(", "));
+            let _ = writeln!(text, "agreed within: {}", below.collect::<Vec<_>>().join(", "));
         }
         let _ = writeln!(
             text,
-            "more than one term: {}; false suspicions: {}",
+            "elections with more than one term: {}; false suspicions: {}",
             self.more_than_one_term, self.run.false_suspicions
         );
         text + &format!("results: {}\n", self.run.results.display())

@@ -1,4 +1,4 @@
-//! One election as data: what each node said, and when; what follows from it for the trial's row. Pure.
+//! Tracks the nodes' events during an election and derives the trial's row from them. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
 
 use crate::control::{Lifecycle, NodeEvent};
 
-/// A suspicion: when, by whom, after how long a silence.
+/// A node's suspicion of the aggregator, with the length of the preceding silence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Suspicion {
     pub(super) at_ns: u64,
@@ -14,18 +14,18 @@ pub(super) struct Suspicion {
     pub(super) silence_ns: Option<u64>,
 }
 
-/// How one node is, by what it said in this life.
+/// The state of a node, from the events of its current incarnation.
 #[derive(Debug, Clone, Default)]
 struct View {
-    /// Peers it is connected to.
+    /// Number of connected peers.
     peers: u64,
-    /// The aggregator it knows.
+    /// The epoch that the node follows.
     epoch: Option<Epoch>,
-    /// The newest round that it has applied.
+    /// The round of the newest write that the node has applied.
     applied: u64,
 }
 
-/// What is known of the cluster.
+/// The controller's view of the cluster.
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
     views: BTreeMap<NodeId, View>,
@@ -34,25 +34,27 @@ pub(super) struct Cluster {
     suspicions: BTreeSet<Suspicion>,
     /// The newest round that an aggregator wrote.
     written: u64,
-    /// Why the last order to write failed.
+    /// Why the last write request failed.
     failure: Option<String>,
 }
 
 /// A fault of the aggregator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Injection {
-    /// When it was ordered: nothing that follows from it is earlier.
+    /// When the fault was requested; none of its effects is earlier.
     pub(super) at_ns: u64,
-    /// The epoch that it ends.
+    /// The epoch that the fault ends.
     pub(super) epoch: Epoch,
     pub(super) survivors: Vec<NodeId>,
 }
 
-/// Its moments are those of the controller's clock: when exactly the fault was is told later, where that is on another host.
+/// A finished election. Times are absolute, on the controller's clock, because a remote host reports the
+/// exact time of the fault only later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Election {
     pub(super) epoch: Epoch,
-    /// When the survivor that suspected first had last heard of the aggregator; none if nobody told.
+    /// When the survivor that first suspected the aggregator had last heard from the aggregator. `None` if
+    /// the survivor did not report that time.
     pub(super) heard_at_ns: Option<u64>,
     pub(super) suspected_at_ns: Option<u64>,
     pub(super) suspicions: u64,
@@ -61,7 +63,7 @@ pub(super) struct Election {
 }
 
 impl Cluster {
-    /// A node begins a life.
+    /// Resets the view of a node that starts or restarts.
     pub(super) fn begin(&mut self, node: NodeId) {
         self.views.insert(node, View::default());
     }
@@ -95,7 +97,7 @@ impl Cluster {
         }
     }
 
-    /// The aggregator that every node knows, once everyone is connected to everyone.
+    /// Returns the current epoch if all nodes agree on it and are connected to each other.
     pub(super) fn whole(&self) -> Option<Epoch> {
         let epoch = self.views.values().next()?.epoch?;
         let others = self.views.len() as u64 - 1;
@@ -103,18 +105,18 @@ impl Cluster {
         whole.then_some(epoch)
     }
 
-    /// Whether `round` was acknowledged, and `holders` have applied it.
-    pub(super) fn holds(&self, round: u64, holders: &[NodeId]) -> bool {
+    /// Returns whether `round` was acknowledged and all `replicas` have applied it.
+    pub(super) fn holds(&self, round: u64, replicas: &[NodeId]) -> bool {
         let applied = |node: &NodeId| self.views.get(node).is_some_and(|view| view.applied >= round);
-        self.written >= round && holders.iter().all(applied)
+        self.written >= round && replicas.iter().all(applied)
     }
 
-    /// Why the last order to write failed, if it did; told once.
+    /// Takes the reason why the last write request failed, if any.
     pub(super) fn take_failure(&mut self) -> Option<String> {
         self.failure.take()
     }
 
-    /// What is not as it should be, in words.
+    /// Describes the state of every node, for error messages.
     pub(super) fn describe(&self) -> String {
         let words = self.views.iter().map(|(node, view)| {
             let aggregator = Epoch::describe(view.epoch);
@@ -123,18 +125,18 @@ impl Cluster {
         words.collect::<Vec<_>>().join("; ")
     }
 
-    /// Forgets what concerns earlier trials.
+    /// Clears the events of earlier trials.
     pub(super) fn forget(&mut self) {
         self.learned.clear();
         self.suspicions.clear();
     }
 
-    /// How often an aggregator that was well was suspected since [`forget`](Self::forget).
+    /// Counts the suspicions between [`forget`](Self::forget) and `at_ns`, while the aggregator was healthy.
     pub(super) fn suspicions_before(&self, at_ns: u64) -> u64 {
         self.suspicions.iter().filter(|suspicion| suspicion.at_ns < at_ns).count() as u64
     }
 
-    /// How the election after `injection` went, once every survivor follows the same new aggregator.
+    /// Returns the election that followed `injection`, once every survivor follows the same new aggregator.
     pub(super) fn election(&self, injection: &Injection) -> Option<Election> {
         let survivors =
             injection.survivors.iter().map(|node| self.views.get(node)).collect::<Option<Vec<_>>>()?;
@@ -180,7 +182,7 @@ mod tests {
 
     fn suspects(cluster: &mut Cluster, node: u64, at_ns: u64, silence_ns: u64) {
         let silence_ns = Some(silence_ns);
-        let event = StoreEvent::Suspected { epoch: None, silence_ns, lifeline: false };
+        let event = StoreEvent::Suspected { epoch: None, silence_ns, connection_closed: false };
         cluster.observe(NodeId(node), at_ns, &NodeEvent::Store(event));
     }
 
@@ -198,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_whole_when_everyone_is_connected_and_follows_the_same() {
+    fn a_cluster_is_healthy_when_all_nodes_are_connected_and_agree() {
         let mut cluster = cluster();
         for node in 1..=3 {
             assert_eq!(cluster.whole(), None);
@@ -207,7 +209,7 @@ mod tests {
         }
         assert_eq!(cluster.whole(), Some(epoch(1, 1)));
         cluster.begin(NodeId(1));
-        assert_eq!(cluster.whole(), None, "it was started again");
+        assert_eq!(cluster.whole(), None, "node 1 restarted");
     }
 
     #[test]
@@ -244,11 +246,11 @@ mod tests {
                 agreed_at_ns: 1190,
             }
         );
-        assert_eq!(cluster.suspicions_before(1000), 1, "the aggregator was well then");
+        assert_eq!(cluster.suspicions_before(1000), 1, "the aggregator was still healthy");
     }
 
     #[test]
-    fn of_two_new_aggregators_the_one_that_all_follow_counts() {
+    fn the_winner_is_the_aggregator_that_all_survivors_follow() {
         let mut cluster = cluster();
         follows(&mut cluster, 2, 1180, epoch(2, 2));
         follows(&mut cluster, 3, 1185, epoch(3, 3));

@@ -1,11 +1,13 @@
-//! Federated learning as a workload: whether the job gets on, when it is over, and what came of it.
+//! The controller side of federated learning: tracks the job's progress, decides when it is over, and
+//! summarizes it.
 
 pub(super) mod node;
 
 use std::time::Duration;
 
-use replication::NodeId;
-use replication::settings::{Holders, Shortfall};
+use replication::settings::{Replicas, Shortfall};
+use replication::{AdmissionState, CheckpointId, Epoch, NodeId, StoreEvent};
+use schema::fault::Kind;
 use schema::rows::STAGES;
 use schema::stats::median;
 use schema::units::{nanoseconds, show_ns};
@@ -18,13 +20,14 @@ use crate::cluster::{AcknowledgedPut, list};
 use crate::control::{Lifecycle, NodeEvent};
 use crate::meter::Usage;
 use crate::progress::Progress;
+use crate::record::cost::Totals;
 use crate::record::{FailoverSummary, FinalCheckpoint, RunSummary, Sent, Summary, is_progress};
 use crate::run::{self, Awake, Controller, Ending, Heard, Setup, Stop, Workload};
 
-/// Runs the job of a trial, to its end.
+/// Runs the job of a trial to completion.
 ///
 /// # Errors
-/// If it cannot be begun, or its results cannot be written.
+/// If the run cannot be started or its results cannot be written.
 pub(super) async fn run(
     setup: Setup,
     job: Config,
@@ -35,7 +38,7 @@ pub(super) async fn run(
     Box::pin(run::carry_out(run, Federated::new(job))).await
 }
 
-/// A summary with every part that one can have.
+/// Returns a summary with all optional parts present.
 pub(super) fn full_summary() -> Summary {
     let median_ns = STAGES.iter().map(|stage| ((*stage).to_owned(), 0)).collect();
     let failovers = FailoverSummary { median_ns, ..FailoverSummary::default() };
@@ -43,17 +46,33 @@ pub(super) fn full_summary() -> Summary {
     Summary { run, checkpoint: Some(FinalCheckpoint::default()), ..Summary::default() }
 }
 
-/// How far a job has come. Times are spent awake, since the run began.
+/// A job fails after this many failovers within one round. Each of them restarts the round, so it would never end.
+const MAX_FAILOVERS_PER_ROUND: u32 = 30;
+
+/// The progress of a job. Times count from the start of the run and exclude time spent suspended.
 #[derive(Debug)]
 pub(crate) struct Federated {
     job: Config,
     awake: Option<Awake>,
-    /// When something was last heard of the job.
+    /// When the job last made progress.
     heard: Duration,
-    /// Rounds that were started since then.
+    /// Number of rounds started and of refills refused since the job last made progress.
     attempts: u32,
-    /// When the job completed, or bytes last moved after that.
+    /// The highest finished round.
+    newest_round: u64,
+    /// Number of aggregators that have started since it first finished.
+    aggregators: u32,
+    /// When the job completed or, if later, when a node last reported a checkpoint transfer.
     completed: Option<Duration>,
+    /// When all nodes were ready, and when the last round ended.
+    span: (Option<Instant>, Option<Instant>),
+    /// The traffic up to the first fault.
+    before_fault: Option<Totals>,
+    /// Each aggregator, and the checkpoint that it resumed from.
+    restores: Vec<(Epoch, Option<CheckpointId>)>,
+    /// Number of checkpoints acknowledged before the job last started from scratch. If all stores were lost,
+    /// epochs start again too, so `restores` cannot show this.
+    abandoned_puts: usize,
 }
 
 impl Workload for Federated {
@@ -73,7 +92,10 @@ impl Workload for Federated {
                 Heard::Nothing => {}
             }
             if run.start_ns.is_some() && !was_ready {
-                self.heard = self.now();
+                (self.heard, self.span.0) = (self.now(), Some(Instant::now()));
+            }
+            if self.before_fault.is_none() && run.has_injected() {
+                self.before_fault = Some(totals(run));
             }
             if let Some(ending) = self.judge(run) {
                 return Ok(ending);
@@ -84,7 +106,8 @@ impl Workload for Federated {
     fn summary(&mut self, run: &Controller, ending: &Ending) -> Summary {
         let (plan, cluster) = (&run.trial.plan, &run.cluster);
         let last = cluster.finished.values().next_back();
-        let (hand_overs, take_overs) = (run.leaderless.hand_overs_ns(), run.leaderless.take_overs_ns());
+        let (leadership_transfers, crash_failovers) =
+            (run.leaderless.leadership_transfers_ns(), run.leaderless.crash_failovers_ns());
         let message = in_words(run, &self.job, ending);
         Summary {
             run: run.summary(ending, message),
@@ -100,11 +123,19 @@ impl Workload for Federated {
             round_ns_median: median(
                 &cluster.own_rounds().iter().map(|round| round.round_ns).collect::<Vec<_>>(),
             ),
-            hand_overs: hand_overs.len() as u64,
-            hand_over_ns_median: median(&hand_overs),
-            take_overs: take_overs.len() as u64,
-            take_over_ns_median: median(&take_overs),
+            leadership_transfers: leadership_transfers.len() as u64,
+            leadership_transfer_ns_median: median(&leadership_transfers),
+            crash_failovers: crash_failovers.len() as u64,
+            crash_failover_ns_median: median(&crash_failovers),
             synthetic_data: self.job.data.is_none() && self.job.engine != EngineKind::None,
+            job_ns: self
+                .span
+                .0
+                .zip(self.span.1)
+                .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
+            checkpoints_lost: (self.abandoned_puts
+                + cluster.puts[self.abandoned_puts..].iter().filter(|put| self.is_lost(put.held.id)).count())
+                as u64,
             ..Summary::default()
         }
     }
@@ -116,6 +147,8 @@ impl Workload for Federated {
             lives.iter().map(|(_, view)| Sent::during_job(view.begin.as_ref(), view.status.as_ref())).sum();
         let (size, rounds) = (summary.checkpoint_bytes.unwrap_or(0), cluster.own_rounds().len() as u64);
         let checkpoints = cluster.puts.len() as u64;
+        let duration = Duration::from_nanos(summary.run.elapsed_ns.saturating_sub(run.start_ns.unwrap_or(0)));
+        summary.cost = totals(run).cost(duration, self.before_fault, summary.run.faults_injected);
         summary.learning_sent_bytes = sent.learning_bytes;
         summary.replication_sent_bytes = sent.replication_bytes;
         summary.learning_ws_per_round = per(sent.learning_bytes, rounds * run.trial.plan.workers() * size);
@@ -131,7 +164,25 @@ impl Workload for Federated {
 
 impl Federated {
     pub(crate) fn new(job: Config) -> Self {
-        Self { job, awake: None, heard: Duration::ZERO, attempts: 0, completed: None }
+        Self {
+            job,
+            awake: None,
+            heard: Duration::ZERO,
+            attempts: 0,
+            newest_round: 0,
+            aggregators: 0,
+            completed: None,
+            span: (None, None),
+            before_fault: None,
+            restores: Vec::new(),
+            abandoned_puts: 0,
+        }
+    }
+
+    /// Returns whether a later aggregator resumed from an earlier state than the acknowledged checkpoint `id`.
+    fn is_lost(&self, id: CheckpointId) -> bool {
+        let position = |id: CheckpointId| (id.round, id.phase);
+        self.restores.iter().any(|(epoch, from)| *epoch > id.epoch && from.map(position) < Some(position(id)))
     }
 
     fn now(&mut self) -> Duration {
@@ -139,15 +190,19 @@ impl Federated {
         self.awake.get_or_insert_with(|| Awake::since(now)).at(now)
     }
 
-    /// Takes note of an event; returns how the run ends, if it does.
+    /// Records an event. Returns the ending if the event ends the run.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
         if is_progress(event) {
             (self.heard, self.attempts) = (self.now(), 0);
         }
         match event {
-            NodeEvent::Federated(Event::RoundStarted { .. }) => self.attempts += 1,
-            // The transfers of a round that is repeated again and again are no progress.
-            NodeEvent::Node(Lifecycle::Transferring) if self.attempts <= 2 => {
+            NodeEvent::Federated(Event::RoundStarted { .. })
+            | NodeEvent::Store(StoreEvent::Admission { state: AdmissionState::NoQuorum { .. } }) => {
+                self.attempts += 1;
+            }
+            // An ongoing transfer normally counts as progress. It does not if a round or a refill keeps being
+            // retried, or if the run has Byzantine nodes, which can prolong a transfer for ever.
+            NodeEvent::Node(Lifecycle::Transferring) if self.attempts <= 2 && !has_byzantine_nodes(run) => {
                 self.heard = self.now();
                 self.completed = self.completed.map(|_| self.heard);
             }
@@ -155,11 +210,28 @@ impl Federated {
                 return Ok(Some(Ending::Failed(reason.clone())));
             }
             NodeEvent::Federated(Event::Completed { .. }) if self.completed.is_none() => {
-                self.completed = Some(self.now());
+                (self.completed, self.span.1) = (Some(self.now()), Some(Instant::now()));
+                // Restart the killed nodes now, so that the traffic of their recovery is included in the
+                // run's cost.
+                run.return_now();
                 run.ask_all();
             }
-            // The aggregator has told by itself; a worker that is killed later has been asked here.
-            NodeEvent::Federated(Event::RoundFinished { .. }) => run.ask_all(),
+            NodeEvent::Federated(Event::Restored { epoch, from, .. }) => {
+                if from.is_none() {
+                    self.abandoned_puts = run.cluster.puts.len();
+                    self.restores.clear();
+                }
+                self.restores.push((*epoch, *from));
+            }
+            // The aggregator reports its own status. Ask the workers too, in case one is killed later.
+            NodeEvent::Federated(Event::RoundFinished { round, .. }) => {
+                // A new aggregator finishes the restored round again.
+                if *round > self.newest_round {
+                    (self.newest_round, self.aggregators) = (*round, 0);
+                }
+                run.ask_all();
+            }
+            NodeEvent::Federated(Event::Serving { .. }) => self.aggregators += 1,
             _ => {}
         }
         if self.completed.is_some() {
@@ -168,7 +240,7 @@ impl Federated {
         Ok(None)
     }
 
-    /// Whether the run is over, and why.
+    /// Returns why the run has ended, or `None` if it continues.
     fn judge(&mut self, run: &Controller) -> Option<Ending> {
         let now = self.now();
         if let Some(completed) = self.completed {
@@ -180,16 +252,21 @@ impl Federated {
         if let Some(shortfall) = shortfall(run) {
             return Some(Ending::TooFewNodes(shortfall));
         }
+        if self.aggregators > MAX_FAILOVERS_PER_ROUND {
+            return Some(Ending::Failed(format!(
+                "no round finished during {MAX_FAILOVERS_PER_ROUND} failovers; use an --election-timeout that outlasts the network's outages"
+            )));
+        }
         if run.start_ns.is_some() && now.saturating_sub(self.heard) > run.timeouts.stall {
             let stall = show_ns(nanoseconds(run.timeouts.stall));
             let states = run.cluster.describe();
-            return Some(Ending::Failed(format!("nothing was heard of the job for {stall}{states}")));
+            return Some(Ending::Failed(format!("the job made no progress for {stall}{states}")));
         }
         None
     }
 }
 
-/// What keeps anything more from being acknowledged, if something does.
+/// Returns a description of the missing nodes if too few are alive for the job to continue, otherwise `None`.
 fn shortfall(run: &Controller) -> Option<Shortfall> {
     let (plan, membership) = (&run.trial.plan, run.cluster.membership());
     plan.backend.shortfall(&membership).or_else(|| {
@@ -198,22 +275,35 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
     })
 }
 
-/// Whether the nodes that have to show the final checkpoint do, so long `since` the last round.
+/// Decides whether the run can end after its last round. Returns the outcome once all required replicas have
+/// the final checkpoint or waiting for them has failed, and `None` until then. `since` is the time since the
+/// last round.
 fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
-    let lagging = run.cluster.lagging(&run.trial.plan.backend.rules().holders(&run.cluster.membership()));
+    let lagging = run.cluster.lagging(&run.trial.plan.backend.rules().replicas(&run.cluster.membership()));
     if run.cluster.alive().is_empty()
         && let Some(shortfall) = shortfall(run)
     {
         return Some(Ending::TooFewNodes(shortfall));
     }
     if lagging.is_empty() {
-        return Some(Ending::Completed);
+        // The job is complete, but the run continues while the backend is still restoring its fault
+        // tolerance.
+        let is_repairing = run.trial.plan.backend.rules().is_repairing(&run.cluster.membership());
+        return (!is_repairing || since > run.timeouts.settle).then_some(Ending::Completed);
     }
     (since > run.timeouts.settle).then(|| {
         let (settle, states) = (show_ns(nanoseconds(run.timeouts.settle)), run.cluster.describe());
         let lagging = list(&lagging);
-        Ending::Failed(format!("{settle} after the last round {lagging} did not show its checkpoint{states}"))
+        Ending::Failed(format!("{lagging} still lacked the final checkpoint after {settle}{states}"))
     })
+}
+
+fn has_byzantine_nodes(run: &Controller) -> bool {
+    run.trial.faults.iter().any(|fault| matches!(fault.kind, Kind::Byzantine { .. }))
+}
+
+fn totals(run: &Controller) -> Totals {
+    Totals::of(&run.cluster.lives(), run.cluster.puts.len() as u64)
 }
 
 fn in_words(run: &Controller, job: &Config, ending: &Ending) -> String {
@@ -226,11 +316,11 @@ fn in_words(run: &Controller, job: &Config, ending: &Ending) -> String {
                 return format!("{rounds} rounds are finished; nothing is stored");
             }
             let alive = cluster.alive();
-            let held_by = match plan.rules().holders(&cluster.membership()) {
-                Holders::Nodes(_) if !plan.description().elects => "the aggregator has".into(),
-                Holders::Nodes(nodes) if nodes == alive => format!("all {} living nodes have", alive.len()),
-                Holders::Nodes(nodes) => format!("all {} living voters have", nodes.len()),
-                Holders::AnyOf(count) => format!("at least {count} living nodes have"),
+            let held_by = match plan.rules().replicas(&cluster.membership()) {
+                Replicas::Nodes(_) if !plan.description().elects => "the aggregator has".into(),
+                Replicas::Nodes(nodes) if nodes == alive => format!("all {} living nodes have", alive.len()),
+                Replicas::Nodes(nodes) => format!("all {} living voters have", nodes.len()),
+                Replicas::AnyOf(count) => format!("at least {count} living nodes have"),
             };
             format!("{rounds} rounds are acknowledged; {held_by} the final checkpoint")
         }
@@ -239,7 +329,7 @@ fn in_words(run: &Controller, job: &Config, ending: &Ending) -> String {
             let failed = cluster.unexpectedly_gone().into_iter();
             let mut failed = failed.filter_map(|(node, view)| Some((node, view.failure.as_ref()?)));
             match failed.next() {
-                Some((node, reason)) => format!("{words}; node {node} ended by itself: {reason}"),
+                Some((node, reason)) => format!("{words}; node {node} exited unexpectedly: {reason}"),
                 None => words,
             }
         }
@@ -263,7 +353,7 @@ fn acknowledged(run: &Controller) -> String {
 fn holdings(run: &Controller) -> String {
     let holdings = run.cluster.holdings();
     if holdings.is_empty() {
-        return "no survivor told of a checkpoint".into();
+        return "no survivor reported a checkpoint".into();
     }
     let words = holdings
         .iter()
@@ -271,7 +361,7 @@ fn holdings(run: &Controller) -> String {
     format!("among the survivors {}", words.collect::<Vec<_>>().join(", "))
 }
 
-/// The final checkpoint; else the newest that was acknowledged or that a survivor holds.
+/// Returns the final checkpoint, or else the newest one that was acknowledged or that a survivor has.
 fn final_checkpoint(run: &Controller) -> Option<FinalCheckpoint> {
     let cluster = &run.cluster;
     let holdings = cluster.holdings();
@@ -279,18 +369,18 @@ fn final_checkpoint(run: &Controller) -> Option<FinalCheckpoint> {
     let survivors = holdings.first().map(|(held, _)| *held);
     let newest = acknowledged.into_iter().chain(survivors).max_by_key(|held| (held.id.round, held.id.phase));
     let held = cluster.last.or(newest)?;
-    let holders = holdings.into_iter().find(|(other, _)| *other == held).map(|(_, nodes)| nodes);
+    let replicas = holdings.into_iter().find(|(other, _)| *other == held).map(|(_, nodes)| nodes);
     Some(FinalCheckpoint {
         round: held.id.round,
         phase: held.id.phase.to_string(),
         epoch_counter: held.id.epoch.counter,
         epoch_node: held.id.epoch.node.0,
         digest: held.digest.to_hex(),
-        holders: holders.unwrap_or_default().iter().map(|node: &NodeId| node.0).collect(),
+        replicas: replicas.unwrap_or_default().iter().map(|node: &NodeId| node.0).collect(),
     })
 }
 
-/// How often `unit` is in `bytes`; none where there is no unit.
+/// Returns `bytes / unit`, or `None` if `unit` is 0.
 fn per(bytes: u64, unit: u64) -> Option<f64> {
     (unit > 0).then(|| bytes as f64 / unit as f64)
 }

@@ -1,4 +1,4 @@
-//! What a node does in a federated job: it learns, and leads when the store says so.
+//! The node side of a federated job. A node trains, and aggregates when the store elects it.
 
 use std::sync::{Arc, Once};
 
@@ -16,26 +16,26 @@ use crate::control::node_end::{Command, Outbox};
 use crate::control::{Start, UNASKED};
 use crate::node::Node;
 
-/// Takes part until the job is over, or the node is told to finish.
+/// Runs until the job is over or the controller tells the node to finish.
 ///
 /// # Errors
-/// What keeps it from running, in words for the controller's user; nothing secret.
+/// If the node fails. The message is shown to the user and contains no secrets.
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
     mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
-    let job = start.plan.job().context("the plan is of another workload")?;
+    let job = start.plan.job().context("the plan is for another workload")?;
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let _metrics = node.show_metrics(&start, &Handle::current(), || 0)?;
     node.await_peers(&start).await;
     let participant = participant(&node, &start, job, &outbox).await?;
     let job = async { federated::run(participant).await.map_err(anyhow::Error::from) };
-    // The job writes by itself.
+    // Ignore write requests; the job writes its own checkpoints.
     node.work(&start.plan, &outbox, commands, |_| {}, job).await
 }
 
-/// What works for this node's worker, and what it is.
+/// Returns the learner for this node's worker, and the `Ready` event that describes it.
 async fn learner_of(
     job: &Config,
     node: NodeId,
@@ -82,8 +82,9 @@ async fn participant(
     })
 }
 
-/// Passes events of the job on. Before the first that belongs to a round it tells what was counted until then; before
-/// a round's end the node's status, so that what an aggregator sent is known even if it is killed at once.
+/// Returns a callback that forwards the job's events to the controller. Before the node's first round, the
+/// callback also reports the node's counters as a baseline. Before the end of each round it reports the
+/// node's status, so that an aggregator's traffic is known even if the aggregator is killed right afterwards.
 fn events(node: Node, outbox: Outbox) -> federated::Events {
     let begun = Once::new();
     Arc::new(move |event| {

@@ -1,10 +1,10 @@
-//! What a Flower app does, as events of a federated job: its checkpoints, and the messages that it sends.
+//! Translates the checkpoints and messages of a Flower app into the events of a federated job.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
 use checkpoint_store::jobs::{JobName, Use};
-use replication::{Digest, Epoch, Held, NodeId};
+use replication::{Digest, Epoch, HeldCheckpoint, NodeId};
 use tokio::time::Instant;
 use workloads::federated::Event;
 
@@ -12,7 +12,7 @@ use crate::control::UNASKED;
 use crate::control::node_end::Outbox;
 use crate::node::Node;
 
-/// Tells the controller how far the job is.
+/// Reports the job's progress to the controller.
 pub(crate) struct Course {
     node: Node,
     outbox: Outbox,
@@ -26,11 +26,12 @@ pub(crate) struct Course {
 struct Seen {
     /// The last epoch in which this node has sent a message.
     serving: Option<Epoch>,
-    /// The round in which nodes train, and in which epoch.
+    /// The current training round and its epoch.
     training: Option<(u64, Epoch)>,
-    /// The nodes that were sent a message to train in it.
+    /// The nodes that were asked to train in that round.
     workers: BTreeSet<NodeId>,
-    /// The job of this host that used the store first; others are its helpers. A round is what lies between two uses.
+    /// The name of the first job on this node that used the store. Only this job is tracked, because any
+    /// other jobs are its helpers. The time between two of its store accesses counts as one round.
     job: Option<JobName>,
     used: Option<Instant>,
 }
@@ -48,7 +49,7 @@ impl Course {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The round after the one that is stored.
+    /// Returns the round after the stored one.
     fn next_round(&self) -> u64 {
         self.node.held().map_or(1, |held| held.id.round + 1)
     }
@@ -57,7 +58,7 @@ impl Course {
         self.node.store.aggregator().borrow().unwrap_or_default()
     }
 
-    /// The ServerApp on this node sends `worker` a message; `trains` if that is to train.
+    /// Records that the local ServerApp sent a message to `worker`. `trains` is set for a training message.
     pub(super) fn sent(&self, worker: NodeId, trains: bool) {
         let epoch = self.epoch();
         let (mut seen, round) = (self.seen(), self.next_round());
@@ -74,7 +75,7 @@ impl Course {
         seen.workers.insert(worker);
     }
 
-    /// The ClientApp on this node is given a message to train.
+    /// Records that the local ClientApp received a training message.
     pub(super) fn trains(&self) {
         let epoch = self.epoch();
         self.begin();
@@ -85,7 +86,8 @@ impl Course {
         self.begun.call_once(|| self.node.begins_job(&self.outbox));
     }
 
-    /// The job of this host, which leads, has used the store.
+    /// Called when the job on this node, the aggregator, has resumed from the store or written a checkpoint.
+    /// Reports that to the controller; a write also counts as the end of a round.
     pub(super) fn used(&self, used: Use) {
         let (Use::Resumed { job, .. } | Use::Put { job, .. }) = &used;
         let (before, seen) = {
@@ -96,7 +98,7 @@ impl Course {
             (seen.used.replace(Instant::now()), seen.workers.len())
         };
         self.begin();
-        // The messages of stock Flower are not observed; it asks every node.
+        // The messages of stock Flower are not observed, but it trains on every node.
         let fit_workers = if seen == 0 { self.everybody } else { seen };
         match used {
             Use::Resumed { from, .. } => {
@@ -107,10 +109,17 @@ impl Course {
             }
             Use::Put { receipt, bytes, put_ns, .. } => {
                 let (id, digest) = (receipt.id, receipt.digest);
-                let (guarantee, holders) = (receipt.guarantee, receipt.holders);
-                self.outbox.federated(Event::CheckpointPut { id, digest, bytes, put_ns, guarantee, holders });
+                let (guarantee, replicas) = (receipt.guarantee, receipt.replicas);
+                self.outbox.federated(Event::CheckpointPut {
+                    id,
+                    digest,
+                    bytes,
+                    put_ns,
+                    guarantee,
+                    replicas,
+                });
                 let round_ns = before.map_or(put_ns, nanoseconds);
-                // What is known of the node goes with it, in case it is killed next.
+                // Report the status now, in case the node is killed next.
                 self.outbox.status(self.node.status(UNASKED));
                 self.outbox.federated(Event::RoundFinished {
                     epoch: id.epoch,
@@ -127,7 +136,7 @@ impl Course {
                     digest,
                 });
                 if id.round == self.rounds {
-                    let last = Some(Held { id, digest });
+                    let last = Some(HeldCheckpoint { id, digest });
                     self.outbox.federated(Event::Completed {
                         epoch: id.epoch,
                         rounds: self.rounds,

@@ -1,9 +1,10 @@
-//! A Flower app on the runtime of [`checkpoint_store::flower`] or, with a backend that has no failover, on stock Flower.
-//! The controller sees a federated job like any other.
+//! Runs a Flower app on the runtime of [`checkpoint_store::flower`] or, with a backend that has no failover,
+//! on stock Flower. The controller sees an ordinary federated job.
 //!
 //! ```text
-//!   node    the app beside a node's store     course   what happens, as events of a federated job
-//!   stock   the programs of stock Flower
+//!   node     runs the app next to a node's store
+//!   course   translates the app's activity into federated events
+//!   stock    runs the processes of stock Flower
 //! ```
 
 mod course;
@@ -20,20 +21,21 @@ use crate::progress::Progress;
 use crate::record::Summary;
 use crate::run::{self, Setup, Stop};
 
-/// Runs the job of a trial, to its end.
+/// Runs the job of a trial to completion.
 ///
 /// # Errors
-/// If it cannot be begun, or its results cannot be written.
+/// If the run cannot be started or its results cannot be written.
 pub(super) async fn run(
     setup: Setup,
     flower: Flower,
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Summary> {
-    // Flower unpacks apps there, and a killed node does not tidy up.
+    // Flower unpacks apps into TMPDIR, and a killed node does not clean up.
     let scratch = tempfile::tempdir()?;
     let processes = Processes::of_this_program()?.with("TMPDIR", scratch.path().into());
-    // Nodes that share cores must not each have a spinning thread per core.
+    // Limit the threads per node. Otherwise every node on this machine would start one busy-waiting thread
+    // per core.
     let processes =
         processes.with("OMP_NUM_THREADS", std::env::var_os("OMP_NUM_THREADS").unwrap_or_else(|| "1".into()));
     let run = prepare(setup, processes, progress, stops).await?;

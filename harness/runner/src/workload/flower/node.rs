@@ -1,4 +1,5 @@
-//! A node of `--workload flower`: the jobs of a daemon and a Flower app, followed by a controller.
+//! The node side of `--workload flower`: runs the daemon's job service and a Flower app, and reports to the
+//! controller.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -69,7 +70,7 @@ fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<App> {
     })
 }
 
-/// Answers other nodes.
+/// Handles requests from other nodes.
 struct Peer {
     jobs: Arc<Jobs>,
     runtime: Arc<Runtime>,
@@ -85,19 +86,19 @@ impl Handler for Peer {
     }
 }
 
-/// Serves until the node is told to finish.
+/// Serves until the controller tells the node to finish.
 ///
 /// # Errors
-/// What keeps it from running, in words for the controller's user; nothing secret.
+/// If the node fails. The message is shown to the user and contains no secrets.
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
     mut commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let plan = &start.plan;
-    let WorkloadPlan::Flower(flower) = &plan.workload else { bail!("the plan is of another workload") };
+    let WorkloadPlan::Flower(flower) = &plan.workload else { bail!("the plan is for another workload") };
     let (home, is_stock) =
-        (tempfile::tempdir().context("no temporary folder for Flower")?, Flower::is_stock(plan));
+        (tempfile::tempdir().context("cannot create a temporary folder")?, Flower::is_stock(plan));
     let app = app_in(home.path(), flower, is_stock)?;
     let loaded = if is_stock { None } else { Some(app.clone().load().await?) };
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
@@ -136,7 +137,8 @@ pub(crate) async fn run(
         let report = async {
             gave_up.notified().await;
             let epoch = node.store.aggregator().borrow().unwrap_or_default();
-            let reason = format!("the ServerApp was given up: {}", runtime.failure().unwrap_or_default());
+            let reason =
+                format!("the ServerApp failed permanently: {}", runtime.failure().unwrap_or_default());
             outbox.federated(Event::JobFailed { epoch, reason });
         };
         match tokio::join!(running, report).0 {}

@@ -1,4 +1,4 @@
-"""The built-in ServerApp, under stock Flower. Each average is also put into this host's memory, which times the rounds."""
+"""The built-in ServerApp for stock Flower. It also puts each average into this host's in-memory store, to time the rounds."""
 
 from __future__ import annotations
 

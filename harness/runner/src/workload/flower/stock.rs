@@ -1,5 +1,5 @@
-//! The control arm: stock Flower, with a SuperLink on the lowest node and a SuperNode on every node. Its programs end
-//! with the node, however that ends.
+//! The baseline: stock Flower, with a SuperLink on the lowest node and a SuperNode on every node. These
+//! processes exit with the node, even if it is killed.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,25 +17,27 @@ use tokio::time::sleep;
 
 use crate::place::process::dependent_command;
 
-/// The port of a SuperNode for its own processes.
+/// The port on which a SuperNode serves its child processes.
 const SUPERNODE_PORT: u16 = 9094;
-/// How often a SuperNode looks whether it has to start a process, in seconds. Flower's default is 1, so this favours it.
+/// How often a SuperNode polls for tasks, in seconds. Flower's default is 1, so this value favours Flower.
 const SUPERNODE_POLL_S: &str = "0.5";
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The loopback address at which `node` serves `port`. Nodes that share a machine each use their own.
+/// Returns the loopback address at which `node` serves `port`. Nodes that share a machine have different
+/// addresses.
 pub(super) fn loopback(plan: &Plan, node: NodeId, port: u16) -> SocketAddr {
     let ip = plan.members.iter().find(|member| member.node == node).map(|member| member.ip);
     SocketAddr::from((ip.filter(Ipv4Addr::is_loopback).unwrap_or(Ipv4Addr::LOCALHOST), port))
 }
 
-/// Runs this node's programs until one fails. They die with the thread that polls this. The ServerApp reports its rounds
-/// to the store at `http`.
+/// Runs this node's Flower processes until one fails. They are killed when the polling thread exits. The
+/// ServerApp reports its rounds to the store at `http`.
 pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) -> anyhow::Result<()> {
     let server = plan.members.iter().min_by_key(|member| member.node).context("no members")?;
-    // The port of the learning plane, so that captures count the traffic there.
+    // The SuperLink listens on the learning plane's port, so that packet captures count Flower's traffic as
+    // learning traffic.
     let superlink = SocketAddr::from((server.ip, plan.learning_port));
-    // Flower starts its own programs by name.
+    // Flower looks up its own executables on the PATH.
     let folder = app.python.parent().filter(|folder| !folder.as_os_str().is_empty());
     let others = std::env::var_os("PATH").unwrap_or_default();
     let path: OsString = std::env::join_paths(
@@ -52,7 +54,7 @@ pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) 
             .env("FLWR_DISABLE_UPDATE_CHECK", "1")
             .env("FLWR_TELEMETRY_ENABLED", "0")
             .stdin(Stdio::null())
-            // A node's standard output is its controller's.
+            // A node's standard output is reserved for the control protocol.
             .stdout(std::io::stderr());
         command
     };
@@ -66,7 +68,10 @@ pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) 
         let mut command = flower("from flwr.supernode.cli import flower_supernode; flower_supernode()");
         command.args(["--insecure", "--superlink", &superlink.to_string()]);
         command.args(["--host", &http.ip().to_string(), "--port", &SUPERNODE_PORT.to_string()]);
-        command.args(["--node-config", &format!("partition-id={place} num-partitions={}", plan.founders)]);
+        command.args([
+            "--node-config",
+            &format!("partition-id={place} num-partitions={}", plan.initial_members),
+        ]);
         command.env("FLWR_SUPEREXEC_TASK_POLL_INTERVAL", SUPERNODE_POLL_S);
         listening().await;
         keep("the SuperNode", command).await
@@ -82,8 +87,9 @@ pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) 
         std::fs::write(app.state_dir.join("config.toml"), config)?;
         let mut command = flower("from flwr.cli.app import app; app()");
         command.arg("run").arg(&app.dir).arg("here");
-        // FedAvg sizes its sample before it waits for nodes, so the first round would have only two.
-        command.arg(format!("--run-config=min-nodes={}", plan.founders));
+        // Require all nodes. FedAvg decides how many nodes to sample before it waits for them to connect, so
+        // the first round would otherwise train on only two.
+        command.arg(format!("--run-config=min-nodes={}", plan.initial_members));
         command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
         listening().await;
         ensure!(command.status().await?.success(), "`flwr run` failed; its output is in this node's log");
@@ -94,5 +100,5 @@ pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) 
 
 async fn keep(name: &str, mut command: Command) -> anyhow::Result<()> {
     let status = command.status().await.with_context(|| format!("cannot start {name}"))?;
-    bail!("{name} ended ({status}); its output is in this node's log")
+    bail!("{name} exited ({status}); its output is in this node's log")
 }

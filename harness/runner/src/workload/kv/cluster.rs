@@ -1,5 +1,5 @@
-//! How to reach a cluster from outside: addresses of its nodes and the credentials of a guest, in a file that only its owner
-//! can read, for as long as the run lasts.
+//! The cluster file for external clients: node addresses and guest credentials. It is readable only by its
+//! owner and exists only during the run.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -23,69 +23,70 @@ use workloads::keyvalue::message::MAX_MESSAGE_BYTES;
 
 use crate::identity::Identity;
 
-/// Version of the file.
+/// Version of the file format.
 const LAYOUT: u32 = 1;
-/// How long the first node may take to answer.
+/// Time limit for reaching the first node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster, as its clients see it.
+/// What a client needs to connect to a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterAddress {
     layout: u32,
-    /// Where its servers listen.
+    /// The client-facing address of each node.
     pub nodes: BTreeMap<NodeId, SocketAddr>,
-    /// Credentials of a guest, private key included.
+    /// Guest credentials, including the private key.
     identity: Identity,
 }
 
 impl ClusterAddress {
-    /// Those of `plan` that found the cluster, for guests with this identity.
+    /// Describes the initial members of `plan` for guests with `identity`.
     #[must_use]
     pub fn new(plan: &Plan, identity: Identity) -> Self {
         let mut cluster = Self { layout: LAYOUT, nodes: BTreeMap::new(), identity };
-        cluster.set_nodes(plan, &plan.founders());
+        cluster.set_nodes(plan, &plan.initial_members());
         cluster
     }
 
+    /// Replaces the list of nodes.
     pub fn set_nodes(&mut self, plan: &Plan, nodes: &[NodeId]) {
         let address = |node: &NodeId| plan.learning_address(*node).map(|address| (*node, address.into()));
         self.nodes = nodes.iter().filter_map(address).collect();
     }
 
-    /// Ids of the nodes, in ascending order.
+    /// Returns the node ids in ascending order.
     #[must_use]
     pub fn ids(&self) -> Vec<NodeId> {
         self.nodes.keys().copied().collect()
     }
 
-    /// Reads a file that [`AddressFile::write`] wrote.
+    /// Reads a file written by [`AddressFile::write`].
     ///
     /// # Errors
-    /// By option, with its remedy.
+    /// If the file is unreadable, malformed, or from another version.
     pub fn read(file: &Path) -> Result<Self, Usage> {
         let refuse = |wrong: String| {
             let remedy = "name the file that `harness run --workload kv --cluster FILE` writes while it runs";
             Usage::option("--cluster", file.display(), wrong, remedy)
         };
         let text = files::bytes(file).map_err(|error| refuse(format!("cannot be read ({error})")))?;
-        // It holds a private key: an error must not show it.
+        // Discard the parse error, which could quote the private key.
         let cluster: Self =
-            serde_json::from_slice(&text).map_err(|_| refuse("is no description of a cluster".into()))?;
+            serde_json::from_slice(&text).map_err(|_| refuse("is not a cluster file".into()))?;
         if cluster.layout != LAYOUT || cluster.nodes.is_empty() {
             return Err(refuse("was written by another version of this program".into()));
         }
         Ok(cluster)
     }
 
-    /// A connection of its own, not yet established.
+    /// Opens a new transport without waiting for a connection.
     ///
     /// # Errors
-    /// If no socket can be opened, or the credentials are none.
+    /// If no socket can be opened or the credentials are invalid.
     pub fn connect(&self) -> anyhow::Result<Arc<QuicTransport>> {
         Ok(QuicTransport::bind(self.config()?)?)
     }
 
-    /// So many connections of their own, not yet established, over one socket.
+    /// Opens `count` transports on one socket, without waiting for connections.
     ///
     /// # Errors
     /// As [`ClusterAddress::connect`].
@@ -103,10 +104,10 @@ impl ClusterAddress {
         Ok(config)
     }
 
-    /// A connection of its own, once a node has answered.
+    /// Opens a new transport and waits until a node answers.
     ///
     /// # Errors
-    /// If none did in time; says why, as far as it is known.
+    /// If no node answers in time. The error gives the reason, if it is known.
     pub async fn reach(&self) -> anyhow::Result<Arc<QuicTransport>> {
         let transport = self.connect()?;
         if timeout(CONNECT_TIMEOUT, transport.any_ready()).await.is_ok() {
@@ -115,7 +116,7 @@ impl ClusterAddress {
         let last = transport.refusals().borrow().last.clone();
         match last {
             Some(reason) => anyhow::bail!(
-                "the nodes at these addresses refuse the credentials ({reason}): the cluster file is of another run"
+                "the nodes refuse the credentials ({reason}): the cluster file is from another run"
             ),
             None => anyhow::bail!(
                 "no node answered within {CONNECT_TIMEOUT:?}: the run is over, or cannot be reached"
@@ -124,21 +125,21 @@ impl ClusterAddress {
     }
 }
 
-/// A file with a cluster's address; removed when dropped.
+/// A cluster file, which is removed on drop.
 #[derive(Debug)]
 pub struct AddressFile(PathBuf);
 
 impl AddressFile {
-    /// Writes `cluster` to `file`, readable for its owner only.
+    /// Writes `cluster` to `file`, readable only by its owner.
     ///
     /// # Errors
-    /// [`Usage`] if it cannot be written.
+    /// [`Usage`] if the file cannot be written.
     pub fn write(file: &Path, cluster: &ClusterAddress) -> anyhow::Result<Self> {
         write_private(file, cluster)?;
         Ok(Self(file.to_owned()))
     }
 
-    /// Writes `cluster` in place of what it holds.
+    /// Replaces the file's contents with `cluster`.
     ///
     /// # Errors
     /// As [`AddressFile::write`].
@@ -147,11 +148,11 @@ impl AddressFile {
     }
 }
 
-/// Writes `cluster` to `file`, whole or not at all.
+/// Writes `cluster` to `file` atomically.
 fn write_private(file: &Path, cluster: &ClusterAddress) -> anyhow::Result<()> {
     let refuse = |error: std::io::Error| {
         let wrong = format!("cannot be written ({error})");
-        Usage::option("--cluster", file.display(), wrong, "name a file in a folder that can be written")
+        Usage::option("--cluster", file.display(), wrong, "use a file in a writable folder")
     };
     let folder = match file.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -167,7 +168,7 @@ fn write_private(file: &Path, cluster: &ClusterAddress) -> anyhow::Result<()> {
 
 impl Drop for AddressFile {
     fn drop(&mut self) {
-        // The credentials are of no use any more: their run is over.
+        // The credentials are useless once the run is over.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -189,6 +190,6 @@ mod tests {
         assert!(ClusterAddress::read(&file).unwrap_err().to_string().contains("cannot be read"));
         fs::write(&file, "{\"key\": \"secret\"}").unwrap();
         let error = ClusterAddress::read(&file).unwrap_err().to_string();
-        assert!(error.contains("is no description") && !error.contains("secret"), "{error}");
+        assert!(error.contains("is not a cluster file") && !error.contains("secret"), "{error}");
     }
 }

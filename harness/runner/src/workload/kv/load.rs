@@ -1,5 +1,5 @@
-//! What clients of a service do, stage by stage, on a thread of their own: in the controller, or wherever `harness kv load`
-//! runs. The stages of a key-value store are here, whoever serves it.
+//! Drives the clients of a service through their stages on a dedicated thread, in the controller or in
+//! `harness kv load`. Also implements the stages for any key-value store.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -24,38 +24,40 @@ use super::leaderboard::Tally;
 use super::thread::ClientThread;
 use crate::clock;
 
-/// How long all clients may take to reach a node.
+/// Time limit for all clients to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Clients begin so long after everything is ready, together.
+/// Delay between the order to start and the simultaneous start of all clients.
 const LEAD: Duration = Duration::from_millis(100);
-/// How long nodes may take to have the same state after the load.
+/// Time limit for the nodes to converge after the load.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pause between looks at the nodes' states.
+/// Polling interval while waiting for convergence.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// A command to the client thread.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order {
-    /// Write what the load needs.
+    /// Write the initial entries.
     Fill,
-    /// Do what is measured.
+    /// Run the measured load.
     Load,
-    /// Compare these nodes, and what clients were told with what is there.
+    /// Check that these nodes converged, and read back the entries.
     Verify(Vec<NodeId>),
 }
 
+/// A progress report from the client thread.
 #[derive(Debug)]
 pub enum News {
-    /// The service answers every client.
+    /// All clients are connected.
     Connected,
-    /// What the load needs is written, or was tried.
+    /// The fill stage is over, even if some writes failed.
     Filled,
-    /// The load begins at this time of CLOCK_MONOTONIC.
+    /// The load starts at this time of CLOCK_MONOTONIC.
     Begins {
         at_ns: u64,
     },
     /// Every client is done.
     Ended {
-        /// Operations that were due and could not be begun in time.
+        /// Number of operations that were due but could not be started in time.
         not_begun: u64,
     },
     Verified(Verified),
@@ -64,57 +66,58 @@ pub enum News {
     },
 }
 
-/// What was found after the load.
+/// The result of the verification after the load.
 #[derive(Debug, Clone, Default)]
 pub struct Verified {
-    /// Nodes that never had the same entries as the first.
+    /// Nodes that did not converge to the entries of the first node.
     pub differing: Vec<NodeId>,
-    /// What a leaderboard's votes came to, if it was one.
+    /// The result of checking the votes, for a leaderboard.
     pub tally: Option<Tally>,
 }
 
+/// The start time of the load.
 #[derive(Debug, Clone, Copy)]
 pub struct Begin {
-    /// For timers.
+    /// The start time as an `Instant`, for setting timers.
     pub at: Instant,
-    /// The same on CLOCK_MONOTONIC.
+    /// The start time in nanoseconds on CLOCK_MONOTONIC.
     pub at_ns: u64,
 }
 
 /// The clients of a service.
 pub trait Stages: Send + 'static {
-    /// Threads that they share.
+    /// Number of threads that the clients share.
     const THREADS: usize;
 
     /// Waits until the service answers.
     fn connect(&mut self) -> impl Future<Output = anyhow::Result<()>> + Send;
 
-    /// Writes what the load needs.
+    /// Writes the initial entries.
     fn fill(&mut self) -> impl Future<Output = anyhow::Result<()>> + Send;
 
-    /// Offers the load; returns how many operations were due and could not be begun in time.
+    /// Runs the load. Returns the number of operations that were due but could not be started in time.
     fn load(&mut self, begin: Begin) -> impl Future<Output = anyhow::Result<u64>> + Send;
 
-    /// Looks at `nodes` after the load.
+    /// Verifies `nodes` after the load.
     fn verify(&mut self, nodes: &[NodeId]) -> impl Future<Output = anyhow::Result<Verified>> + Send;
 
     fn close(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// Clients on their thread.
+/// A handle to clients that run on their own thread.
 #[derive(Debug)]
 pub struct Clients {
-    /// Takes orders, one at a time.
+    /// Sends orders, which are executed one at a time.
     pub orders: mpsc::UnboundedSender<Order>,
-    /// Tells what was done.
+    /// Receives progress reports.
     pub thread: ClientThread<News>,
 }
 
 impl Clients {
-    /// Starts clients in `network`, a namespace, or in that of this process.
+    /// Starts clients in the namespace `network`, or in that of this process.
     ///
     /// # Errors
-    /// If there is no thread to be had.
+    /// If the thread cannot be started.
     pub fn start<S: Stages>(stages: S, network: Option<OwnedFd>) -> anyhow::Result<Self> {
         let (orders, taken) = mpsc::unbounded_channel();
         let thread = ClientThread::start(S::THREADS, network, move |tell| async move {
@@ -125,11 +128,12 @@ impl Clients {
         Ok(Self { orders, thread })
     }
 
-    /// Starts clients of this suite's nodes at `address`, whose operations go to `log`. The load is compiled with this crate,
-    /// optimised, whoever asks for it.
+    /// Starts clients for this suite's nodes at `address` and records their operations in `log`. This
+    /// function is not generic, so the load is compiled with this crate's optimisation level rather than the
+    /// caller's.
     ///
     /// # Errors
-    /// If there is no thread to be had.
+    /// If the thread cannot be started.
     pub fn of_nodes(
         load: Load,
         address: ClusterAddress,
@@ -167,21 +171,21 @@ async fn drive(
     Ok(())
 }
 
-/// Who serves a key-value store: where clients' connections come from.
+/// A key-value store under test, which provides the clients' connections.
 pub trait Target: Send + 'static {
-    /// A client with a connection of its own.
+    /// A client with its own connection.
     type Client: KeyValueStore + Send + 'static;
 
-    /// The clients of `load`, each connected.
+    /// Returns the connected clients for `load`.
     fn connect(&mut self, load: Load) -> impl Future<Output = anyhow::Result<Vec<Self::Client>>> + Send;
 
-    /// Waits until all `nodes` have the same entries; returns those that still differ when time is up.
+    /// Waits until all `nodes` have the same entries. Returns the nodes that still differ at the timeout.
     fn converged(&mut self, nodes: &[NodeId]) -> impl Future<Output = anyhow::Result<Vec<NodeId>>> + Send;
 
     fn close(&mut self) -> impl Future<Output = ()> + Send;
 }
 
-/// Clients of a key-value store. What they see is in their log as soon as they do.
+/// Clients of a key-value store. They log each operation as soon as it finishes.
 #[derive(Debug)]
 pub struct StoreClients<T: Target> {
     load: Load,
@@ -191,12 +195,12 @@ pub struct StoreClients<T: Target> {
 }
 
 impl<T: Target> StoreClients<T> {
-    /// The clients of `load`, not connected yet.
+    /// Creates the clients of `load` without connecting them.
     pub fn new(load: Load, target: T, log: Log) -> Self {
         Self { load, target, log, runners: Vec::new() }
     }
 
-    /// Has every client do its part of a stage.
+    /// Runs `work` for all clients concurrently.
     async fn all<F: Future<Output = Runner<T::Client>> + Send + 'static>(
         &mut self,
         work: impl Fn(Runner<T::Client>) -> F,
@@ -217,7 +221,7 @@ impl<T: Target> StoreClients<T> {
 }
 
 impl<T: Target> Stages for StoreClients<T> {
-    /// Clients mostly wait, and on a machine that they share with the nodes each further thread costs the nodes time.
+    /// Clients mostly wait, and on a shared machine every extra thread takes CPU time from the nodes.
     const THREADS: usize = 1;
 
     async fn connect(&mut self) -> anyhow::Result<()> {
@@ -259,7 +263,7 @@ impl<T: Target> Stages for StoreClients<T> {
     }
 }
 
-/// A cluster of this suite, and the connections to it.
+/// A cluster of the harness's own nodes (not etcd) as the target of a load, with the connections to it.
 #[derive(Debug)]
 pub struct Cluster {
     address: ClusterAddress,
@@ -298,7 +302,8 @@ impl Target for Cluster {
     }
 }
 
-/// Waits until all `nodes` have the same entries; returns those that differ from the first when time is up.
+/// Waits until all `nodes` have the same entries. Returns the nodes that differ from the first at the
+/// timeout.
 async fn converged(cluster: &ClusterAddress, nodes: &[NodeId]) -> anyhow::Result<Vec<NodeId>> {
     let transport = cluster.reach().await?;
     let settings = Settings { timeout: Duration::from_secs(5), ..Settings::default() };
@@ -322,7 +327,7 @@ async fn converged(cluster: &ClusterAddress, nodes: &[NodeId]) -> anyhow::Result
     Ok(differing)
 }
 
-/// The entries that `node` has by itself; none: it does not say.
+/// Returns the local entries of `node`, or `None` if a request fails.
 async fn entries(client: &Client, node: NodeId) -> Option<Vec<(String, Vec<u8>)>> {
     let mut all: Vec<(String, Vec<u8>)> = Vec::new();
     loop {

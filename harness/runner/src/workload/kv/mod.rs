@@ -1,15 +1,19 @@
-//! The key-value workload as a run: clients in the controller that load its nodes, checks, results;
-//! and what administers a cluster while it runs.
+//! The key-value workload: clients in the controller that load the nodes, consistency checks, results, and
+//! commands for administering a running cluster.
 //!
 //! ```text
-//!   node     what a node does: it serves
-//!   run      the workload: clients and what follows from them          load, thread   clients, stage by stage
-//!   outcome  what clients saw: saved, checked, counted                 record   rows and figures
-//!   etcd     another system that serves under the same load            leaderboard   votes over HTTP, behind a load balancer
-//!   cluster  how to reach a cluster from outside, in a file            prompt   commands typed by a person
+//!   node          the server on each node
+//!   run           the controller side of the workload
+//!   load, thread  the clients and their stages
+//!   outcome       saves, checks and counts the clients' operations
+//!   record        result rows and statistics
+//!   etcd          runs etcd under the same load
+//!   leaderboard   votes over HTTP, behind a load balancer
+//!   cluster       the file that lets external clients connect
+//!   prompt        interactive commands
 //! ```
 //!
-//! Knows no backend: it asks what the store guarantees.
+//! It is independent of the backend and relies only on the guarantees that the store reports.
 
 pub mod cluster;
 pub mod etcd;

@@ -1,4 +1,4 @@
-//! What a node does in a key-value run: opens its store and serves clients on the port of the learning plane.
+//! The node side of a key-value run: opens the store and serves clients on the learning plane's port.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::pin;
@@ -13,36 +13,36 @@ use tokio::sync::{mpsc, oneshot};
 use workloads::keyvalue::Server;
 use workloads::keyvalue::message::Response;
 use workloads::keyvalue::meter::Meter;
-use workloads::keyvalue::server::{Admission, Extras};
+use workloads::keyvalue::server::{Admission, ServerOptions};
 
 use super::leaderboard;
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Lifecycle, NodeEvent, Start};
 use crate::node::Node;
 
-/// Requests for further nodes that wait; beyond that they are refused.
+/// Maximum number of pending requests to add a node; further ones are refused.
 const WAITING_ADMISSIONS: usize = 4;
 
-/// Runs a node until it is told to finish, its command channel closes, or it has left its cluster.
+/// Runs a node until it is told to finish, its command channel closes, or it leaves the cluster.
 ///
-/// On one thread of its own, apart from the storage's: a small operation passes through a dozen tasks, each with microseconds of
-/// work, and waking another thread for the next one costs more than that.
+/// The server runs on a single thread, separate from the storage's. A small operation passes through a dozen
+/// tasks with microseconds of work each, which is less than the cost of waking another thread.
 ///
 /// # Errors
-/// What keeps it from running, in words for the controller's user; nothing secret.
+/// If the node fails. The message is shown to the user and contains no secrets.
 pub(crate) async fn run(
     start: Start,
     outbox: Outbox,
     commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let (ended, outcome) = oneshot::channel();
-    // Metrics are shown by other threads than the server's.
+    // Metrics are served outside of the server's thread.
     let others = Handle::current();
     let serving = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let outcome = runtime.context("cannot start the server's runtime").and_then(|runtime| {
             let outcome = runtime.block_on(serve(start, outbox, commands, &others));
-            // What still runs in the background may be in the middle of a read of the disk.
+            // Do not wait for background tasks, which may be blocked in a disk read.
             runtime.shutdown_background();
             outcome
         });
@@ -59,12 +59,12 @@ async fn serve(
     others: &Handle,
 ) -> anyhow::Result<()> {
     let plan = &start.plan;
-    let service = plan.service().context("the plan is of another workload")?;
+    let service = plan.service().context("the plan is for another workload")?;
     let Some(node) = Node::open(&start, &outbox, &mut commands).await? else { return Ok(()) };
     let (admissions, mut asked) = mpsc::channel(WAITING_ADMISSIONS);
     let configuration = serde_json::to_string(&service.load)?;
     let meter = node.observed.clone().map(|observed| observed as Arc<dyn Meter>);
-    let extras = Extras { admissions: Some(admissions), meter };
+    let extras = ServerOptions { admissions: Some(admissions), meter };
     let server = Server::with(start.node, node.store.clone(), configuration, extras);
     let counted = server.clone();
     let _metrics = node.show_metrics(&start, others, move || counted.status().batches)?;
@@ -72,10 +72,10 @@ async fn serve(
     node.planes.learning.serve(Arc::new(server.clone()));
     let mut peers: BTreeSet<NodeId> = start.peers.iter().copied().collect();
     let mut waiting: VecDeque<Admission> = VecDeque::new();
-    // Ends with this function.
+    // The web service stops when this function returns.
     let _board = match (service.board, plan.learning_address(start.node)) {
         (Some(_), Some(at)) => {
-            // A life of its own for the keys it gives: a restarted node must not give them again.
+            // A fresh nonce keeps a restarted node from generating the same idempotency keys again.
             let nonce = random_nonce();
             Some(leaderboard::node::serve(server.clone(), node.planes.learning.clone(), at, nonce).await?)
         }
@@ -102,14 +102,14 @@ async fn serve(
                         node.planes.set_peers(&nodes)?;
                         let added = nodes.iter().copied().find(|node| !peers.contains(node));
                         peers = nodes.into_iter().collect();
-                        // Each request has an answer of its own, in the order in which they were made.
+                        // Each request gets its own response, in request order.
                         let answered = asked_by.filter(|asked_by| *asked_by == start.node);
                         if let Some(admission) = answered.and_then(|_| waiting.pop_front()) {
-                            // Whoever asked may be gone.
+                            // The requester may have disconnected.
                             let _ = admission.send(admitted(plan, added));
                         }
                     }
-                    // What is written comes from clients.
+                    // Only clients write in this workload.
                     Some(Command::Put { .. }) => {}
                     Some(Command::Leave | Command::Finish) | None => break Ok(()),
                 },
@@ -120,19 +120,19 @@ async fn serve(
     outcome
 }
 
-/// From the operating system's randomness.
+/// Returns a nonce derived from the operating system's randomness.
 fn random_nonce() -> u64 {
     use std::hash::{BuildHasher as _, RandomState};
     RandomState::new().hash_one("nonce")
 }
 
-/// The answer to a request for one more node, of which `added` came.
+/// Returns the response to an add-node request; `added` is the new node, if any.
 fn admitted(plan: &Plan, added: Option<NodeId>) -> Response {
     match added.and_then(|node| Some((node, plan.learning_address(node)?))) {
         Some((node, address)) => Response::Added { node, address: address.to_string() },
         None => Response::Unavailable {
             maybe: false,
-            reason: "the run has no further node: nodes are added with raft only, and 4 at most".into(),
+            reason: "no spare node is available: at most 4 nodes can be added, and only with raft".into(),
         },
     }
 }

@@ -1,4 +1,4 @@
-//! What clients saw, whoever served them: written down as they go, checked and counted in the end.
+//! The clients' history: saved during the run, then checked and summarized.
 
 use std::fs::File;
 use std::time::{Duration, SystemTime};
@@ -15,30 +15,30 @@ use super::record::{Checks, Figures, Summary, per_second, weight_bytes};
 use crate::clock;
 use crate::record::{Outcome, Recorder, RunSummary};
 
-/// What clients saw.
+/// The observations of the clients.
 pub(super) struct Seen {
-    /// Clients add to it.
+    /// The log that clients append to.
     pub(super) log: Log,
     /// operations.csv.
     table: csv::Writer<File>,
     /// Every operation that was saved.
     history: Vec<Operation>,
-    /// When the load began, if it did.
+    /// When the load started, if it did.
     pub(super) begin_ns: Option<u64>,
-    /// Operations that were due and could not be begun in time.
+    /// Number of operations that were due but could not be started in time.
     pub(super) not_begun: u64,
-    /// What the nodes had after the load, if they were looked at.
+    /// The result of the verification after the load, if it ran.
     pub(super) verified: Option<Verified>,
-    /// What stood in front of a leaderboard's nodes; empty: nothing.
+    /// Name and version of the load balancer; empty without one.
     pub(super) balancer: String,
-    /// What followed from the history, for the tables.
+    /// Statistics of the history, for the tables.
     figures: Figures,
-    /// Why the last operations could not be written, if so.
+    /// The error from saving the last operations, if any.
     unsaved: Option<anyhow::Error>,
 }
 
 impl Seen {
-    /// Nothing yet.
+    /// Creates an empty history.
     ///
     /// # Errors
     /// If operations.csv cannot be written.
@@ -56,10 +56,10 @@ impl Seen {
         })
     }
 
-    /// Writes down what was seen since the last time.
+    /// Appends the operations since the last call to operations.csv.
     ///
     /// # Errors
-    /// If it cannot be written. It counts all the same.
+    /// If the file cannot be written. The operations still count in the summary.
     pub(super) fn save(&mut self) -> anyhow::Result<()> {
         let failed = "cannot write operations.csv";
         let new = self.log.take();
@@ -68,7 +68,7 @@ impl Seen {
         self.table.flush().context(failed)
     }
 
-    /// Checks and counts everything; `run` is what the nodes came to.
+    /// Checks and summarizes the history. `run` is the workload-independent summary.
     pub(super) fn summary(&mut self, kv: &KvPlan, server: String, run: RunSummary) -> Summary {
         self.unsaved = self.save().err();
         self.figures = Figures::of(&self.history, self.begin_ns.unwrap_or(0));
@@ -129,7 +129,7 @@ impl Seen {
         })
     }
 
-    /// Writes clients.csv and the histograms, and says whether the figures of `summary` may be used.
+    /// Writes clients.csv and the histograms, and sets `summary.valid`.
     pub(super) fn write(&mut self, recorder: &Recorder, summary: &mut Summary) -> anyhow::Result<()> {
         self.unsaved.take().map_or(Ok(()), Err)?;
         recorder.table("clients.csv", &self.figures.clients)?;
@@ -138,7 +138,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Latencies of acknowledged operations of the load, from when they were due.
+    /// Writes latency histograms of the load's acknowledged operations, measured from their due times.
     fn histograms(&self, recorder: &Recorder) -> anyhow::Result<()> {
         let done = |wanted: &dyn Fn(Kind) -> bool| -> Vec<u64> {
             let load = self.history.iter().filter(|operation| {

@@ -1,4 +1,4 @@
-//! Commands on a running cluster: one on the command line, or one after another at a prompt.
+//! Commands for a running cluster, given on the command line or at an interactive prompt.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,58 +9,58 @@ use tokio::time::{sleep, timeout};
 use workloads::keyvalue::Client;
 use workloads::keyvalue::message::{Change, Request, Response, Status, TooLarge, check_key};
 
-/// Lines of the log that are shown unless asked for more.
+/// Default number of log lines to show.
 pub const LOG_LINES: u32 = 20;
 
-/// Pause between looks at the members.
+/// Polling interval while waiting for a new member.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// A command for a running cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Get(String),
     Set(String, String),
     Delete(String),
-    /// Every entry.
+    /// Lists every entry.
     Show,
-    /// How every node is.
+    /// Shows the status of every node.
     Status,
-    /// The newest commands of one node (none: the one that leads).
+    /// Shows the newest commands applied by a node (default: the leader).
     Log {
         node: Option<NodeId>,
         lines: u32,
     },
     AddNode,
-    /// A node leaves for good.
+    /// Removes a node permanently.
     RemoveNode(NodeId),
     Help,
     Quit,
 }
 
 pub const HELP: &str = "\
-get KEY             the value of a key
-set KEY VALUE       a new value; everything after the key
+get KEY             print the value of a key
+set KEY VALUE       set a key; the value is the rest of the line
 delete KEY          remove a key
-show                every entry
-status              every node: role, term, index, members, requests of the last 10 seconds
-log [LINES] [NODE]  the newest commands that a node has applied: index, term, command
-add-node            start one more node, which joins
-remove-node ID      the node leaves for good, and ends
-quit                end (also Ctrl-D)";
+show                list all entries
+status              show each node's role, term, index, members and requests in the last 10 seconds
+log [LINES] [NODE]  show the newest commands that a node has applied, with index and term
+add-node            add a node
+remove-node ID      remove a node permanently and stop it
+quit                exit (also Ctrl-D)";
 
 impl Action {
-    /// Reads a line; none: it is empty.
+    /// Parses a line. Returns `None` if it is empty.
     ///
     /// # Errors
-    /// What is wrong, in words.
+    /// If the command is unknown or has invalid arguments.
     pub fn parse(line: &str) -> Result<Option<Self>, String> {
         let line = line.trim();
         let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let rest = rest.trim();
         let key = || if rest.is_empty() { Err(format!("{word} needs a key")) } else { Ok(rest.to_owned()) };
-        let node =
-            |text: &str| text.parse().map(NodeId).map_err(|_| format!("'{text}' is not a node's number"));
+        let node = |text: &str| text.parse().map(NodeId).map_err(|_| format!("'{text}' is not a node id"));
         if matches!(word, "show" | "status" | "add-node" | "help" | "quit" | "exit") && !rest.is_empty() {
-            return Err(format!("{word} takes nothing after it, not '{rest}'"));
+            return Err(format!("{word} takes no arguments, but got '{rest}'"));
         }
         Ok(Some(match word {
             "" => return Ok(None),
@@ -75,10 +75,10 @@ impl Action {
             "log" => {
                 let mut words = rest.split_whitespace();
                 let lines = words.next().map_or(Ok(LOG_LINES), str::parse);
-                let lines = lines.map_err(|_| "log takes a number of lines, and a node".to_owned())?;
+                let lines = lines.map_err(|_| "usage: log [LINES] [NODE]".to_owned())?;
                 let node = words.next().map(node).transpose()?;
                 if let Some(word) = words.next() {
-                    return Err(format!("log takes a number of lines, and a node, not also '{word}'"));
+                    return Err(format!("usage: log [LINES] [NODE]; unexpected argument '{word}'"));
                 }
                 Self::Log { lines, node }
             }
@@ -86,14 +86,14 @@ impl Action {
             "remove-node" => Self::RemoveNode(node(rest)?),
             "help" => Self::Help,
             "quit" | "exit" => Self::Quit,
-            other => return Err(format!("unknown command '{other}'; help lists them")),
+            other => return Err(format!("unknown command '{other}'; type 'help' for a list")),
         }))
     }
 
-    /// Checks the limits on keys and values.
+    /// Checks the size limits on keys and values.
     ///
     /// # Errors
-    /// What is over which limit.
+    /// If the key or the value is too large.
     pub fn check(&self) -> Result<(), TooLarge> {
         match self {
             Self::Get(key) | Self::Delete(key) => check_key(key),
@@ -104,10 +104,10 @@ impl Action {
         }
     }
 
-    /// Asks `client`; returns the answer in words.
+    /// Executes the command with `client` and returns the text to print.
     ///
     /// # Errors
-    /// What went wrong.
+    /// If a request fails or is refused.
     pub async fn perform(&self, client: &mut Client, nodes: &[NodeId]) -> anyhow::Result<String> {
         Ok(match self {
             Self::Get(key) => match client.get(key).await? {
@@ -149,13 +149,13 @@ impl Action {
     }
 }
 
-/// Has a node started, and waits until whoever leads counts it among the members.
+/// Adds a node and waits until the leader lists it as a member.
 async fn add_node(client: &Client, nodes: &[NodeId]) -> anyhow::Result<String> {
     let asked = leader(client, nodes).await;
     let (node, address) = match client.ask(asked, &Request::AddNode).await? {
         Response::Added { node, address } => (node, address),
         Response::Unavailable { reason, .. } => anyhow::bail!("no node was added: {reason}"),
-        other => anyhow::bail!("an unexpected answer: {other:?}"),
+        _ => anyhow::bail!("the response of node {asked} does not match the request"),
     };
     let joined = async {
         loop {
@@ -169,17 +169,17 @@ async fn add_node(client: &Client, nodes: &[NodeId]) -> anyhow::Result<String> {
     let within = client.timeout();
     timeout(within, joined)
         .await
-        .with_context(|| format!("node {node} is started, but was no member within {within:?}"))?;
+        .with_context(|| format!("node {node} started but did not join within {within:?}"))?;
     Ok(format!("node {node} has joined, at {address}\n"))
 }
 
-/// Has `node` leave. Its answer may be lost, because it ends: then whoever leads says whether it is a member.
+/// Removes `node`. Its response may be lost because it exits; in that case the leader's member list decides.
 async fn remove_node(client: &Client, nodes: &[NodeId], node: NodeId) -> anyhow::Result<String> {
     anyhow::ensure!(nodes.contains(&node), "the cluster has no node {node}");
     match client.ask(node, &Request::Leave).await {
         Ok(Response::Left) => {}
         Ok(Response::Unavailable { reason, .. }) => anyhow::bail!("node {node} did not leave: {reason}"),
-        Ok(other) => anyhow::bail!("an unexpected answer: {other:?}"),
+        Ok(_) => anyhow::bail!("the response of node {node} does not match the request"),
         Err(error) => {
             let others: Vec<NodeId> = nodes.iter().copied().filter(|other| *other != node).collect();
             let leader = leader(client, &others).await;
@@ -191,7 +191,7 @@ async fn remove_node(client: &Client, nodes: &[NodeId], node: NodeId) -> anyhow:
     Ok(format!("node {node} has left\n"))
 }
 
-/// Whoever leads, as the first node that answers says; otherwise the first.
+/// Returns the leader according to the first node that knows one, or else the first node.
 async fn leader(client: &Client, nodes: &[NodeId]) -> NodeId {
     for node in nodes {
         if let Ok(Status { epoch: Some(epoch), .. }) = client.status(*node).await {
@@ -248,15 +248,15 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_in_words() {
+    fn invalid_commands_are_rejected_with_a_reason() {
         for (line, expected) in [
-            ("explode", "unknown command 'explode'; help lists them"),
+            ("explode", "unknown command 'explode'; type 'help' for a list"),
             ("get", "get needs a key"),
             ("set a", "set needs a key and a value"),
-            ("log x", "log takes a number of lines, and a node"),
-            ("log 1 2 3", "log takes a number of lines, and a node, not also '3'"),
-            ("add-node now", "add-node takes nothing after it, not 'now'"),
-            ("remove-node x", "'x' is not a node's number"),
+            ("log x", "usage: log [LINES] [NODE]"),
+            ("log 1 2 3", "usage: log [LINES] [NODE]; unexpected argument '3'"),
+            ("add-node now", "add-node takes no arguments, but got 'now'"),
+            ("remove-node x", "'x' is not a node id"),
         ] {
             assert_eq!(Action::parse(line).unwrap_err(), expected);
         }

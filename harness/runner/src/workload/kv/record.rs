@@ -1,4 +1,4 @@
-//! What a key-value run leaves behind, as rows and figures: operations.csv, clients.csv, summary.json; and the summary in words.
+//! The results of a key-value run: operations.csv, clients.csv, summary.json and the printed summary.
 
 use std::fmt;
 
@@ -13,16 +13,16 @@ use workloads::keyvalue::load::Load;
 use crate::progress::line;
 use crate::record::{AnySummary, RunSummary, pretty};
 
-/// Percentiles of latencies from when operations were due; none without a sample.
+/// Latency statistics, measured from the operations' due times. All are `None` without samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latency {
-    /// Samples.
+    /// Number of samples.
     pub count: u64,
     pub mean_ns: Option<u64>,
     pub p50_ns: Option<u64>,
     pub p90_ns: Option<u64>,
     pub p99_ns: Option<u64>,
-    /// 999 of 1000 are below.
+    /// The 99.9th percentile.
     pub p999_ns: Option<u64>,
     pub max_ns: Option<u64>,
 }
@@ -36,7 +36,7 @@ impl fmt::Display for Latency {
 }
 
 impl Latency {
-    /// Of these samples, exact.
+    /// Computes exact statistics of `samples`.
     #[must_use]
     pub fn of(samples: impl IntoIterator<Item = u64>) -> Self {
         let mut samples: Vec<u64> = samples.into_iter().collect();
@@ -56,34 +56,35 @@ impl Latency {
     }
 }
 
+/// The result of the consistency check of a history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checks {
-    /// Whether reads were to be linearizable; otherwise staleness is bounded.
+    /// Whether the check was for linearizability rather than bounded staleness.
     pub linear: bool,
-    /// What was wrong; none: nothing.
+    /// Why the check failed, if it did.
     pub failure: Option<String>,
-    /// Whether the search for an order was given up.
+    /// Whether the search for a linearization was abandoned.
     pub undecided: bool,
-    /// Reads that returned what had been replaced.
+    /// Number of reads that returned an overwritten value.
     pub stale_reads: u64,
-    /// The largest age of what they returned; none: there were none.
+    /// The maximum staleness among the reads that returned an overwritten value; `None` if no read did.
     pub staleness_most_ns: Option<u64>,
 }
 
 impl Checks {
-    /// Checks a history that shall be linearizable, or no staler than `bound_ns`.
+    /// Checks that `history` is linearizable or, unless `linear` is set, at most `bound_ns` stale.
     #[must_use]
     pub fn of(history: &[Operation], linear: bool, bound_ns: u64) -> Self {
         let Staleness { stale, most_ns, made_up, .. } = staleness(history);
         let mut undecided = false;
         let failure = if made_up > 0 {
-            Some(format!("{made_up} reads returned a value that nobody wrote"))
+            Some(format!("{made_up} reads returned a value that was never written"))
         } else if linear {
             match linearizable(history) {
                 Verdict::Linearizable => None,
                 Verdict::Undecided { key: number } => {
                     undecided = true;
-                    Some(format!("whether the history is linearizable was not decided for {}", key(number)))
+                    Some(format!("the linearizability check was inconclusive for {}", key(number)))
                 }
                 Verdict::Violation { key: number, operation } => Some(format!(
                     "the history is not linearizable: no order explains the {:?} of {} by client {} at {} ns",
@@ -109,52 +110,53 @@ impl Checks {
     }
 }
 
-/// A key-value run in a few numbers, all raw.
+/// The summary of a key-value run, with unrounded values.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     #[serde(flatten)]
     pub run: RunSummary,
-    /// Whether its figures may be used: every check passed.
+    /// Whether the results are usable, that is, every check passed.
     pub valid: bool,
-    /// The program that served, with its version; empty: none did.
+    /// Name and version of the server program; empty if no server ever responded.
     pub server: String,
     pub clients: u64,
     pub entries: u64,
     pub value_bytes: u64,
     /// Bytes of all keys and values of a full key-value store.
     pub weight_bytes: u64,
-    /// From the begin of the load to the end of its last operation.
+    /// Time from the start of the load to the end of its last operation.
     pub load_ns: u64,
-    /// Operations of the load.
+    /// Number of operations in the load stage.
     pub operations: u64,
-    /// Those that certainly did not happen.
+    /// Operations that were certainly not applied.
     pub failed: u64,
-    /// Those whose outcome is unknown.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Operations that were due beside these and could not be begun in time: the rate was not reached.
+    /// Number of operations that were due but could not be started in time. They are not included in
+    /// `operations`. If nonzero, the requested rate was not reached.
     pub not_begun: u64,
-    /// Requests sent for them.
+    /// Number of requests sent for the operations.
     pub attempts: u64,
-    /// Acknowledged operations per second, all clients together, rounded down; none without a load.
+    /// Acknowledged operations per second over all clients, rounded down; `None` without a load.
     pub requests_per_s: Option<u64>,
     /// Acknowledged writes per second, rounded down.
     pub writes_per_s: Option<u64>,
-    /// Mean over clients of their mean latencies, of those that have one.
+    /// Mean of the clients' mean latencies, ignoring clients without an acknowledged operation.
     pub client_mean_ns: Option<u64>,
-    /// Standard deviation of clients' mean latencies; none with fewer than two.
+    /// Standard deviation of the clients' mean latencies; `None` with fewer than two.
     pub client_sd_ns: Option<u64>,
     /// Latency of acknowledged operations.
     pub latency: Latency,
     pub read_latency: Latency,
     pub write_latency: Latency,
-    /// The longest time in which operations were due and none was acknowledged; none without an operation.
+    /// The longest time in which operations were due but none was acknowledged; `None` without operations.
     pub longest_gap_ns: Option<u64>,
     pub availability: Availability,
-    /// What stood in front of a leaderboard's nodes; empty: nothing.
+    /// Name and version of the load balancer; empty without one.
     pub balancer: String,
     /// Votes that were sent again after they were acknowledged.
     pub votes_repeated: u64,
-    /// Votes of unknown outcome that were acknowledged when they were sent again after the load.
+    /// Votes of unknown outcome that were acknowledged when retried after the load.
     pub votes_settled: u64,
     pub checks: Option<Checks>,
 }
@@ -165,22 +167,22 @@ impl AsMut<RunSummary> for Summary {
     }
 }
 
-/// What the load of a history came to; fields as in [`Summary`].
+/// Statistics of the load stage of a history. The fields are as in [`Summary`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Figures {
-    /// From its begin to the end of its last operation.
+    /// Time from the start of the load to the end of its last operation.
     pub load_ns: u64,
-    /// Operations of the load.
+    /// Number of operations in the load stage.
     pub operations: u64,
-    /// Those that certainly did not happen.
+    /// Operations that were certainly not applied.
     pub failed: u64,
-    /// Those whose outcome is unknown.
+    /// Operations with an unknown outcome.
     pub unknown: u64,
     /// Requests sent.
     pub attempts: u64,
-    /// Mean over clients of their mean latencies.
+    /// Mean of the clients' mean latencies.
     pub client_mean_ns: Option<u64>,
-    /// Their standard deviation.
+    /// Standard deviation of the clients' mean latencies.
     pub client_sd_ns: Option<u64>,
     /// Latency of acknowledged operations.
     pub latency: Latency,
@@ -188,7 +190,8 @@ pub struct Figures {
     pub write_latency: Latency,
     /// The longest gap without an acknowledgement.
     pub longest_gap_ns: Option<u64>,
-    /// From the gaps that are outages.
+    /// Availability of the service. A period without any acknowledged operation counts as an outage if it is
+    /// long enough.
     pub availability: Availability,
     pub clients: Vec<Client>,
 }
@@ -260,31 +263,31 @@ fn client_rows(load: &[&Operation]) -> Vec<Client> {
     clients.into_iter().map(row).collect()
 }
 
-/// So many in a span, per second, rounded down; none in no time.
+/// Returns the rate of `count` events in `ns` per second, rounded down, or `None` if `ns` is 0.
 #[must_use]
 pub fn per_second(count: u64, ns: u64) -> Option<u64> {
     let rate = (u128::from(count) * 1_000_000_000).checked_div(u128::from(ns))?;
     Some(u64::try_from(rate).unwrap_or(u64::MAX))
 }
 
-/// Bytes of all keys and values of a full key-value store.
+/// Returns the total size of all keys and values in a full key-value store.
 #[must_use]
 pub fn weight_bytes(load: &Load) -> u64 {
     u64::from(load.entries) * (key(0).len() as u64 + u64::from(load.value_bytes))
 }
 
-/// What is said of a rate that was not reached; none: it was.
+/// Returns a message if the requested rate was not reached.
 #[must_use]
 pub fn missed_rate(operations: u64, not_begun: u64) -> Option<String> {
     let due = operations + not_begun;
     let percent = 100 * operations / due.max(1);
     (not_begun > 0).then(|| {
-        format!("not reached: {operations} of {due} operations ({percent} %) began in time; use more --clients or a lower --rate")
+        format!("not reached: {operations} of {due} operations ({percent} %) started in time; use more --clients or a lower --rate")
     })
 }
 
 impl Summary {
-    /// One with every part that one can have.
+    /// Returns a summary with all optional parts present.
     pub(crate) fn full() -> Self {
         Self { checks: Some(Checks::default()), ..Self::default() }
     }
@@ -344,7 +347,7 @@ impl Summary {
         text + &format!("results: {}\n", self.run.results.display())
     }
 
-    /// What was asked, and how fast it was answered.
+    /// Formats the size of the load, its throughput and its latencies.
     fn load_text(&self) -> String {
         let counted = format!(
             "{} ({} failed, {} unknown) by {} clients in {}",
@@ -370,7 +373,7 @@ impl Summary {
         text + &line("mean across clients", format!("{mean}, standard deviation {spread}"))
     }
 
-    /// What was promised, and whether it was kept.
+    /// Formats the checked guarantee and the result of the check.
     fn checks_text(&self, checks: &Checks) -> String {
         let promised = match (checks.linear, self.run.workload.as_str()) {
             (_, "leaderboard") => "no acknowledged vote lost, none counted twice",
@@ -423,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_measured_is_unknown_and_not_0() {
+    fn missing_measurements_are_none_and_not_zero() {
         let read = Operation { kind: Kind::Get, value: None, ..operation(0, 100, 110) };
         let refused = Operation { ended: Ended::Failed, ..operation(1, 100, 130) };
         let figures = Figures::of(&[read, refused], 90);
@@ -451,6 +454,6 @@ mod tests {
         assert!(Checks::of(&lost, true, 0).failure.unwrap().contains("not linearizable"));
         assert_eq!(Checks::of(&stale, false, 1).failure, None, "stale by 1 ns");
         assert!(Checks::of(&stale, false, 0).failure.unwrap().contains("stale by"));
-        assert!(Checks::of(&[read(Some(77), 4)], false, 9).failure.unwrap().contains("nobody wrote"));
+        assert!(Checks::of(&[read(Some(77), 4)], false, 9).failure.unwrap().contains("never written"));
     }
 }

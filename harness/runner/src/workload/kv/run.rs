@@ -1,5 +1,6 @@
-//! A service as a workload: clients fill it, load it while faults are injected, and look at it afterwards. The service is a
-//! key-value store or a leaderboard of this suite's nodes, or another system.
+//! The controller side of a service workload. Clients fill the service, load it while faults are injected,
+//! and verify it afterwards. The service is a key-value store or a leaderboard on this suite's nodes, or an
+//! external system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,15 +26,16 @@ use crate::progress::Progress;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
 use crate::workload::nodes_of;
 
-/// After the last fault nodes have so long to recover before everything is verified.
+/// Recovery time between the last fault and the verification.
 const RECOVERY: Duration = Duration::from_secs(2);
-/// How often what clients saw is written down.
+/// How often the clients' operations are saved.
 const SAVE_EVERY: Duration = Duration::from_millis(100);
 
-/// Runs the service of a trial and its clients, to their end. The file `cluster` receives what clients from outside need.
+/// Runs the service of a trial and its clients to completion. Writes the connection details for external
+/// clients to the file `cluster`.
 ///
 /// # Errors
-/// If it cannot be begun, or its results cannot be written.
+/// If the run cannot be started or its results cannot be written.
 pub(crate) async fn run(
     setup: Setup,
     kv: KvPlan,
@@ -49,20 +51,22 @@ pub(crate) async fn run(
 /// A service and its clients.
 pub(crate) struct Service {
     kv: KvPlan,
-    /// The programs that serve, each with its version; members of another system say theirs when they first answer.
+    /// Names and versions of the server programs. Members of an external system report theirs in their first
+    /// response.
     servers: BTreeSet<String>,
     /// How clients reach this suite's nodes.
     address: ClusterAddress,
-    /// Tells clients from outside; removed at the end.
+    /// The cluster file for external clients; removed at the end.
     file: Option<AddressFile>,
-    /// Watches another system's members, which tell nothing themselves.
+    /// Polls the members of an external system, which send no events.
     others: Option<ClientThread<Observation>>,
     seen: Seen,
     saves: Interval,
 }
 
 impl Service {
-    /// The service of `run`. The file `cluster` receives what clients from outside need.
+    /// Prepares the service of `run`. Writes the connection details for external clients to the file
+    /// `cluster`.
     ///
     /// # Errors
     /// If a file cannot be written.
@@ -83,7 +87,7 @@ impl Service {
         })
     }
 
-    /// Waits for the next thing that happens to the nodes; returns how the run ends, if it does.
+    /// Processes the next event. Returns why the run has ended, or `None` if the run continues.
     async fn step(&mut self, run: &mut Controller) -> anyhow::Result<Option<Ending>> {
         let heard = tokio::select! {
             biased;
@@ -95,7 +99,7 @@ impl Service {
                 if let NodeEvent::Node(Lifecycle::Answering { version }) = &event {
                     self.servers.insert(format!("{} {version}", run.trial.plan.server()));
                 }
-                // Seen from here, whatever the clock of its host shows.
+                // The time is already on the controller's clock, so it needs no correction.
                 run.event(node, (at_ns, at_ns), &event)?;
                 return Ok(None);
             }
@@ -116,13 +120,13 @@ impl Service {
         Ok(None)
     }
 
-    /// Tells clients from outside who is there.
+    /// Updates the cluster file after a membership change.
     fn members_change(&mut self, run: &Controller) -> anyhow::Result<()> {
         self.address.set_nodes(&run.trial.plan, &run.peers());
         self.file.as_ref().map_or(Ok(()), |file| file.replace(&self.address))
     }
 
-    /// Has the members of another system watched, if one serves.
+    /// Starts polling the members of the external system, if there is one.
     fn watch_others(&mut self, run: &Controller) -> anyhow::Result<()> {
         if self.kv.peer.is_some() {
             let members: Vec<(NodeId, SocketAddr)> = addresses(run).into_iter().collect();
@@ -133,7 +137,7 @@ impl Service {
         Ok(())
     }
 
-    /// Does `work`, and meanwhile what nodes, faults and the user ask for.
+    /// Runs `work` while handling node events, faults and stop requests.
     async fn along<T>(
         &mut self,
         run: &mut Controller,
@@ -172,7 +176,7 @@ impl Service {
         Clients::of_nodes(load, self.address.clone(), log, network)
     }
 
-    /// Has the clients fill, load and verify.
+    /// Drives the clients through the fill, load and verify stages.
     async fn attend(
         &mut self,
         run: &mut Controller,
@@ -209,14 +213,14 @@ impl Service {
                     return Ok(Ending::Completed);
                 }
                 Some(News::Failed { reason }) => return Ok(Ending::Failed(reason)),
-                None => return Ok(Ending::Failed("the clients ended".into())),
+                None => return Ok(Ending::Failed("the clients stopped unexpectedly".into())),
             };
-            // The clients end only with this run.
+            // The clients run until this run stops them.
             let _ = clients.orders.send(order);
         }
     }
 
-    /// Ends the faults, waits until restarted nodes are back, and gives all of them time to recover.
+    /// Repairs all faults, waits until restarted nodes are back, and gives the cluster time to recover.
     async fn recover(&mut self, run: &mut Controller) -> anyhow::Result<Option<Ending>> {
         run.repair()?;
         run.return_now();
@@ -226,7 +230,7 @@ impl Service {
                 return Ok(Some(ending));
             }
             if Instant::now() > deadline {
-                return Ok(Some(Ending::Failed("a restarted node is not ready in time".into())));
+                return Ok(Some(Ending::Failed("a restarted node was not ready in time".into())));
             }
         }
         let recovered = Instant::now() + if run.has_injected() { RECOVERY } else { Duration::ZERO };
@@ -242,11 +246,12 @@ impl Service {
         Ok(None)
     }
 
-    /// Serves clients from outside, until the user ends it; a leaderboard for as long as its load would last.
+    /// Serves external clients until the user stops the run or, for a leaderboard, for the duration of the
+    /// load.
     async fn serve(&mut self, run: &mut Controller, balancer: &mut LoadBalancer) -> anyhow::Result<Ending> {
         run.timeline.begin_load(crate::clock::monotonic_ns());
         if self.kv.board.is_none() {
-            run.progress.note("serving until it is ended, with Ctrl-C for example");
+            run.progress.note("serving; press Ctrl-C to stop");
         }
         let end = self.kv.board.map(|_| Instant::now() + Duration::from_nanos(self.kv.load.duration_ns));
         let over = async {
@@ -303,7 +308,7 @@ impl Workload for Service {
         let unexpected = run.cluster.unexpectedly_gone();
         if let (Ending::Completed, Some((node, view))) = (ending, unexpected.first()) {
             let how = view.failure.clone().unwrap_or_else(|| view.state());
-            summary.fails(format!("node {node} ended: {how}"));
+            summary.fails(format!("node {node} exited: {how}"));
         }
         summary
     }
@@ -313,25 +318,25 @@ impl Workload for Service {
     }
 }
 
-/// Where clients reach the nodes of `run`.
+/// Returns the client-facing addresses of the nodes of `run`.
 fn addresses(run: &Controller) -> BTreeMap<NodeId, SocketAddr> {
     let plan = &run.trial.plan;
     let address = |node: NodeId| plan.learning_address(node).map(|at| (node, SocketAddr::from(at)));
     run.peers().into_iter().filter_map(address).collect()
 }
 
-/// What another system's members did next; none: they are not watched any more.
+/// Returns the next observation of an external system, or `None` if it is not being polled.
 async fn next_of(others: &mut Option<ClientThread<Observation>>) -> Option<Observation> {
     others.as_mut()?.news.recv().await
 }
 
-/// Checks what only the machine can tell of the service of `plan`, if it has one.
+/// Checks that this machine has the programs and addresses that the service of `plan` needs.
 ///
 /// # Errors
-/// By option, with its remedy.
+/// If a program is missing or an address is unavailable.
 pub fn check(plan: &Plan) -> Result<(), Usage> {
     let Some(kv) = plan.service() else { return Ok(()) };
-    // Other hosts are asked themselves.
+    // Remote hosts are checked separately.
     let here = kv.peer.filter(|_| !plan.placement.is_remote());
     if let Some(peer) = here.filter(|peer| !peer.is_installed()) {
         let wrong = format!("no program {} is on the PATH", peer.name());

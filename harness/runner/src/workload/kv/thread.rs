@@ -1,4 +1,4 @@
-//! Clients have a thread of their own, so that neither they nor the controller wait for each other.
+//! Runs clients on their own thread, so that they and the controller do not delay each other.
 
 use std::os::fd::OwnedFd;
 
@@ -8,7 +8,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::place::netns::namespace::enter;
 
-/// Clients at work.
+/// A handle to a running client thread.
 #[derive(Debug)]
 pub struct ClientThread<N> {
     pub news: mpsc::UnboundedReceiver<N>,
@@ -17,10 +17,10 @@ pub struct ClientThread<N> {
 }
 
 impl<N: Send + 'static> ClientThread<N> {
-    /// Has `work` done by so many threads, in `network` if that is given.
+    /// Runs `work` on a runtime with `threads` threads, in the namespace `network` if given.
     ///
     /// # Errors
-    /// If there is no thread to be had, or the network cannot be entered.
+    /// If the thread cannot be started or the namespace cannot be entered.
     pub fn start<W: Future<Output = ()>>(
         threads: usize,
         network: Option<OwnedFd>,
@@ -43,7 +43,8 @@ impl<N: Send + 'static> ClientThread<N> {
                     Ok(()) = stopped => {}
                 }
             });
-            // What is still under way ends here, and is noted.
+            // Dropping the runtime cancels the operations in flight. Each cancelled operation is still
+            // written to the log.
             drop((runtime, running));
         };
         std::thread::Builder::new().name("clients".into()).spawn(run).context(failed)?;
@@ -51,14 +52,14 @@ impl<N: Send + 'static> ClientThread<N> {
         Ok(Self { news, stop, ended })
     }
 
-    /// Ends them wherever they are; returns once what they saw is noted.
+    /// Stops the clients immediately and waits until their operations are logged.
     pub async fn stop(self) {
         let _ = self.stop.send(());
         let _ = self.ended.await;
     }
 }
 
-/// A runtime whose threads are in `network`, as this one is from now on.
+/// Moves this thread into `network` and builds a runtime whose threads inherit it.
 fn runtime(threads: usize, network: Option<&OwnedFd>) -> std::io::Result<Runtime> {
     network.map_or(Ok(()), enter)?;
     let mut runtime = match threads {

@@ -1,4 +1,5 @@
-//! Elections as a part of a plan: what is done to the aggregator of an idle cluster, again and again.
+//! Settings of the election benchmark, which repeatedly injects a fault into the aggregator of an idle
+//! cluster.
 
 use std::fmt;
 
@@ -11,30 +12,30 @@ use crate::exit::Usage;
 use crate::plan::options::{Options, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 
-/// Fewest nodes of which the others can elect a new aggregator.
+/// Smallest cluster that can elect a new aggregator after losing one node.
 const MIN_ELECTING_NODES: u64 = 3;
 const MAX_ELECTIONS: u64 = 1_000_000;
 
-/// What is done to the aggregator of an idle cluster, again and again.
+/// Settings of the election benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Elections {
-    /// Seed of the timers and of the moments of the faults.
+    /// Seed for the timers and the injection times.
     pub seed: u64,
-    /// How many elections.
+    /// Number of elections.
     pub trials: u64,
     pub fault: ElectionFault,
     pub logs: Logs,
 }
 
-/// What is done to the aggregator.
+/// The fault injected into the aggregator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum ElectionFault {
-    /// SIGKILL; the node is started again.
+    /// SIGKILL, followed by a restart.
     Kill,
-    /// SIGSTOP, until the others agree.
+    /// SIGSTOP, until the other nodes agree on a new aggregator.
     Stop,
-    /// Cut off from the others, until they agree.
+    /// A network partition, until the other nodes agree on a new aggregator.
     Partition,
 }
 
@@ -48,9 +49,9 @@ impl fmt::Display for ElectionFault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Logs {
-    /// They do.
+    /// All survivors have the last entry.
     Equal,
-    /// Only as many as it takes to acknowledge it; the others cannot be elected.
+    /// Only the quorum that acknowledged the last entry has it; the other nodes cannot be elected.
     Unequal,
 }
 
@@ -67,19 +68,24 @@ impl WorkloadSettings for Elections {
         self.seed = seed;
     }
 
-    /// Whether another aggregator can be elected when one is gone.
+    /// Checks that a new aggregator can be elected after the current one fails.
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
-        let (nodes, backend) = (trial.plan.founders, trial.plan.backend.description());
+        let (nodes, backend) = (trial.plan.initial_members, trial.plan.backend.description());
         if nodes < MIN_ELECTING_NODES {
-            let wrong = "nobody could be elected when one of them is gone";
+            let wrong = "too few to elect a new aggregator after one fails";
             return Err(Usage::option("--nodes", nodes, wrong, format!("use {MIN_ELECTING_NODES} or more")));
         }
         if !(1..=MAX_ELECTIONS).contains(&self.trials) {
-            let wrong = "outside of what can be done";
+            let wrong = "out of range";
             return Err(Usage::option("--trials", self.trials, wrong, format!("use 1 to {MAX_ELECTIONS}")));
         }
         if !backend.elects {
-            return Err(Usage::option("--backend", backend.name, "it elects nobody", "use for example raft"));
+            return Err(Usage::option(
+                "--backend",
+                backend.name,
+                "it has no elections",
+                "use for example raft",
+            ));
         }
         if self.logs == Logs::Unequal && !backend.has_log {
             let wrong = format!("--backend {} has no log", backend.name);
@@ -90,25 +96,25 @@ impl WorkloadSettings for Elections {
         let remembers = simulated || trial.durability != Durability::Memory;
         let alone = trial.faults.is_empty() && trial.changes.is_empty();
         if !remembers || !alone || trial.plan.members.len() as u64 != nodes {
-            let wrong = "elections need stores on disk, and allow no fault and no member that comes or goes";
+            let wrong = "elections need stores on disk, and allow no other faults or membership changes";
             return Err(Usage::option(
                 "--plan",
                 "with elections",
                 wrong,
-                "begin with a manifest of harness election",
+                "start from a manifest of `harness election`",
             ));
         }
         let members = trial.plan.nodes();
         let alive = members[1..].to_vec();
         let voters = trial.plan.backend.rules().electorate(&members).to_vec();
-        let membership = Membership { founders: members.len(), alive, members, voters };
+        let membership = Membership { initial_members: members.len(), alive, members, voters };
         if let Some(shortfall) = trial.plan.backend.shortfall(&membership) {
-            let wrong = format!("when one of them is gone {shortfall}");
+            let wrong = format!("after one node fails, {shortfall}");
             return Err(Usage::option(
                 "--nodes",
                 nodes,
                 wrong,
-                "use more of them or --voters, or fewer --backups or --holders",
+                "use more --nodes or --voters, or fewer --backups or --replicas",
             ));
         }
         Ok(())
@@ -118,11 +124,11 @@ impl WorkloadSettings for Elections {
         if self.fault != ElectionFault::Kill {
             return Ok(());
         }
-        let wrong = "who was killed comes back from its disk, and simulated elections use none";
+        let wrong = "a killed node restarts from its disk, but simulated elections have no disks";
         Err(Usage::option("--fault", "kill", wrong, "use --fault partition or stop"))
     }
 
-    /// Nobody has anything to say there.
+    /// The learning plane is unused.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane { peers: false, clients: false, max_body_bytes: 0, detects_failures: true }
     }
@@ -138,7 +144,7 @@ impl WorkloadSettings for Elections {
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {
-        // A node that was killed takes about as long to be back as the cluster to elect.
+        // Restarting a killed node takes about as long as the election.
         estimate::around_ns(&trial.plan) + self.trials * 2 * trial.plan.backend.detection_ns().1
     }
 }

@@ -1,4 +1,4 @@
-//! Federated learning as a part of a plan.
+//! Settings of the federated-learning workload.
 
 use replication::MAX_PARAMETER_BYTES;
 use replication::Payload;
@@ -11,9 +11,9 @@ use crate::plan::options::{NS_PER_MS, Options, partition, policy, word};
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
 use crate::units::exact_ms;
 
-/// One example: forwards and backwards, on one core.
+/// Time for the forward and backward pass of one sample on one core.
 const EXAMPLE_NS: f64 = 140_000.0;
-/// What the nodes of one machine send to each other in a second, all together.
+/// Total throughput between the nodes of one machine.
 const BYTES_PER_NS: f64 = 0.18;
 
 impl WorkloadSettings for Config {
@@ -48,12 +48,12 @@ impl WorkloadSettings for Config {
         if self.engine == EngineKind::None {
             return Ok(());
         }
-        let wrong = "nobody trains in a simulation, in which processors take no time";
-        let remedy = "use --engine none, and --fit-time for its time";
+        let wrong = "a simulation does not run real training";
+        let remedy = "use --engine none, and --fit-time for the training time";
         Err(Usage::option("--engine", word(self.engine), wrong, remedy))
     }
 
-    /// Nothing larger than the model has any business there.
+    /// No message on the learning plane is larger than the model.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane {
             peers: true,
@@ -86,6 +86,7 @@ impl WorkloadSettings for Config {
         options.add("profile", word(self.profile));
         options.add("rounds", self.rounds);
         options.add("min-fit-clients", self.min_fit_clients);
+        options.maybe("fraction-train", Some(self.fraction_train).filter(|fraction| *fraction < 1.0));
         options.add("round-deadline", exact_ms(self.round_deadline_ms.saturating_mul(NS_PER_MS)));
         options.add("local-epochs", self.training.local_epochs);
         options.add("batch-size", self.training.batch_size);
@@ -112,7 +113,7 @@ impl WorkloadSettings for Config {
         let examples = f64::from(self.examples_per_node) * f64::from(self.training.local_epochs)
             + f64::from(self.test_examples_per_node) / 3.0;
         let training = match self.engine {
-            // Virtual time passes at once.
+            // A simulation runs in virtual time, so the simulated training takes no real time.
             EngineKind::None if plan.placement == PlacementKind::Simulated => 0.0,
             EngineKind::None => self.fit_ms.saturating_mul(NS_PER_MS) as f64,
             EngineKind::Builtin | EngineKind::Torch => examples * EXAMPLE_NS * workers / cores.max(1) as f64,
@@ -123,7 +124,9 @@ impl WorkloadSettings for Config {
             Profile::Workers => 2.0 + workers,
             Profile::Prototype => 3.0 + workers,
         };
-        // Down and up to every worker, and what is written to as many nodes at most. By digest, they have it from the learning plane.
+        // Each worker downloads and uploads the model. A checkpoint write that carries the model's bytes
+        // (inline) sends them to at most as many nodes as there are workers. A write that carries only the
+        // digest adds no traffic, because the nodes have already received the model for training.
         let written = if plan.backend.shared.payload == Payload::Inline { writes } else { 0.0 };
         let bytes = self.parameter_bytes as f64 * workers * (2.0 + written);
         let rate = plan.link.rate_mbit_per_s.map_or(BYTES_PER_NS, |mbit| (mbit / 8000.0).min(BYTES_PER_NS));
@@ -132,7 +135,8 @@ impl WorkloadSettings for Config {
     }
 }
 
-/// Parameters have the model's size, unless nobody computes with them.
+/// Checks that the configured parameter size equals the size of the model. With `--engine none`, any size is
+/// allowed.
 fn check_size(job: &Config) -> Result<(), Usage> {
     let bytes = job.parameter_bytes;
     let refuse = |wrong: &dyn std::fmt::Display, remedy: &str| {
@@ -140,14 +144,14 @@ fn check_size(job: &Config) -> Result<(), Usage> {
     };
     if job.engine != EngineKind::None {
         if bytes != ENCODED_BYTES as u64 {
-            let wrong = format!("the model that is trained has {ENCODED_BYTES}");
+            let wrong = format!("the trained model has {ENCODED_BYTES} bytes");
             return refuse(&wrong, "leave it out, or use --engine none");
         }
         return Ok(());
     }
     for (option, file) in [("--data", &job.data), ("--initial", &job.initial)] {
         if let Some(file) = file {
-            let wrong = "nobody trains on it with --engine none";
+            let wrong = "not used with --engine none";
             return Err(Usage::option(
                 option,
                 file.display(),
@@ -163,18 +167,18 @@ fn check_size(job: &Config) -> Result<(), Usage> {
     Ok(())
 }
 
-/// Nobody has to be told how long real training takes, and results that come too late do not count.
+/// Checks that `--fit-time` is used only without real training, and is shorter than the round deadline.
 fn check_fit_time(job: &Config) -> Result<(), Usage> {
     let refuse = |wrong: &str, remedy: &str| {
         Err(Usage::option("--fit-time", exact_ms(job.fit_ms.saturating_mul(NS_PER_MS)), wrong, remedy))
     };
     if job.fit_ms > 0 && job.engine != EngineKind::None {
-        return refuse("training takes as long as it takes", "leave it out, or use --engine none");
+        return refuse("not used with real training", "leave it out, or use --engine none");
     }
     if job.fit_ms > 0 && job.fit_ms >= job.round_deadline_ms {
         return refuse(
-            "no result would come before --round-deadline",
-            "use a shorter one, or a later deadline",
+            "no result would arrive before --round-deadline",
+            "use a shorter time, or a later deadline",
         );
     }
     Ok(())
@@ -230,7 +234,7 @@ fn check_data(job: &Config, plan: &Plan) -> Result<(), Usage> {
         if per_node == 0 {
             return Err(Usage::option(option, 0, "a worker needs data", "use 1 or more"));
         }
-        // Any node can become the aggregator, so every node has a shard of its own.
+        // Any node can become the aggregator, so every node has its own shard.
         let nodes = plan.devices().len() as u64;
         let needed = u64::from(per_node) * nodes;
         if needed > available {
@@ -251,7 +255,15 @@ fn check_data(job: &Config, plan: &Plan) -> Result<(), Usage> {
 fn check_rounds(job: &Config, plan: &Plan) -> Result<(), Usage> {
     if job.rounds == 0 || job.rounds > MAX_ROUNDS {
         let remedy = format!("use 1 to {MAX_ROUNDS}");
-        return Err(Usage::option("--rounds", job.rounds, "outside of what a run can do", remedy));
+        return Err(Usage::option("--rounds", job.rounds, "out of range", remedy));
+    }
+    if !(job.fraction_train > 0.0 && job.fraction_train <= 1.0) {
+        return Err(Usage::option(
+            "--fraction-train",
+            job.fraction_train,
+            "out of range",
+            "use a value above 0, up to 1",
+        ));
     }
     let (clients, workers) = (job.min_fit_clients, plan.workers());
     if clients == 0 {
@@ -278,11 +290,11 @@ fn check_rounds(job: &Config, plan: &Plan) -> Result<(), Usage> {
 
 fn check_policy(job: &Config) -> Result<(), Usage> {
     if job.policy == (Policy::Rotate { every_ms: 0 }) {
-        let wrong = "nobody would lead for a whole round";
+        let wrong = "no aggregator would lead for a whole round";
         return Err(Usage::option("--policy", "rotate:0", wrong, "use for example rotate:10"));
     }
     if job.stateless && job.profile == Profile::Workers {
-        let wrong = "nothing is written at level 2";
+        let wrong = "a stateless job (level 2) writes no checkpoints";
         return Err(Usage::option("--stateless", "with --profile workers", wrong, "leave one of them out"));
     }
     Ok(())

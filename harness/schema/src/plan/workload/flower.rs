@@ -1,8 +1,8 @@
-//! A Flower app as a part of a plan.
+//! Settings of the Flower workload.
 
 use std::path::PathBuf;
 
-use replication::settings::Medium;
+use replication::settings::StorageMedium;
 use serde::{Deserialize, Serialize};
 use workloads::federated::{Config, EngineKind, Partition, Policy, Profile, Training};
 
@@ -11,27 +11,29 @@ use crate::exit::Usage;
 use crate::plan::options::Options;
 use crate::plan::{Plan, Trial, estimate};
 
-/// What the Flower runtime needs of the learning plane, as in the daemon.
+/// The learning-plane configuration of the Flower runtime; the same as in the daemon.
 pub const LEARNING_PLANE: LearningPlane =
     LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
-/// What a round of stock Flower takes at least: nodes and server look for messages every few seconds.
+/// Minimum round time of stock Flower, whose nodes and server poll for messages every few seconds.
 const STOCK_ROUND_NS: u64 = 4_000_000_000;
-/// Processor time of a node in a round of stock Flower: each of two messages has a process of its own.
+/// CPU time per node and round in stock Flower, which starts a new process for each of a round's two messages
+/// (train and evaluate).
 const STOCK_NODE_NS: u64 = 6_000_000_000;
-/// The same in the runtime, for the built-in app.
+/// CPU time per node and round in this project's runtime, with the built-in app.
 const NODE_NS: u64 = 200_000_000;
 /// How long Flower waits for the replies of a round.
 pub const ROUND_DEADLINE_MS: u64 = 3_600_000;
-/// What its processes need to start.
+/// Start-up time of the Flower processes.
 const START_NS: u64 = 15_000_000_000;
 
-/// TCP port of the HTTP interface for jobs, unless told otherwise.
+/// Default TCP port of the HTTP interface for jobs.
 pub const HTTP_PORT: u16 = 9465;
 
 /// The workload `flower`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Flower {
-    /// The job, as far as the suite has to know it: its rounds and the size of its parameters. Nothing of it is trained here.
+    /// The job settings that the harness needs: the number of rounds and the parameter size. The app does the
+    /// training.
     pub job: Config,
     /// TCP port of the HTTP interface for jobs.
     pub http_port: u16,
@@ -39,19 +41,19 @@ pub struct Flower {
     pub app: FlowerApp,
 }
 
-/// A Flower app, and what it takes to run it.
+/// A Flower app and its environment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlowerApp {
-    /// Its folder, with a pyproject.toml; empty: the app that this program brings along.
+    /// The app's folder, with a pyproject.toml; empty for the built-in app.
     pub dir: PathBuf,
-    /// The Python that has flwr and checkpoint_store.
+    /// A Python interpreter with flwr and checkpoint_store installed.
     pub python: PathBuf,
-    /// Changes of its run config, as `flwr run --run-config` takes them.
+    /// Overrides of the app's run config, in the format of `flwr run --run-config`.
     pub run_config: Vec<String>,
 }
 
 impl FlowerApp {
-    /// Whether it is the one that this program brings along.
+    /// Returns whether this is the built-in app.
     #[must_use]
     pub fn is_built_in(&self) -> bool {
         self.dir.as_os_str().is_empty()
@@ -59,7 +61,8 @@ impl FlowerApp {
 }
 
 impl Flower {
-    /// What the suite has to know of a job of somebody else: nothing of it is trained here, and every node runs the ClientApp.
+    /// Returns the job settings for a Flower app. The harness trains nothing itself, and every node runs the
+    /// ClientApp.
     #[must_use]
     pub fn job(rounds: u64, parameter_bytes: u64, seed: u64) -> Config {
         Config {
@@ -73,6 +76,7 @@ impl Flower {
             seed,
             profile: Profile::Once,
             min_fit_clients: 1,
+            fraction_train: 1.0,
             round_deadline_ms: ROUND_DEADLINE_MS,
             aggregator_trains: true,
             resend: true,
@@ -85,7 +89,8 @@ impl Flower {
         }
     }
 
-    /// Whether stock Flower runs the app, to compare with: one SuperLink, which every SuperNode reaches directly.
+    /// Returns whether stock Flower runs the app as a baseline, with one SuperLink that every SuperNode
+    /// connects to directly.
     #[must_use]
     pub fn is_stock(plan: &Plan) -> bool {
         !plan.backend.description().elects
@@ -112,12 +117,12 @@ impl WorkloadSettings for Flower {
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         self.job.validate(trial)?;
         if let Some(change) = trial.changes.first() {
-            let wrong = "nodes do not come and go in a run of Flower";
+            let wrong = "the Flower workload does not support membership changes";
             return Err(Usage::option("--member", change, wrong, "leave it out"));
         }
         let backend = trial.plan.backend.description();
-        if !backend.elects && backend.medium != Medium::Memory {
-            let wrong = "nobody takes over, which is what this is for";
+        if !backend.elects && backend.medium != StorageMedium::Memory {
+            let wrong = "it has no failover, which the Flower runtime needs";
             return Err(Usage::option("--backend", backend.name, wrong, "use for example raft"));
         }
         if !Self::is_stock(&trial.plan) {
@@ -132,14 +137,14 @@ impl WorkloadSettings for Flower {
                 "leave it out, or use --backend raft",
             ));
         }
-        // One SuperLink, of whose death and life nothing is known here.
+        // There is a single SuperLink, and the harness does not track its failures or restarts.
         if let Some(fault) = trial.faults.first() {
-            let wrong = "a run of stock Flower ends with its server";
-            return Err(Usage::option("--fault", fault, wrong, "leave it out, or use a backend that elects"));
+            let wrong = "a run of stock Flower does not survive faults";
+            return Err(Usage::option("--fault", fault, wrong, "leave it out, or use --backend raft"));
         }
         if trial.plan.placement.is_remote() {
-            let wrong = "stock Flower lets everybody in who reaches the boards";
-            return Err(Usage::option("--backend", backend.name, wrong, "use one that elects"));
+            let wrong = "stock Flower would accept unauthenticated connections on the hosts";
+            return Err(Usage::option("--backend", backend.name, wrong, "use for example raft"));
         }
         Ok(())
     }
@@ -148,7 +153,7 @@ impl WorkloadSettings for Flower {
         LEARNING_PLANE
     }
 
-    /// Stock Flower keeps its model to itself.
+    /// Stock Flower does not write its model to the store.
     fn learns_model(&self, trial: &Trial) -> bool {
         !Self::is_stock(&trial.plan)
     }
@@ -164,7 +169,8 @@ impl WorkloadSettings for Flower {
         let app = &self.app;
         options.maybe("app", (!app.is_built_in()).then(|| app.dir.display()));
         options.add("python", app.python.display());
-        // The first of the built-in app follows from the other options.
+        // Skip the first run-config override of the built-in app, because that override is derived from the
+        // other options.
         for change in app.run_config.iter().skip(usize::from(app.is_built_in())) {
             options.add("run-config", change);
         }
@@ -173,7 +179,7 @@ impl WorkloadSettings for Flower {
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {
         let (least_ns, node_ns) =
             if Self::is_stock(&trial.plan) { (STOCK_ROUND_NS, STOCK_NODE_NS) } else { (0, NODE_NS) };
-        let round = least_ns + node_ns * trial.plan.founders / cores.max(1) as u64;
+        let round = least_ns + node_ns * trial.plan.initial_members / cores.max(1) as u64;
         estimate::around_ns(&trial.plan) + START_NS + self.job.rounds * round + estimate::faults_ns(trial)
     }
 }

@@ -16,21 +16,21 @@ use crate::plan::options::{Options, keys, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 use crate::units::exact_ms;
 
-/// Clients connect, and nodes come to the same entries.
+/// Time for clients to connect and for nodes to converge.
 const CONNECT_NS: u64 = 1_000_000_000;
-/// One entry is written before the load and read after it.
+/// Estimated time per key to write the key once before the load and read it back after the load.
 const ENTRY_NS: u64 = 200_000;
 
-/// A system of others that serves in place of this suite's nodes, for comparison.
+/// An external system that runs instead of this suite's nodes, for comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
-    /// etcd, the program of this name on the PATH of each host; without TLS.
+    /// etcd, from the PATH of each host, without TLS.
     Etcd,
 }
 
 impl Peer {
-    /// Its name, also that of its program.
+    /// Returns the system's name, which is also the name of its executable.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -38,7 +38,7 @@ impl Peer {
         }
     }
 
-    /// What installs it.
+    /// Returns installation advice for error messages.
     #[must_use]
     pub const fn remedy(self) -> &'static str {
         match self {
@@ -46,7 +46,7 @@ impl Peer {
         }
     }
 
-    /// Whether its program can be started here.
+    /// Returns whether the executable is on the PATH.
     #[must_use]
     pub fn is_installed(self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();
@@ -55,69 +55,70 @@ impl Peer {
     }
 }
 
-/// What stands in front of a leaderboard's nodes.
+/// The load balancer in front of a leaderboard's nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Balancer {
-    /// HAProxy, the program on the PATH, with the configuration in scripts/haproxy.
+    /// HAProxy from the PATH, with the configuration in scripts/haproxy.
     Haproxy,
-    /// Nothing: voters ask the nodes in turn.
+    /// No load balancer; clients try the nodes in turn.
     None,
 }
 
-/// Settings of a leaderboard, whose players are the entries.
+/// Settings of a leaderboard. Each entry is a player.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoardPlan {
     pub balancer: Balancer,
 }
 
+/// Settings of the key-value and leaderboard workloads.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct KvPlan {
     pub load: Load,
-    /// Who serves in place of this suite's nodes.
+    /// The external system, such as etcd, that runs instead of the harness's own nodes, if any.
     #[serde(default)]
     pub peer: Option<Peer>,
-    /// If nodes serve a leaderboard over HTTP, how.
+    /// Set if nodes serve a leaderboard over HTTP.
     #[serde(default)]
     pub board: Option<BoardPlan>,
-    /// How stale reads may be where they are not linearizable.
+    /// Maximum staleness of reads that are not linearizable.
     pub staleness_ns: u64,
 }
 
 impl KvPlan {
-    /// Votes that a leaderboard's voters cast.
+    /// Returns the number of votes that the leaderboard's clients cast.
     #[must_use]
     pub fn votes(&self) -> f64 {
         self.load.rate.unwrap_or(0.0) * self.load.duration_ns as f64 / 1e9
     }
 
-    /// Checks that a vote whose outcome is unknown is remembered until the end.
+    /// Checks that nodes can remember all votes of the run, so that a retried vote is never counted twice.
     fn validate_votes(&self) -> Result<(), Usage> {
         if self.load.clients == 0 || self.votes() <= MAX_IDEMPOTENCY_KEYS as f64 {
             return Ok(());
         }
         let wrong = format!(
-            "{:.0} votes; nodes remember {MAX_IDEMPOTENCY_KEYS} of them, and one repeated after that would count twice",
+            "{:.0} votes; nodes remember only {MAX_IDEMPOTENCY_KEYS}, so a retried vote could count twice",
             self.votes()
         );
         Err(Usage::option(
             "--duration",
             exact_ms(self.load.duration_ns),
             wrong,
-            "use a shorter one, or a lower --rate",
+            "use a shorter duration, or a lower --rate",
         ))
     }
 
-    /// Checks that clients reach the nodes.
+    /// Checks that clients can reach the nodes.
     fn check_placement(&self, placement: PlacementKind) -> Result<(), Usage> {
         if placement == PlacementKind::Netns && self.load.clients == 0 {
-            let wrong = "only clients of the run reach nodes in network namespaces";
+            let wrong = "external clients cannot reach nodes in network namespaces";
             return Err(Usage::option("--clients", 0, wrong, "use --placement process, or 1 client or more"));
         }
         Ok(())
     }
 
-    /// Checks what its parts allow each other.
+    /// Checks that the settings are consistent with each other.
     fn check(&self) -> Result<(), Usage> {
         self.load.validate().map_err(|error| {
             let wrong = format!("must be {}", error.range);
@@ -129,10 +130,10 @@ impl KvPlan {
         let Some(peer) = self.peer else { return Ok(()) };
         let refuse = |wrong: &str| Err(Usage::option("--peer", peer.name(), wrong, "leave it out"));
         if self.load.clients == 0 {
-            return refuse("it is only asked by this program's clients, and --clients is 0");
+            return refuse("it needs the built-in clients, but --clients is 0");
         }
         if self.load.freshness != Freshness::Index {
-            return refuse("it is only asked for linearizable reads, as with --reads index");
+            return refuse("it is measured only with linearizable reads (--reads index)");
         }
         Ok(())
     }
@@ -151,17 +152,22 @@ impl WorkloadSettings for KvPlan {
         self.load.seed = seed;
     }
 
-    /// A service has no rounds, and its clients go on for a time.
+    /// A service has no rounds; its load runs for a fixed duration.
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         self.check()?;
         self.check_placement(trial.plan.placement)?;
         if let Some(change) = trial.changes.first() {
-            let wrong = "not for this workload: it has no rounds";
+            let wrong = "not supported by this workload, which has no rounds";
             return Err(Usage::option("--member", change, wrong, "leave it out"));
         }
         if let (Some(peer), Durability::Memory) = (self.peer, &trial.durability) {
             let wrong = format!("{} keeps its log on disk", peer.name());
-            return Err(Usage::option("--durability", "memory", wrong, "leave it out, or --peer"));
+            return Err(Usage::option(
+                "--durability",
+                "memory",
+                wrong,
+                "use --durability disk, or leave --peer out",
+            ));
         }
         let is_possible = |fault: &&Fault| match fault.kind {
             Kind::Kill | Kind::Restart { .. } | Kind::Stop => true,
@@ -172,8 +178,7 @@ impl WorkloadSettings for KvPlan {
         };
         if let (Some(peer), Some(fault)) = (self.peer, trial.faults.iter().find(|fault| !is_possible(fault)))
         {
-            let wrong =
-                format!("{} can be killed, restarted and stopped, and in namespaces cut off", peer.name());
+            let wrong = format!("this fault is not supported with {}", peer.name());
             let remedy =
                 "use kill, restart or stop, or partition with --placement netns, or leave --peer out";
             return Err(Usage::option("--fault", fault, wrong, remedy));
@@ -184,7 +189,7 @@ impl WorkloadSettings for KvPlan {
                 return Err(Usage::option("--fault", fault, wrong, "use time:T or every:T"));
             };
             if begins_ns >= self.load.duration_ns && self.load.clients > 0 {
-                let wrong = "the load is over by then";
+                let wrong = "the load ends before that time";
                 return Err(Usage::option(
                     "--fault",
                     fault,
@@ -196,7 +201,7 @@ impl WorkloadSettings for KvPlan {
         check_survivors(trial)
     }
 
-    /// Clients come to the nodes, which have nothing to say to each other there, unless they pass votes on.
+    /// Clients connect over the learning plane. Nodes use it among themselves only to forward votes.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane {
             peers: self.board.is_some(),
@@ -246,12 +251,12 @@ impl WorkloadSettings for KvPlan {
     }
 }
 
-/// Whether the nodes that no fault kills can serve.
+/// Checks that the nodes that survive all faults can still serve.
 fn check_survivors(trial: &Trial) -> Result<(), Usage> {
-    let members = trial.plan.founders();
+    let members = trial.plan.initial_members();
     let mut backend = trial.plan.backend.clone();
     if let Some(Peer::Etcd) = trial.plan.peer() {
-        // All of its members vote, too.
+        // All etcd members vote, as with `Scheme::Raft`.
         backend.scheme = Scheme::Raft;
     }
     let mut alive = members.clone();
@@ -262,7 +267,7 @@ fn check_survivors(trial: &Trial) -> Result<(), Usage> {
         };
         alive.truncate(alive.len() - killed.min(alive.len()));
         let membership = Membership {
-            founders: members.len(),
+            initial_members: members.len(),
             members: members.clone(),
             alive: alive.clone(),
             voters: Vec::new(),

@@ -1,5 +1,4 @@
-//! What is done with the store. Each workload has its settings in a file of its own, with all that is asked of them by
-//! [`WorkloadSettings`]. This file is the list.
+//! The list of workloads. Each has its settings in its own file and implements [`WorkloadSettings`].
 
 pub mod elections;
 mod federated;
@@ -17,19 +16,20 @@ use super::Trial;
 use super::options::Options;
 use crate::exit::Usage;
 
+/// The workload of a run, with its settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "Stored", into = "Stored")]
 pub enum WorkloadPlan {
     Federated(Config),
-    /// Jobs of other frameworks.
+    /// A Flower app.
     Flower(Flower),
     /// Clients of a key-value store or of a leaderboard.
     Service(KvPlan),
-    /// Elections, again and again: nodes keep their stores and do nothing else.
+    /// Repeated elections in an idle cluster.
     Elections(Elections),
 }
 
-/// The same in a file: one of these.
+/// The serialized form of `WorkloadPlan`; one field is set.
 #[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,19 +58,19 @@ impl TryFrom<Stored> for WorkloadPlan {
     type Error = &'static str;
 
     fn try_from(stored: Stored) -> Result<Self, Self::Error> {
-        // Each is named, so that none is forgotten.
+        // Exhaustive destructuring, so that a new workload cannot be forgotten.
         let Stored { job, kv, elections, flower } = stored;
         let other = elections.map(Self::Elections).or(flower.map(Self::Flower)).or(kv.map(Self::Service));
-        // Older plans have a job beside what replaces it.
+        // Plans of older versions contain a job next to the actual workload.
         other.or(job.map(Self::Federated)).ok_or("it has no job, and no other workload")
     }
 }
 
-/// A column of an experiment's table that says what a trial was.
+/// A column of an experiment's table that describes a setting of the trial.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Factor {
     pub column: &'static str,
-    /// The option that it shows.
+    /// The option whose value the column shows.
     pub option: &'static str,
     pub value: String,
 }
@@ -81,32 +81,34 @@ impl Factor {
     }
 }
 
+/// The interface that the settings of every workload implement.
 pub trait WorkloadSettings {
-    /// The workload's name, as written in results.
+    /// Returns the workload's name, as written in results.
     fn name(&self) -> &'static str;
 
-    /// The seed of every choice of the run.
+    /// Returns the seed of all random choices in the run.
     fn seed(&self) -> u64;
 
     fn set_seed(&mut self, seed: u64);
 
-    /// The federated job, if it has one.
+    /// Returns the federated job, if the workload has one.
     fn job(&self) -> Option<&Config> {
         None
     }
 
-    /// Checks the settings, and what `trial` allows them.
+    /// Checks the settings, and their compatibility with `trial`.
     ///
     /// # Errors
-    /// The first contradiction, by option, with its remedy.
+    /// Returns the first invalid setting, with its option and a remedy.
     fn validate(&self, trial: &Trial) -> Result<(), Usage>;
 
-    /// Checks that it can be simulated, which takes a workload without threads, processes and sockets of its own.
+    /// Checks that the workload can be simulated, which requires that it has no threads, processes or sockets
+    /// of its own.
     ///
     /// # Errors
-    /// Why not, with the remedy.
+    /// Returns the reason and a remedy if it cannot.
     fn validate_simulated(&self) -> Result<(), Usage> {
-        let wrong = format!("the workload {} is not simulated", self.name());
+        let wrong = format!("the workload {} cannot be simulated", self.name());
         Err(Usage::option("--placement", "simulated", wrong, "use --placement process"))
     }
 
@@ -116,18 +118,19 @@ pub trait WorkloadSettings {
         false
     }
 
-    /// Whether its newest checkpoint is a model that was learned, as a whole.
+    /// Returns whether the newest checkpoint is a complete trained model.
     fn learns_model(&self, _trial: &Trial) -> bool {
         false
     }
 
-    /// What tells its trials apart in an experiment's table, in the order of the columns: the same ones whatever the settings.
+    /// Returns the columns that distinguish trials in an experiment's table, in order. The set of columns
+    /// does not depend on the settings.
     fn factors(&self, trial: &Trial) -> Vec<Factor>;
 
-    /// Adds the options that repeat the settings.
+    /// Adds the command-line options that reproduce the settings.
     fn add_options(&self, options: &mut Options);
 
-    /// Roughly how long `trial` will take on a machine of so many cores.
+    /// Estimates the duration of `trial` on a machine with `cores` cores.
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64;
 }
 
@@ -158,7 +161,7 @@ mod tests {
     use crate::example::plan;
 
     #[test]
-    fn a_plan_of_an_older_version_has_a_job_beside_its_service() {
+    fn the_extra_job_in_an_older_plan_is_ignored() {
         let federated = serde_json::to_value(plan(3)).unwrap();
         assert!(federated["job"].is_object() && federated.get("kv").is_none(), "{federated}");
         let mut older = federated;

@@ -1,7 +1,6 @@
-//! A client of etcd with a connection of its own: HTTP/2 without TLS, and the three calls of gRPC that a key-value store needs, by
-//! hand (`Range`, `Put`, `DeleteRange` of `etcdserverpb.KV`). etcd's members pass writes on to their leader themselves.
-//!
-//! It does not know where members run.
+//! A minimal etcd client with its own connection. It uses HTTP/2 without TLS and hand-written gRPC for the
+//! three calls that a key-value store needs (`Range`, `Put` and `DeleteRange` of `etcdserverpb.KV`). etcd
+//! members forward writes to their leader.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,18 +8,19 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use prost::Message as _;
 use replication::NodeId;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use workloads::keyvalue::history::Ended;
 use workloads::keyvalue::load::{KeyValueStore, Load};
 
-use super::message::{put_bytes, value_of};
+use super::message::{KeyRequest, PutRequest, value_of};
 use crate::workload::kv::load::Target;
 
-/// Pause after a call that failed, and between attempts to connect.
+/// Delay after a failed call and between connection attempts.
 const PAUSE: Duration = Duration::from_millis(20);
-/// gRPC's prefix of a message: whether it is compressed, and its length.
+/// Size of gRPC's message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
 /// A connection to a member.
@@ -43,7 +43,7 @@ impl Connection {
         Ok(Self { authority, requests })
     }
 
-    /// Calls `method`, for example `KV/Range`; returns the message of its answer.
+    /// Calls `method`, for example `KV/Range`, and returns the response message.
     pub(super) async fn call(&self, method: &str, message: &[u8]) -> anyhow::Result<Bytes> {
         let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
         framed.put_u8(0);
@@ -68,26 +68,26 @@ impl Connection {
         if let Some(trailers) = body.trailers().await? {
             accepted(&trailers)?;
         }
-        anyhow::ensure!(answer.len() >= PREFIX_BYTES, "an answer without a message");
+        anyhow::ensure!(answer.len() >= PREFIX_BYTES, "the gRPC response has no message");
         answer.advance(PREFIX_BYTES);
         Ok(answer.freeze())
     }
 }
 
-/// A client of one member, which goes on with the next one when that does not answer.
+/// A client of one member that switches to the next member after a failed call.
 #[derive(Debug)]
 pub(crate) struct EtcdClient {
     members: Arc<[(NodeId, SocketAddr)]>,
-    /// The place of the one that it asks.
+    /// Index of the current member.
     at: usize,
-    /// None after a call that failed.
+    /// `None` after a failed call.
     connection: Option<Connection>,
     within: Duration,
     asked: u64,
 }
 
 impl EtcdClient {
-    /// A client of the member `at` that place, which is there.
+    /// Connects to the member at index `at`.
     async fn connect(
         members: Arc<[(NodeId, SocketAddr)]>,
         at: usize,
@@ -97,7 +97,8 @@ impl EtcdClient {
         Ok(Self { members, at, connection, within, asked: 0 })
     }
 
-    /// Calls `method`; returns the message of its answer, or whether the call may have had an effect.
+    /// Calls `method` and returns the response message. The error says whether the call may have taken
+    /// effect.
     async fn call(&mut self, method: &str, message: &[u8], until: Instant) -> Result<Bytes, Ended> {
         self.asked += 1;
         let mut sent = false;
@@ -120,32 +121,32 @@ impl EtcdClient {
             Err(_) => tracing::debug!("{method}: no answer in time"),
         }
         sleep(PAUSE).await;
-        // How far it came is not known.
+        // A request that was sent may have been applied.
         Err(if sent { Ended::Unknown } else { Ended::Failed })
     }
 
-    async fn write(&mut self, method: &str, message: BytesMut) -> Result<(), Ended> {
+    async fn write(&mut self, method: &str, message: Vec<u8>) -> Result<(), Ended> {
         let until = Instant::now() + self.within;
         self.call(method, &message, until).await.map(drop)
     }
 }
 
-/// Refuses a gRPC status other than success.
+/// Returns an error for any gRPC status other than success.
 fn accepted(headers: &http::HeaderMap) -> anyhow::Result<()> {
     let refused = headers.get("grpc-status").is_some_and(|status| status != "0");
-    anyhow::ensure!(!refused, "refused: {:?}", headers.get("grpc-message"));
+    let reason = headers.get("grpc-message").and_then(|message| message.to_str().ok());
+    anyhow::ensure!(!refused, "etcd refused the request: {}", reason.unwrap_or("no reason given"));
     Ok(())
 }
 
 impl KeyValueStore for EtcdClient {
     async fn get(&mut self, key: &str) -> Result<Option<Bytes>, Ended> {
-        let mut message = BytesMut::new();
-        put_bytes(&mut message, 1, key.as_bytes());
+        let message = KeyRequest { key: key.into() }.encode_to_vec();
         let until = Instant::now() + self.within;
         loop {
             match self.call("KV/Range", &message, until).await {
-                Ok(answer) => return Ok(value_of(&answer).map(Bytes::copy_from_slice)),
-                // A read has no effect, so another member may be asked.
+                Ok(answer) => return Ok(value_of(&answer)),
+                // A read has no side effects, so it is safe to retry on another member.
                 Err(_) if Instant::now() < until => {}
                 Err(_) => return Err(Ended::Failed),
             }
@@ -153,15 +154,12 @@ impl KeyValueStore for EtcdClient {
     }
 
     async fn set(&mut self, key: &str, value: Bytes) -> Result<(), Ended> {
-        let mut message = BytesMut::new();
-        put_bytes(&mut message, 1, key.as_bytes());
-        put_bytes(&mut message, 2, &value);
+        let message = PutRequest { key: key.into(), value }.encode_to_vec();
         self.write("KV/Put", message).await
     }
 
     async fn delete(&mut self, key: &str) -> Result<(), Ended> {
-        let mut message = BytesMut::new();
-        put_bytes(&mut message, 1, key.as_bytes());
+        let message = KeyRequest { key: key.into() }.encode_to_vec();
         self.write("KV/DeleteRange", message).await
     }
 
@@ -170,7 +168,7 @@ impl KeyValueStore for EtcdClient {
     }
 }
 
-/// The members of a cluster of etcd, where clients reach them.
+/// The client addresses of an etcd cluster's members.
 #[derive(Debug)]
 pub(in crate::workload::kv) struct Members(pub(in crate::workload::kv) Vec<(NodeId, SocketAddr)>);
 
@@ -191,7 +189,7 @@ impl Target for Members {
             });
         }
         // A linearizable read succeeds once there is a leader.
-        let first = clients.first_mut().context("a load without clients")?;
+        let first = clients.first_mut().context("the load has no clients")?;
         while first.get("any").await.is_err() {
             sleep(PAUSE).await;
         }
@@ -199,7 +197,7 @@ impl Target for Members {
         Ok(clients)
     }
 
-    /// Its members agree by its own means, which are not looked into.
+    /// The convergence of etcd members is not checked.
     async fn converged(&mut self, _: &[NodeId]) -> anyhow::Result<Vec<NodeId>> {
         Ok(Vec::new())
     }

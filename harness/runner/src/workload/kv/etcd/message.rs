@@ -1,109 +1,83 @@
-//! The little of protobuf that four calls of etcd need, by hand: fields of bytes and of numbers. Pure, and total: what
-//! is damaged is not there.
+//! The messages of etcd's gRPC API that the client needs, with only the fields that it uses. Field numbers are those of
+//! `rpc.proto` and `kv.proto` in etcd's repository.
 
-use bytes::{BufMut as _, BytesMut};
+use bytes::Bytes;
+use prost::Message;
 
-/// The value in a `RangeResponse`: that of its first entry (`RangeResponse.kvs`, `KeyValue.value`); none: it has no entry.
-#[must_use]
-pub fn value_of(answer: &[u8]) -> Option<&[u8]> {
-    // protobuf leaves out what is empty.
-    find_bytes(answer, 2).map(|entry| find_bytes(entry, 5).unwrap_or_default())
+/// `RangeRequest` and `DeleteRangeRequest` for a single key.
+#[derive(Message)]
+pub(super) struct KeyRequest {
+    #[prost(string, tag = "1")]
+    pub key: String,
 }
 
-/// How a member sees its cluster, by etcd's own ids.
+#[derive(Message)]
+pub(super) struct PutRequest {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub value: Bytes,
+}
+
+#[derive(Message)]
+struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    kvs: Vec<KeyValue>,
+}
+
+#[derive(Message)]
+struct KeyValue {
+    #[prost(bytes = "bytes", tag = "5")]
+    value: Bytes,
+}
+
+#[derive(Message)]
+struct ResponseHeader {
+    #[prost(uint64, optional, tag = "2")]
+    member_id: Option<u64>,
+}
+
+#[derive(Message)]
+struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(string, optional, tag = "2")]
+    version: Option<String>,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+    #[prost(uint64, tag = "6")]
+    raft_term: u64,
+}
+
+/// Returns the value of the first entry of a `RangeResponse`, or `None` if it has no entry or is malformed.
+#[must_use]
+pub fn value_of(answer: &[u8]) -> Option<Bytes> {
+    Some(RangeResponse::decode(answer).ok()?.kvs.into_iter().next()?.value)
+}
+
+/// An etcd member's view of its cluster. The ids are etcd's member ids, not node ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Whose view it is.
+    /// Id of the member that reported this status.
     pub member: u64,
-    /// Whom it follows; 0: nobody.
+    /// Id of the leader that this member follows, or 0 if there is none.
     pub leader: u64,
     /// The term of the newest entry that it has applied.
     pub term: u64,
 }
 
-/// What a `StatusResponse` says (`header.member_id`, `leader`, `raftTerm`); none: not whose it is.
+/// Decodes `header.member_id`, `leader` and `raftTerm` from a `StatusResponse`. Returns `None` if the
+/// response is malformed or has no member id.
 #[must_use]
 pub fn status_of(answer: &[u8]) -> Option<MemberStatus> {
-    let member = find_number(find_bytes(answer, 1)?, 2)?;
-    // protobuf leaves out what is 0.
-    let number = |field| find_number(answer, field).unwrap_or(0);
-    Some(MemberStatus { member, leader: number(4), term: number(6) })
+    let status = StatusResponse::decode(answer).ok()?;
+    Some(MemberStatus { member: status.header?.member_id?, leader: status.leader, term: status.raft_term })
 }
 
-/// The version of its program that a member gives in a `StatusResponse`; none: it gives none.
+/// Returns the etcd version in a `StatusResponse`, or `None` if the response is malformed or has no version.
 #[must_use]
-pub fn version_of(answer: &[u8]) -> Option<&str> {
-    std::str::from_utf8(find_bytes(answer, 2)?).ok()
-}
-
-/// Adds a field of bytes to a message of protobuf.
-pub(super) fn put_bytes(message: &mut BytesMut, number: u8, value: &[u8]) {
-    message.put_u8(number << 3 | 2);
-    put_varint(message, value.len() as u64);
-    message.put_slice(value);
-}
-
-fn put_varint(message: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        message.put_u8((value as u8 & 0x7f) | 0x80);
-        value >>= 7;
-    }
-    message.put_u8(value as u8);
-}
-
-fn take_varint(message: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (byte, rest) = message.split_first()?;
-        *message = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
-}
-
-/// What a field has.
-#[derive(Debug, Clone, Copy)]
-enum Value<'a> {
-    Number(u64),
-    Bytes(&'a [u8]),
-}
-
-/// The first field `number` of a message of protobuf.
-fn find(mut message: &[u8], number: u64) -> Option<Value<'_>> {
-    while !message.is_empty() {
-        let tag = take_varint(&mut message)?;
-        let value = match tag & 7 {
-            0 => Value::Number(take_varint(&mut message)?),
-            2 => {
-                let length = usize::try_from(take_varint(&mut message)?).ok()?;
-                let (value, rest) = message.split_at_checked(length)?;
-                message = rest;
-                Value::Bytes(value)
-            }
-            _ => return None,
-        };
-        if tag >> 3 == number {
-            return Some(value);
-        }
-    }
-    None
-}
-
-fn find_bytes(message: &[u8], number: u64) -> Option<&[u8]> {
-    match find(message, number)? {
-        Value::Bytes(value) => Some(value),
-        Value::Number(_) => None,
-    }
-}
-
-fn find_number(message: &[u8], number: u64) -> Option<u64> {
-    match find(message, number)? {
-        Value::Number(value) => Some(value),
-        Value::Bytes(_) => None,
-    }
+pub fn version_of(answer: &[u8]) -> Option<String> {
+    StatusResponse::decode(answer).ok()?.version
 }
 
 #[cfg(test)]
@@ -111,52 +85,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_others_and_damage_is_none() {
-        let mut entry = BytesMut::new();
-        put_bytes(&mut entry, 1, b"key");
-        entry.put_slice(&[2 << 3, 0x96, 0x01]);
-        put_bytes(&mut entry, 5, &[7; 300]);
-        let mut message = BytesMut::new();
-        put_bytes(&mut message, 1, b"header");
-        put_bytes(&mut message, 2, &entry);
-        let found = find_bytes(&message, 2).and_then(|entry| find_bytes(entry, 5));
-        assert_eq!(found, Some(&[7; 300][..]));
-        assert_eq!(find_bytes(&message, 3), None);
-        for cut in 0..message.len() {
-            assert_eq!(find_bytes(&message[..cut], 2), None, "cut at {cut}");
+    fn requests_have_the_field_numbers_of_etcd() {
+        assert_eq!(KeyRequest { key: "k".into() }.encode_to_vec(), b"\x0a\x01k");
+        assert_eq!(PutRequest { key: "k".into(), value: "v".into() }.encode_to_vec(), b"\x0a\x01k\x12\x01v");
+    }
+
+    #[test]
+    fn a_range_response_has_a_value_unless_it_is_truncated() {
+        // A header, and an entry with a key, a revision and a value.
+        let response = b"\x0a\x02\x08\x07\x12\x08\x0a\x01k\x10\x02\x2a\x01v";
+        assert_eq!(value_of(response), Some("v".into()));
+        for end in 0..response.len() {
+            assert_eq!(value_of(&response[..end]), None, "truncated at {end}");
         }
     }
 
     #[test]
-    fn a_status_says_who_leads_and_needs_to_say_whose_it_is() {
-        let mut header = BytesMut::new();
-        header.put_slice(&[1 << 3, 7, 2 << 3]);
-        put_varint(&mut header, u64::MAX);
-        let mut message = BytesMut::new();
-        put_bytes(&mut message, 1, &header);
-        put_bytes(&mut message, 2, b"3.4.23");
-        let status = MemberStatus { member: u64::MAX, leader: 0, term: 0 };
-        assert_eq!(status_of(&message), Some(status), "it follows nobody");
-        message.put_slice(&[4 << 3, 5, 5 << 3, 9, 6 << 3, 2]);
-        assert_eq!(status_of(&message), Some(MemberStatus { leader: 5, term: 2, ..status }));
-        assert_eq!(version_of(&message), Some("3.4.23"));
-        assert_eq!(status_of(&message[2 + header.len()..]), None);
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn a_value_is_found_behind_any_fields_and_damage_is_no_value(
-            before in proptest::collection::vec(0_u8.., 0..300), value in proptest::collection::vec(0_u8.., 0..300),
-            cut: proptest::sample::Index,
-        ) {
-            let (mut entry, mut message) = (BytesMut::new(), BytesMut::new());
-            put_bytes(&mut entry, 1, &before);
-            put_bytes(&mut entry, 5, &value);
-            put_bytes(&mut message, 1, &before);
-            put_bytes(&mut message, 2, &entry);
-            proptest::prop_assert_eq!(value_of(&message), Some(&value[..]));
-            proptest::prop_assert_eq!(value_of(&message[..cut.index(message.len())]), None);
-            let _ = value_of(&before);
-        }
+    fn a_status_response_needs_a_member_id() {
+        let response = b"\x0a\x04\x08\x07\x10\x03\x12\x063.4.23\x20\x05\x28\x09\x30\x02";
+        assert_eq!(status_of(response), Some(MemberStatus { member: 3, leader: 5, term: 2 }));
+        assert_eq!(version_of(response).as_deref(), Some("3.4.23"));
+        assert_eq!(status_of(&response[..6]), Some(MemberStatus { member: 3, leader: 0, term: 0 }));
+        assert_eq!(status_of(&response[6..]), None);
     }
 }

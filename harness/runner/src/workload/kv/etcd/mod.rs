@@ -1,12 +1,13 @@
-//! etcd in place of this suite's nodes, under the same load and the same checks, for comparison. Each node becomes a member at its
-//! address (TCP), without TLS, with its data in the folder of the stores. It stays the process that it was, so whatever starts,
-//! kills, stops, measures and tidies up after nodes does so with members, on this machine and on others.
+//! Runs etcd instead of this suite's nodes, under the same load and checks, for comparison. Each node process
+//! execs an etcd member that listens at the node's address (TCP, without TLS) and keeps its data in the store
+//! folder. The process stays the same, so the code that starts, kills, stops, measures and cleans up nodes
+//! also works for members, locally and remotely.
 //!
 //! ```text
-//!   message   fields of bytes in protobuf: pure
-//!   client    what a client of etcd says
-//!   watch     what members would tell the controller, if they were this suite's nodes
-//!   this file how a node becomes a member
+//!   message     protobuf encoding of byte fields
+//!   client      an etcd client
+//!   watch       polls members and translates their state into node events
+//!   this file   replaces a node process with etcd
 //! ```
 
 mod client;
@@ -28,18 +29,20 @@ pub(super) use self::watch::{Observation, watch};
 use crate::control::Start;
 use crate::control::node_end::Outbox;
 
-/// Has etcd take this process over, as the member in the place of the node that was to start. Call it on the main thread: only
-/// with that one the kernel remembers that the process is to end with its parent.
+/// Replaces this process with the etcd member for the node in `start`. Must be called on the main thread, the
+/// only one whose parent-death signal survives the exec.
 ///
 /// # Errors
-/// If etcd cannot be started. Otherwise this does not return.
-pub(crate) async fn take_over(start: &Start, outbox: &Outbox) -> anyhow::Result<()> {
+/// If etcd cannot be started. On success this function does not return.
+pub(crate) async fn exec_etcd(start: &Start, outbox: &Outbox) -> anyhow::Result<()> {
     let arguments = arguments(&start.plan, start.node);
-    let arguments = arguments.with_context(|| format!("the plan has no place for node {}", start.node))?;
-    // Nobody is left then to write it.
+    let arguments =
+        arguments.with_context(|| format!("the plan lacks node {} or a data folder", start.node))?;
+    // Flush now; the writer does not survive the exec.
     outbox.flush().await;
     let mut command = Command::new(Peer::Etcd.name());
-    // Before 3.5, as in Debian 12, it starts on boards only if it is told to, by Go's name for them.
+    // etcd before 3.5 (as in Debian 12) starts on ARM only if this variable has Go's name for the
+    // architecture.
     let board = match ARCH {
         "aarch64" => Some("arm64"),
         "arm" => Some("arm"),
@@ -49,7 +52,7 @@ pub(crate) async fn take_over(start: &Start, outbox: &Outbox) -> anyhow::Result<
     Err::<(), _>(command.exec()).context("cannot start etcd")
 }
 
-/// The command line of the member in the place of `node`; none: the plan has no such node, or no folder for data.
+/// Returns the etcd arguments for `node`, or `None` if the plan has no such node or no data folder.
 fn arguments(plan: &Plan, node: NodeId) -> Option<Vec<String>> {
     let url = |at: SocketAddrV4| format!("http://{at}");
     let (client, peer) = (url(plan.learning_address(node)?), url(plan.replication_address(node)?));
@@ -80,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_told_of_each_other_and_have_data_of_their_own() {
+    fn members_know_each_other_and_have_separate_data_folders() {
         let disk = Some(DiskStore { dir: "/stores".into(), cluster: String::new() });
         let plan = Plan { metrics: "9464".parse().ok(), disk, ..schema::example::plan(3) };
         for node in plan.nodes() {
@@ -92,6 +95,6 @@ mod tests {
             assert!(words.contains(&metrics), "{words:?}");
         }
         assert_eq!(arguments(&plan, NodeId(4)), None);
-        assert_eq!(arguments(&schema::example::plan(3), NodeId(1)), None, "its data would be anywhere");
+        assert_eq!(arguments(&schema::example::plan(3), NodeId(1)), None, "there is no data folder");
     }
 }

@@ -1,5 +1,5 @@
-//! What etcd's members do, in the words in which this suite's nodes tell of it: that one serves, and whom it follows. They say nothing
-//! by themselves, so each is asked again and again.
+//! Polls etcd members and translates their status into node events: that a member is serving, and which
+//! leader it follows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,39 +15,39 @@ use super::message::{MemberStatus, status_of, version_of};
 use crate::clock;
 use crate::control::{Lifecycle, NodeEvent};
 
-/// Pause between two questions to a member. What it does is known so much later.
+/// How often each etcd member is polled. A change of its state is therefore noticed up to this much later.
 const INTERVAL: Duration = Duration::from_millis(10);
-/// Answers that wait.
+/// Capacity of the queue of status responses.
 const WAITING_ANSWERS: usize = 64;
 
-/// Something that a member did.
+/// An event of a member.
 #[derive(Debug)]
 pub(in crate::workload::kv) struct Observation {
     pub(in crate::workload::kv) node: NodeId,
-    /// When it was seen, on CLOCK_MONOTONIC.
+    /// When it was observed, on CLOCK_MONOTONIC.
     pub(in crate::workload::kv) at_ns: u64,
     pub(in crate::workload::kv) event: NodeEvent,
 }
 
-/// What a member answered.
+/// A member's status response.
 #[derive(Debug)]
 struct Answer {
     node: NodeId,
     at_ns: u64,
-    /// Of its program, in the first answer over its connection, and so of its life.
+    /// The etcd version; set only in the first response on a connection, which marks a new incarnation.
     version: Option<String>,
     status: MemberStatus,
 }
 
-/// Tells what `members` do, until nobody listens. If there will be no `faults`, only until all of them serve: questions would cost
-/// them time while they are measured.
+/// Sends observations of `members` until the receiver is dropped. Without `faults` it stops once all members
+/// serve, so that polling does not affect the measurement.
 pub(in crate::workload::kv) async fn watch(
     members: Vec<(NodeId, SocketAddr)>,
     faults: bool,
     tell: mpsc::UnboundedSender<Observation>,
 ) {
     let (answers, mut answered) = mpsc::channel(WAITING_ANSWERS);
-    // Ends with this function.
+    // The polling tasks are aborted when this function returns.
     let mut asking = JoinSet::new();
     let mut awaited = BTreeSet::new();
     for (node, address) in members {
@@ -63,13 +63,13 @@ pub(in crate::workload::kv) async fn watch(
         let Answer { node, at_ns, .. } = answer;
         awaited.remove(&node);
         for event in view.take(&answer) {
-            // Nobody listens any more only when the run is over.
+            // The receiver is dropped only when the run is over.
             let _ = tell.send(Observation { node, at_ns, event });
         }
     }
 }
 
-/// Asks a member how it is, in all of its lives. One that is stopped answers when it goes on.
+/// Polls a member's status, across restarts. A stopped member answers when it resumes.
 async fn ask(node: NodeId, address: SocketAddr, answers: mpsc::Sender<Answer>) {
     loop {
         if let Ok(connection) = Connection::open(address).await {
@@ -77,7 +77,7 @@ async fn ask(node: NodeId, address: SocketAddr, answers: mpsc::Sender<Answer>) {
             while let Ok(answer) = connection.call("Maintenance/Status", &[]).await {
                 let at_ns = clock::monotonic_ns();
                 if let Some(status) = status_of(&answer) {
-                    let version = is_first.then(|| version_of(&answer).unwrap_or("unknown").to_owned());
+                    let version = is_first.then(|| version_of(&answer).unwrap_or_else(|| "unknown".into()));
                     if answers.send(Answer { node, at_ns, version, status }).await.is_err() {
                         return;
                     }
@@ -90,19 +90,19 @@ async fn ask(node: NodeId, address: SocketAddr, answers: mpsc::Sender<Answer>) {
     }
 }
 
-/// What is known of the members. Pure.
+/// The known state of the members.
 #[derive(Debug, Default)]
 struct View {
-    /// By etcd's own ids.
+    /// Nodes by etcd member id.
     nodes: BTreeMap<u64, NodeId>,
-    /// Who leads in each term.
+    /// The leader of each term.
     leaders: BTreeMap<u64, NodeId>,
-    /// Whom each follows; none: nobody.
+    /// The epoch that each member follows, if any.
     followed: BTreeMap<NodeId, Option<Epoch>>,
 }
 
 impl View {
-    /// Takes note of an answer; returns what is new.
+    /// Records a response and returns the resulting events.
     fn take(&mut self, answer: &Answer) -> Vec<NodeEvent> {
         let Answer { node, status, ref version, .. } = *answer;
         self.nodes.insert(status.member, node);
@@ -113,10 +113,12 @@ impl View {
         }
         let epoch = match (status.leader, self.nodes.get(&status.leader).copied()) {
             (0, _) => None,
-            // It has not said yet which one it is.
+            // The leader has not reported its member id yet.
             (_, None) => return news,
             (_, Some(leader)) => {
-                // A term has one leader. Another one leads in a later term, of which this member has applied nothing yet.
+                // A term has only one leader. If this member names another leader than the one recorded for
+                // the term, that leader belongs to a later term, from which the member has not applied any
+                // entry yet.
                 if *self.leaders.entry(status.term).or_insert(leader) != leader {
                     return news;
                 }
@@ -134,7 +136,7 @@ impl View {
 mod tests {
     use super::*;
 
-    /// Member `10 * node` says that it follows `leader`.
+    /// Returns a response in which member `10 * node` follows `leader`.
     fn said(node: u64, is_first: bool, leader: u64, term: u64) -> Answer {
         let status = MemberStatus { member: 10 * node, leader, term };
         Answer { node: NodeId(node), at_ns: 0, version: is_first.then(|| "3.4.23".into()), status }
@@ -146,20 +148,20 @@ mod tests {
     }
 
     #[test]
-    fn members_tell_of_leaders_as_nodes_do() {
+    fn member_statuses_become_node_events() {
         let mut view = View::default();
         let answering = || NodeEvent::Node(Lifecycle::Answering { version: "3.4.23".into() });
-        assert_eq!(view.take(&said(1, true, 20, 2)), [answering()], "nobody has said yet that it is 20");
+        assert_eq!(view.take(&said(1, true, 20, 2)), [answering()], "member 20 is not known yet");
         assert_eq!(view.take(&said(2, true, 20, 2)), [answering(), follows(2, 2)]);
         assert_eq!(view.take(&said(1, false, 20, 2)), [follows(2, 2)]);
         assert!(view.take(&said(1, false, 20, 2)).is_empty());
-        let nobody = NodeEvent::Store(StoreEvent::AggregatorChanged { epoch: None });
-        assert_eq!(view.take(&said(1, false, 0, 2)), [nobody]);
+        let no_leader = NodeEvent::Store(StoreEvent::AggregatorChanged { epoch: None });
+        assert_eq!(view.take(&said(1, false, 0, 2)), [no_leader]);
         assert!(
             view.take(&said(1, false, 10, 2)).is_empty(),
             "it leads, but not in the term of its last entry"
         );
         assert_eq!(view.take(&said(1, false, 10, 3)), [follows(3, 1)]);
-        assert_eq!(view.take(&said(2, true, 10, 3)), [answering(), follows(3, 1)], "it was started again");
+        assert_eq!(view.take(&said(2, true, 10, 3)), [answering(), follows(3, 1)], "member 20 restarted");
     }
 }

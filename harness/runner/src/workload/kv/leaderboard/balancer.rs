@@ -1,5 +1,5 @@
-//! What stands in front of a leaderboard's nodes, while it runs. It is a process beside the controller and its clients, wherever
-//! the nodes are.
+//! The load balancer in front of a leaderboard's nodes. It always runs on the controller's machine, next to
+//! the clients.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -18,17 +18,17 @@ use crate::run::Controller;
 
 const PORT: u16 = 8000;
 
-/// A load balancer; or nothing, where voters ask the nodes themselves or there is no leaderboard.
+/// A running load balancer. It is a no-op if clients contact the nodes directly or there is no leaderboard.
 pub(in crate::workload::kv) struct LoadBalancer {
     haproxy: Option<Haproxy>,
-    /// Its name and version; empty: there is none.
+    /// Name and version; empty without a load balancer.
     pub(in crate::workload::kv) version: String,
-    /// Where votes go. Without a leaderboard nowhere.
+    /// The addresses that votes are sent to; empty without a leaderboard.
     pub(in crate::workload::kv) targets: Vec<SocketAddr>,
 }
 
 impl LoadBalancer {
-    /// Starts what `kv` wants in front of `nodes`.
+    /// Starts the load balancer that `kv` selects, in front of `nodes`.
     pub(in crate::workload::kv) fn start(
         run: &Controller,
         kv: &KvPlan,
@@ -48,7 +48,7 @@ impl LoadBalancer {
         Ok(Self { haproxy: None, version: String::new(), targets })
     }
 
-    /// Waits until it has ended, which it does not by itself.
+    /// Waits until the load balancer exits, which is always a failure, and returns the reason.
     pub(in crate::workload::kv) async fn ended(&mut self) -> String {
         match &mut self.haproxy {
             Some(haproxy) => haproxy.ended().await,
@@ -57,15 +57,15 @@ impl LoadBalancer {
     }
 }
 
-/// Where it listens: at an address of its own in the nodes' network. Where nodes are on other hosts, this machine's address in
-/// that network is the only one it can have.
+/// Returns the listen address: a dedicated address in the nodes' network or, with remote nodes, this
+/// machine's address in that network.
 fn address(plan: &Plan) -> io::Result<SocketAddr> {
     let node = plan.members.first().map_or(Ipv4Addr::LOCALHOST, |member| member.ip);
     if !plan.placement.is_remote() {
         let [a, b, c, _] = node.octets();
         return Ok((Ipv4Addr::new(a, b, c, CLIENTS_HOST), PORT).into());
     }
-    // Nothing is sent: the kernel says from which address it would be.
+    // Connecting a UDP socket sends nothing but makes the kernel choose the source address.
     let towards = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     towards.connect((node, PORT))?;
     let mut at = towards.local_addr()?;
@@ -73,26 +73,28 @@ fn address(plan: &Plan) -> io::Result<SocketAddr> {
     Ok(at)
 }
 
-/// Checks that the load balancer of `kv`, the service of `plan`, can be started, if it has one.
+/// Checks that the load balancer of `kv`, if any, can be started.
 ///
 /// # Errors
-/// By option, with its remedy.
+/// If HAProxy is not installed or its address is unavailable.
 pub(in crate::workload::kv) fn check(plan: &Plan, kv: &KvPlan) -> Result<(), Usage> {
     match kv.board.map(|board| board.balancer) {
         Some(Balancer::Haproxy) => haproxy::check()?,
         Some(Balancer::None) | None => return Ok(()),
     }
-    // Namespaces are made for the run: nobody else is there.
+    // The namespaces are created for this run, so the address is free.
     if plan.placement == PlacementKind::Netns {
         return Ok(());
     }
     let refuse = |wrong: String, remedy: &str| Usage::option("--balancer", "haproxy", wrong, remedy);
     let at = address(plan).map_err(|error| {
-        refuse(format!("this machine does not reach the nodes ({error})"), "correct the hosts' addresses")
+        refuse(format!("this machine cannot reach the nodes ({error})"), "correct the hosts' addresses")
     })?;
-    // HAProxy would share the address with another one of this user, and votes would go to either's nodes.
+    // Fail if the port is in use. HAProxy itself would not fail: it would share the port with another HAProxy
+    // of the same user, and the votes would be split between two clusters.
     TcpListener::bind(at).map(drop).map_err(|error| {
-        let remedy = format!("see who has it (ss -tlpn sport = :{PORT}), or use --balancer none");
+        let remedy =
+            format!("find the process that uses it (ss -tlpn sport = :{PORT}), or use --balancer none");
         refuse(format!("TCP address {at} cannot be used ({error})"), &remedy)
     })
 }
@@ -104,11 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_listens_in_the_nodes_network_or_where_this_machine_is_in_it() {
+    fn the_balancer_listens_in_the_network_of_the_nodes() {
         let mut plan = plan(3);
         assert_eq!(address(&plan).unwrap().to_string(), "127.9.9.254:8000");
         plan.placement = PlacementKind::Ssh;
-        // From there this machine speaks to itself.
+        // The source address for loopback nodes is 127.0.0.1.
         assert_eq!(address(&plan).unwrap().to_string(), "127.0.0.1:8000");
     }
 }

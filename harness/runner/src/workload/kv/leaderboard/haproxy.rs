@@ -1,4 +1,4 @@
-//! HAProxy in front of the nodes: its configuration, from the template that scripts/haproxy/start uses too, and its process.
+//! Configures and runs HAProxy. The configuration template is shared with scripts/haproxy/start.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -17,17 +17,18 @@ use crate::place::process::child_command;
 
 const PROGRAM: &str = "haproxy";
 const TEMPLATE: &str = include_str!("../../../../../../scripts/haproxy/haproxy.cfg");
-/// Names of nodes in the configuration, which it answers with.
+/// Prefix of the server names in the configuration, which HAProxy returns in a response header.
 const NODE: &str = "node-";
-/// The header that says which node answered.
+/// The response header that names the answering node.
 pub(super) const SERVED_BY: &str = "x-served-by";
 
-/// HAProxy, until it is dropped.
+/// An HAProxy process, which is killed on drop.
 #[derive(Debug)]
 pub(super) struct Haproxy(Child);
 
 impl Haproxy {
-    /// Starts it in front of `nodes`, in `network` if that is given; its configuration and its log go to `dir`.
+    /// Starts HAProxy in front of `nodes`, in the namespace `network` if given. Writes its configuration and
+    /// log to `dir`.
     pub(super) fn start(
         dir: &Path,
         at: SocketAddr,
@@ -43,16 +44,16 @@ impl Haproxy {
         Ok(Self(child))
     }
 
-    /// Waits until it has ended, which it does not by itself.
+    /// Waits until HAProxy exits, which is always a failure, and returns the reason.
     pub(super) async fn ended(&mut self) -> String {
         match self.0.wait().await {
-            Ok(status) => format!("the load balancer ended ({status}); see haproxy.log"),
+            Ok(status) => format!("the load balancer exited ({status}); see haproxy.log"),
             Err(error) => format!("the load balancer is gone ({error})"),
         }
     }
 }
 
-/// Its version; none: it is not installed.
+/// Returns the HAProxy version, or `None` if it is not installed.
 #[must_use]
 pub fn version() -> Option<String> {
     let told = Command::new(PROGRAM).arg("-v").output().ok()?;
@@ -61,10 +62,10 @@ pub fn version() -> Option<String> {
     Some(format!("{PROGRAM} {version}"))
 }
 
-/// Checks that it can be started.
+/// Checks that HAProxy is installed.
 ///
 /// # Errors
-/// By option, with its remedy.
+/// If it is not on the PATH.
 pub fn check() -> Result<(), Usage> {
     let remedy = "install it (Debian: apt-get install haproxy), or use --balancer none";
     let missing =
@@ -81,7 +82,7 @@ fn configuration(at: SocketAddr, nodes: &BTreeMap<NodeId, SocketAddr>) -> String
     text
 }
 
-/// The node that a name in the configuration stands for.
+/// Returns the node id for a server name in the configuration.
 pub(super) fn node_of(name: &str) -> Option<u64> {
     name.strip_prefix(NODE)?.parse().ok()
 }

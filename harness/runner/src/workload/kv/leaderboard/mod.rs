@@ -1,11 +1,12 @@
-//! The leaderboard as a run: the web service on every node of a key-value run, a load balancer in front, voters in open loop,
-//! and the check that every acknowledged vote was counted, once.
+//! The leaderboard workload: a web service on every node of a key-value run, a load balancer, open-loop
+//! voters, and a check that every acknowledged vote was counted exactly once.
 //!
 //! ```text
-//!   voters  -- HTTP -->  balancer (haproxy)  -- round robin, next where one does not answer -->  service (on each node)
+//!   voters  -- HTTP -->  balancer (haproxy)  -- round robin with retries -->  service (on each node)
 //! ```
 //!
-//! Knows no backend. The votes become operations of the key-value workload, so that figures, files and reports are the same.
+//! It is independent of the backend. Votes are recorded as key-value operations, so both workloads share
+//! their statistics, files and reports.
 
 mod balancer;
 pub mod haproxy;

@@ -1,4 +1,4 @@
-//! The web service on a node: TCP at the address and port where the learning plane has UDP.
+//! The web service on a node. It listens on TCP, at the same address and port number as the learning plane.
 
 use std::net::SocketAddrV4;
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use workloads::leaderboard::{VoteService, router};
 
 use checkpoint_store::http::server::{Listener, REQUEST_TIMEOUT};
 
-/// Connections that are served at once; others wait.
+/// Maximum number of concurrent connections; further ones wait.
 const MAX_CONNECTIONS: usize = 1024;
 
-/// Serves until the returned task is dropped. `transport` reaches the other nodes' servers.
+/// Serves until the returned task is dropped. `transport` connects to the servers on the other nodes.
 ///
 /// # Errors
-/// If the address cannot be had.
+/// If the address cannot be bound.
 pub(in crate::workload::kv) async fn serve(
     server: Server,
     transport: Arc<dyn Transport>,

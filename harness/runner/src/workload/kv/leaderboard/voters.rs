@@ -1,5 +1,6 @@
-//! Voters in open loop, on threads of their own: a vote is due at a fixed time whatever became of those before, and is repeated
-//! under its key until it is acknowledged or its timeout is over.
+//! The clients that cast votes for players on the leaderboard (not Raft voters). They run on dedicated
+//! threads and generate an open-loop load: each vote is due at a fixed time, regardless of earlier votes. A
+//! vote is retried with the same idempotency key until it is acknowledged or times out.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use workloads::keyvalue::history::{Ended, Kind, Log, Operation, Stage};
 use workloads::keyvalue::load::Load;
 use workloads::leaderboard::RankingEntry;
-use workloads::leaderboard::check::{Cast, Wrong, check};
+use workloads::leaderboard::check::{RankingMismatch, VotesCast, check};
 use workloads::leaderboard::rest::IDEMPOTENCY_KEY;
 
 use super::haproxy::{SERVED_BY, node_of};
@@ -25,56 +26,56 @@ use crate::clock;
 use crate::http::client::{Answer, ask, get};
 use crate::workload::kv::load::{Begin, Stages, Verified};
 
-/// Votes per second, unless said otherwise.
+/// Default number of votes per second.
 pub const DEFAULT_RATE: f64 = 200.0;
-/// Votes under way at once; one that is due beyond that is not sent, and counts as failed.
+/// Maximum number of votes in flight. Further votes are not sent and count as failed.
 const MAX_UNDER_WAY: usize = 4096;
-/// One in so many votes is sent again after it was acknowledged, as by a voter that missed the answer.
+/// Every n-th vote is sent again after its acknowledgement, to imitate a voter that missed the response.
 const REPEAT_EVERY: u64 = 10;
-/// Pause where nobody said when to come again.
+/// Retry delay if the response has no Retry-After header.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long one look at a node may take.
+/// Timeout of a GET request to a node.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long votes of unknown outcome may take to be acknowledged after the load, all together.
+/// Total time limit for retrying votes of unknown outcome after the load.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long nodes may take to have the same board after the load.
+/// How long the nodes' copies of the leaderboard may take to converge after the load.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest pause, whatever is said.
+/// Upper bound on the retry delay, regardless of Retry-After.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// A vote, and what became of it.
+/// A vote and its outcome.
 #[derive(Debug, Clone)]
 struct Vote {
-    /// As it was for the one who cast it.
+    /// The vote as the client observed it.
     operation: Operation,
     /// Whether it was sent again after it was acknowledged.
     repeated: bool,
-    /// Whether it was then answered with another number than before.
+    /// Whether the repeated vote returned a different count.
     altered: bool,
 }
 
-/// What a leaderboard's votes came to.
+/// The result of verifying a leaderboard's votes.
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
     /// Votes that were sent again after they were acknowledged.
     pub repeated: u64,
-    /// Votes whose outcome was unknown, and which were acknowledged when they were sent again after the load.
+    /// Votes of unknown outcome that were acknowledged when retried after the load.
     pub settled: u64,
-    /// What is wrong with the boards; none: nothing.
+    /// Why the verification of the boards failed, if it did.
     pub failure: Option<String>,
 }
 
-/// Where votes go, and whose they are.
+/// The state shared by all clients that cast leaderboard votes.
 #[derive(Debug)]
 struct Ballot {
     load: Load,
-    /// The load balancer; or, without one, every node.
+    /// The load balancer or, without one, every node.
     targets: Vec<SocketAddr>,
-    /// What became of votes, as soon as it is known.
+    /// Receives each vote as soon as its outcome is known.
     log: Log,
 }
 
-/// Voters, and what became of their votes.
+/// The clients that cast leaderboard votes, and the outcomes of their votes.
 #[derive(Debug)]
 pub(in crate::workload::kv) struct Voters {
     ballot: Arc<Ballot>,
@@ -125,13 +126,13 @@ fn player(number: u32) -> String {
     format!("player-{number:04}")
 }
 
-/// How an attempt ended.
+/// The outcome of one request.
 enum Attempt {
-    /// Counted; the player has so many votes, as this node says.
+    /// The vote was counted; `node` reports that the player now has `votes`.
     Counted { votes: u64, node: u64 },
-    /// Not counted by this attempt, and not by any other.
+    /// The vote was rejected and must not be retried.
     Refused(String),
-    /// Not acknowledged, and perhaps counted all the same; come again after a pause.
+    /// The vote was not acknowledged but may have been counted; retry `after` a delay.
     Again { after: Duration },
 }
 
@@ -181,7 +182,7 @@ impl Ballot {
         }
     }
 
-    /// Casts a vote, until it is acknowledged or its timeout is over.
+    /// Casts a vote, retrying until it is acknowledged or times out.
     async fn vote(&self, nth: u64, due_ns: u64) -> Vote {
         let mut under_way = self.log.begin(self.operation(nth, due_ns));
         let within = Duration::from_nanos(self.load.operation_timeout_ns);
@@ -197,13 +198,14 @@ impl Ballot {
         vote
     }
 
-    /// Sends a vote again whose outcome is unknown, for as long as `within`; returns whether it is known now.
+    /// Retries a vote of unknown outcome for up to `within`. Returns whether it was acknowledged.
     async fn settle(&self, vote: &Vote, within: Duration) -> bool {
         let mut operation = vote.operation;
         self.persist(&mut operation, within).await.is_some()
     }
 
-    /// Sends a vote until it is acknowledged; returns the number it was answered with, and notes how it ended.
+    /// Sends a vote until it is acknowledged, and records the outcome in `operation`. Returns the player's
+    /// count from the response.
     async fn persist(&self, operation: &mut Operation, within: Duration) -> Option<u64> {
         let until = Instant::now() + within;
         let nth = operation.value.unwrap_or(0);
@@ -217,7 +219,7 @@ impl Ballot {
                 }
                 Attempt::Refused(reason) => {
                     tracing::warn!(nth, reason, "a vote was refused");
-                    // An attempt before may have been counted although its answer was lost.
+                    // An earlier attempt may have been counted even though its response was lost.
                     operation.ended = if operation.attempts > 1 { Ended::Unknown } else { Ended::Failed };
                     break None;
                 }
@@ -265,10 +267,10 @@ fn judge(answer: &Answer) -> Attempt {
             let told: Option<serde_json::Value> = serde_json::from_slice(&answer.body).ok();
             let votes = told.and_then(|told| told["votes"].as_u64());
             let node = text(SERVED_BY).and_then(node_of).unwrap_or(0);
-            // It was counted, but who knows with which number: asked again, it is answered once more.
+            // If the count is missing, a retry with the same key returns it.
             votes.map_or(Attempt::Again { after: PAUSE }, |votes| Attempt::Counted { votes, node })
         }
-        // The load balancer's words for a request that did not arrive in time.
+        // The load balancer did not receive the request in time.
         StatusCode::REQUEST_TIMEOUT => Attempt::Again { after: PAUSE },
         status if status.is_client_error() => {
             Attempt::Refused(format!("{status}: {}", String::from_utf8_lossy(&answer.body)))
@@ -280,7 +282,7 @@ fn judge(answer: &Answer) -> Attempt {
     }
 }
 
-/// Waits until whoever answers knows who leads.
+/// Waits until a node reports a leader.
 async fn led(targets: &[SocketAddr]) {
     for turn in 0.. {
         let to = targets[turn % targets.len()];
@@ -299,10 +301,10 @@ async fn fetch(from: SocketAddr, path: &str) -> anyhow::Result<Value> {
     Ok(serde_json::from_slice(&answer.body)?)
 }
 
-/// Has votes of unknown outcome acknowledged, then compares every node's board with what voters know.
+/// Retries the votes of unknown outcome, then compares every node's board with the votes that were cast.
 async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, SocketAddr>) -> Tally {
     let mut tally = Tally::default();
-    let mut cast: BTreeMap<String, Cast> = BTreeMap::new();
+    let mut cast: BTreeMap<String, VotesCast> = BTreeMap::new();
     let until = Instant::now() + SETTLE_TIMEOUT;
     for vote in votes {
         let cast = cast.entry(player(vote.operation.key)).or_default();
@@ -320,8 +322,7 @@ async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, S
     }
     let altered = votes.iter().filter(|vote| vote.altered).count();
     if altered > 0 {
-        tally.failure =
-            Some(format!("{altered} votes that were sent again were answered with another number"));
+        tally.failure = Some(format!("{altered} repeated votes returned a different count"));
     }
     let until = Instant::now() + CONVERGE_TIMEOUT;
     for (node, at) in nodes {
@@ -332,8 +333,8 @@ async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, S
     tally
 }
 
-/// Waits until the board of the node at `at` is right.
-async fn agrees(at: SocketAddr, cast: &BTreeMap<String, Cast>, until: Instant) -> anyhow::Result<()> {
+/// Waits until the leaderboard on the node at address `at` matches the votes in `cast`.
+async fn agrees(at: SocketAddr, cast: &BTreeMap<String, VotesCast>, until: Instant) -> anyhow::Result<()> {
     loop {
         let board = fetch(at, "/player_rankings")
             .await
@@ -341,8 +342,8 @@ async fn agrees(at: SocketAddr, cast: &BTreeMap<String, Cast>, until: Instant) -
         let wrong = match board {
             Ok(board) => match check(&board, cast) {
                 Ok(()) => return Ok(()),
-                // Votes only become more: waiting does not help.
-                Err(wrong @ Wrong::Doubled { .. }) => return Err(wrong.into()),
+                // A vote was counted twice. Fail at once: counts only grow, so waiting cannot correct this.
+                Err(wrong @ RankingMismatch::Doubled { .. }) => return Err(wrong.into()),
                 Err(wrong) => wrong.into(),
             },
             Err(error) => error,
@@ -361,7 +362,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_judged_by_what_they_say_of_the_vote() {
+    fn responses_are_classified_as_counted_refused_or_retried() {
         let answer = |status: u16, headers: &[(&'static str, &str)], body: &'static str| {
             let mut map = HeaderMap::new();
             for (name, value) in headers {

@@ -1,4 +1,5 @@
-//! The controller against fake nodes in this process, which speak the real control protocol over in-memory pipes.
+//! Tests the controller against in-process fake nodes that speak the real control protocol over in-memory
+//! pipes.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -18,16 +19,16 @@ use crate::progress::Progress;
 use crate::record::Outcome;
 use crate::run::{Setup, Stop, Timeouts, carry_out};
 
-/// How long the last words of a killed node are on their way.
+/// Delay until the controller sees the end of a killed node's output.
 const LATE: Duration = Duration::from_millis(300);
 
 const PIPE_BYTES: usize = 64 * 1024;
 
-/// Nodes that do nothing until they are told to end.
+/// Nodes that do nothing until they are told to finish.
 #[derive(Debug, Clone, Default)]
 struct Idle {
     running: BTreeMap<NodeId, AbortHandle>,
-    /// How nodes ended that were not killed.
+    /// The exit reasons of the nodes that were not killed.
     ends: Arc<Mutex<Vec<String>>>,
 }
 
@@ -81,14 +82,14 @@ impl Placement for Idle {
     }
 }
 
-/// Carries what is said; that it has ended comes `late`.
+/// Copies `from` to `to`, and delays the end of the stream by `late`.
 async fn carry(mut from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>, late: Duration) {
     let _ = tokio::io::copy(&mut from, &mut to).await;
     sleep(late).await;
     let _ = to.shutdown().await;
 }
 
-/// A run that serves until it is interrupted after so long.
+/// Prepares a run that serves until it is interrupted after `time`.
 fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Controller, Service) {
     let mut plan = schema::example::plan(3);
     let kv = schema::example::service();
@@ -126,9 +127,9 @@ fn serving(dir: &Path, nodes: Idle, faults: &[&str], time: Duration) -> (Control
     (run, service)
 }
 
-/// Faults count the time that passes, so this test takes it.
+/// Faults are scheduled in real time, so this test cannot use a paused clock.
 #[tokio::test]
-async fn the_late_end_of_a_killed_node_is_not_taken_for_that_of_the_next_one() {
+async fn the_late_exit_of_a_killed_node_is_not_attributed_to_its_restart() {
     let (dir, nodes) = (tempfile::tempdir().unwrap(), Idle::default());
     let ends = nodes.ends.clone();
     let faults = [200, 1000, 1800].map(|ms| format!("restart@node:2,time:{ms}ms,after:50ms"));
@@ -143,7 +144,7 @@ async fn the_late_end_of_a_killed_node_is_not_taken_for_that_of_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_clients_saw_is_told_although_it_cannot_be_written() {
+async fn operations_are_summarized_even_if_results_cannot_be_written() {
     let dir = tempfile::tempdir().unwrap();
     let (run, service) = serving(dir.path(), Idle::default(), &[], Duration::from_secs(1));
     service.seen.log.add(Operation {
@@ -159,7 +160,7 @@ async fn what_clients_saw_is_told_although_it_cannot_be_written() {
         node: 1,
         attempts: 1,
     });
-    // A folder in its place.
+    // A folder at this path makes the write fail.
     std::fs::create_dir(run.recorder.dir().join("clients.csv")).unwrap();
     let summary = Box::pin(carry_out(run, service)).await.unwrap();
     assert_eq!((summary.run.outcome, summary.operations), (Outcome::Failed, 1));

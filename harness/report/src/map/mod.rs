@@ -1,0 +1,303 @@
+//! Computes the map: a table that shows how each store performs in each setting (a network and its faults),
+//! and which stores are best. Does no I/O.
+//!
+//! Every run is compared with a *baseline*: the same job and seed without a store and without faults.
+//! [`best`] ranks the stores within one setting; `harness advise` also uses that ranking for the user's job.
+
+mod tables;
+
+use serde::{Deserialize, Serialize};
+
+pub use tables::{percent, show_bytes_or_dash, show_ns_or_dash};
+
+/// Name of the CSV file, with one row per run, in the results folder of `harness map`.
+pub const SAMPLES: &str = "samples.csv";
+/// The name of the baseline in [`Sample::store`].
+pub const BASELINE: &str = "none";
+
+/// Tolerance for ranking stores by the share of their runs that finished. A store ranks below another only if
+/// its share is lower by more than this amount.
+const FINISHED_TOLERANCE: f64 = 0.1;
+/// Two stores tie on job time if their slowdowns (relative to a run without a store) differ by less than
+/// this, even if the difference is statistically significant.
+const MIN_SLOWDOWN_DIFFERENCE: f64 = 0.01;
+/// Two stores tie on traffic if their shares of the total traffic differ by less than this.
+pub const MIN_TRAFFIC_DIFFERENCE: f64 = 0.1;
+
+/// Why a run was made.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Purpose {
+    /// A simulation for a cell of the map.
+    #[default]
+    Map,
+    /// A run of a shorter job on real processes, against which the simulator is checked.
+    Real,
+    /// A simulation of the same job as a `Real` run, for comparison with that run.
+    Twin,
+}
+
+/// One run: a row of [`SAMPLES`]. docs/RESULTS.md describes the columns.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sample {
+    pub setting: String,
+    pub store: String,
+    pub purpose: Purpose,
+    pub seed: u64,
+    pub finished: bool,
+    pub checkpoints_lost: u64,
+    pub tolerated_losses: u64,
+    pub partition_safe: bool,
+    pub job_ns: Option<u64>,
+    pub put_ns: Option<u64>,
+    pub detection_ns: Option<u64>,
+    pub recovery_ns: Option<u64>,
+    pub all_bytes: u64,
+    pub replication_bytes: u64,
+    pub busiest_node_bytes: u64,
+    pub idle_bytes_per_s: u64,
+    pub bytes_per_checkpoint: Option<u64>,
+    pub bytes_per_failure: Option<u64>,
+}
+
+/// The name and description of a setting (a row of the map) or of a store (a column).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Label {
+    pub name: String,
+    pub about: String,
+}
+
+/// The results of `harness map`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Map {
+    /// The job, in a sentence.
+    pub about: String,
+    pub settings: Vec<Label>,
+    pub stores: Vec<Label>,
+    pub samples: Vec<Sample>,
+}
+
+/// The runs of one store in one setting.
+#[derive(Debug, Clone)]
+pub struct Cell<'a> {
+    pub store: &'a str,
+    pub runs: Vec<&'a Sample>,
+    /// Each finished run, paired with its baseline run (same seed, no store, no faults). Runs whose baseline
+    /// did not finish are left out.
+    pairs: Vec<(&'a Sample, &'a Sample)>,
+}
+
+impl Map {
+    /// Returns the cells of `setting`, in the order of the stores.
+    #[must_use]
+    pub fn row(&self, setting: &str, purpose: Purpose) -> Vec<Cell<'_>> {
+        let runs = |store: &str| -> Vec<&Sample> {
+            let matches = |run: &&Sample| {
+                (run.setting.as_str(), run.store.as_str(), run.purpose) == (setting, store, purpose)
+            };
+            let mut runs: Vec<&Sample> = self.samples.iter().filter(matches).collect();
+            runs.sort_by_key(|run| run.seed);
+            runs
+        };
+        let baselines = runs(BASELINE);
+        let cells = self.stores.iter().map(|Label { name, .. }| {
+            let runs = runs(name);
+            let pairs = runs.iter().filter(|run| run.finished).filter_map(|run| {
+                Some((
+                    *run,
+                    *baselines.iter().find(|baseline| baseline.finished && baseline.seed == run.seed)?,
+                ))
+            });
+            Cell { store: name, pairs: pairs.collect(), runs }
+        });
+        cells.collect()
+    }
+}
+
+fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
+    let (sum, count) = values.fold((0.0, 0_u32), |(sum, count), value| (sum + value, count + 1));
+    (count > 0).then(|| sum / f64::from(count))
+}
+
+impl Cell<'_> {
+    #[must_use]
+    pub fn finished(&self) -> usize {
+        self.runs.iter().filter(|run| run.finished).count()
+    }
+
+    /// The number of acknowledged checkpoints that a later aggregator did not resume from.
+    #[must_use]
+    pub fn checkpoints_lost(&self) -> u64 {
+        self.runs.iter().map(|run| run.checkpoints_lost).sum()
+    }
+
+    /// Whether the store keeps acknowledged checkpoints in a network partition.
+    #[must_use]
+    pub fn is_partition_safe(&self) -> bool {
+        self.runs.iter().all(|run| run.partition_safe)
+    }
+
+    /// How many nodes the store can lose at once, by design.
+    #[must_use]
+    pub fn tolerated_losses(&self) -> u64 {
+        self.runs.first().map_or(0, |run| run.tolerated_losses)
+    }
+
+    /// The mean of `value` over the finished runs.
+    pub fn mean(&self, value: impl Fn(&Sample) -> Option<u64>) -> Option<f64> {
+        mean(self.pairs.iter().filter_map(|(run, _)| Some(value(run)? as f64)))
+    }
+
+    /// Returns the mean amount by which `value` in a run exceeds `value` in the run's baseline (no store, no
+    /// faults). A negative mean is returned as 0.
+    pub fn net(&self, value: impl Fn(&Sample) -> Option<u64>) -> Option<f64> {
+        let net = |(run, baseline): &(&Sample, &Sample)| {
+            Some(value(run)? as f64 - value(baseline).unwrap_or(0) as f64)
+        };
+        mean(self.pairs.iter().filter_map(net)).map(|net| net.max(0.0))
+    }
+
+    /// Returns each seed with its slowdown: how much longer the job took than the baseline run, as a fraction
+    /// of the baseline's time.
+    fn slowdowns(&self) -> impl Iterator<Item = (u64, f64)> {
+        let slowdown = |(run, baseline): &(&Sample, &Sample)| {
+            Some((run.seed, run.job_ns? as f64 / baseline.job_ns?.max(1) as f64 - 1.0))
+        };
+        self.pairs.iter().filter_map(slowdown)
+    }
+
+    /// Returns the mean slowdown: how much longer the job took than the baseline run (no store, no faults),
+    /// as a fraction of the baseline's time.
+    #[must_use]
+    pub fn slowdown(&self) -> Option<f64> {
+        mean(self.slowdowns().map(|(_, slowdown)| slowdown))
+    }
+
+    /// The share of all traffic that the store added.
+    #[must_use]
+    pub fn traffic_share(&self) -> Option<f64> {
+        Some(self.net(|run| Some(run.replication_bytes))? / self.mean(|run| Some(run.all_bytes))?.max(1.0))
+    }
+
+    /// Whether this store is slower than `other` on the same seeds, by more than two standard errors and more than
+    /// [`MIN_SLOWDOWN_DIFFERENCE`].
+    fn is_slower_than(&self, other: &Self) -> bool {
+        let difference =
+            |(seed, own): (u64, f64)| Some(own - other.slowdowns().find(|(of, _)| *of == seed)?.1);
+        let differences: Vec<f64> = self.slowdowns().filter_map(difference).collect();
+        let Some(average) = mean(differences.iter().copied()) else { return false };
+        let squares: f64 = differences.iter().map(|difference| (difference - average).powi(2)).sum();
+        let count = differences.len() as f64;
+        let standard_error = (squares / (count - 1.0).max(1.0) / count).sqrt();
+        average > MIN_SLOWDOWN_DIFFERENCE.max(2.0 * standard_error)
+    }
+}
+
+/// Returns the best stores among `cells`. Several stores are returned if they tie, and none if no run
+/// finished.
+///
+/// The criteria, most important first, are: finishing the job, losing no checkpoint, being safe in a network
+/// partition, taking the least time, and adding the least traffic.
+#[must_use]
+pub fn best<'a, 'b>(cells: &'b [Cell<'a>]) -> Vec<&'b Cell<'a>> {
+    let mut left: Vec<&Cell> = cells.iter().filter(|cell| cell.finished() > 0).collect();
+    let mut drop_beaten = |beats: &dyn Fn(&Cell, &Cell) -> bool| {
+        let unbeaten = left.iter().filter(|cell| !left.iter().any(|other| beats(other, cell)));
+        let unbeaten: Vec<&Cell> = unbeaten.copied().collect();
+        // If every store is beaten by another, keep them all. Such a cycle is possible because each pair of
+        // stores is compared only on the seeds that both finished.
+        if !unbeaten.is_empty() {
+            left = unbeaten;
+        }
+    };
+    let finished = |cell: &Cell| cell.finished() as f64 / cell.runs.len() as f64;
+    drop_beaten(&|a, b| finished(a) - finished(b) > FINISHED_TOLERANCE + 1e-9);
+    drop_beaten(&|a, b| a.checkpoints_lost() == 0 && b.checkpoints_lost() > 0);
+    drop_beaten(&|a, b| a.is_partition_safe() && !b.is_partition_safe());
+    drop_beaten(&|a, b| b.is_slower_than(a));
+    drop_beaten(&|a, b| {
+        a.traffic_share().zip(b.traffic_share()).is_some_and(|(a, b)| b - a > MIN_TRAFFIC_DIFFERENCE)
+    });
+    left
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ten seeds of the baseline and of the stores `a` and `b`, which are equal until `change` is applied to `b`.
+    pub(super) fn map(change: impl Fn(&mut Sample)) -> Map {
+        let label = |name: &str| Label { name: name.into(), about: format!("about {name}") };
+        let mut samples = Vec::new();
+        for (seed, store) in (0..10).flat_map(|seed| [BASELINE, "a", "b"].map(|store| (seed, store))) {
+            let is_store = u64::from(store != BASELINE);
+            let mut sample = Sample {
+                setting: "LAN".into(),
+                store: store.into(),
+                seed,
+                finished: true,
+                partition_safe: true,
+                job_ns: Some(1000 + is_store * seed * 20),
+                all_bytes: 1000,
+                replication_bytes: 10 + is_store * 50,
+                ..Sample::default()
+            };
+            if store == "b" {
+                change(&mut sample);
+            }
+            samples.push(sample);
+        }
+        Map {
+            about: "A job.".into(),
+            settings: vec![label("LAN")],
+            stores: ["a", "b"].map(label).into(),
+            samples,
+        }
+    }
+
+    fn best_of(change: impl Fn(&mut Sample)) -> String {
+        best(&map(change).row("LAN", Purpose::Map)).iter().map(|cell| cell.store).collect()
+    }
+
+    fn shift(run: &mut Sample, by_ns: i64) {
+        run.job_ns = run.job_ns.and_then(|ns| ns.checked_add_signed(by_ns));
+    }
+
+    #[test]
+    fn figures_are_means_net_of_the_baseline() {
+        let map = map(|_| ());
+        let cell = &map.row("LAN", Purpose::Map)[0];
+        assert!((cell.slowdown().unwrap() - 0.09).abs() < 1e-9);
+        assert_eq!(cell.traffic_share(), Some(0.05));
+    }
+
+    #[test]
+    fn small_and_uncertain_differences_are_ties() {
+        assert_eq!(best_of(|_| ()), "ab");
+        assert_eq!(best_of(|run| shift(run, 9)), "ab");
+        assert_eq!(best_of(|run| shift(run, if run.seed % 2 == 0 { 200 } else { -150 })), "ab");
+        assert_eq!(best_of(|run| run.replication_bytes += 90), "ab");
+        assert_eq!(best_of(|run| run.finished = run.seed > 0), "ab");
+    }
+
+    #[test]
+    fn finishing_and_safety_come_before_time_and_time_before_traffic() {
+        let flaws: [fn(&mut Sample); 3] = [
+            |run| run.finished = run.seed > 1,
+            |run| run.checkpoints_lost = u64::from(run.seed == 0),
+            |run| run.partition_safe = false,
+        ];
+        for flaw in flaws {
+            assert_eq!(best_of(|run| (shift(run, -50), flaw(run)).1), "a");
+        }
+        assert_eq!(best_of(|run| (shift(run, -50), run.replication_bytes = 900).0), "b");
+        assert_eq!(best_of(|run| run.replication_bytes += 110), "a");
+    }
+
+    #[test]
+    fn a_weaker_store_is_best_where_only_it_finishes() {
+        let mut map = map(|run| run.partition_safe = false);
+        map.samples.iter_mut().for_each(|run| run.finished = run.store != "a");
+        assert_eq!(best(&map.row("LAN", Purpose::Map))[0].store, "b");
+    }
+}

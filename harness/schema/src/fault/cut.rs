@@ -1,0 +1,59 @@
+//! The links that a `cut` fault breaks, written `1-3+1-4`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use replication::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// Maximum number of links that one `cut` fault can break. The fixed size lets the fault type be `Copy`. To
+/// cut more links, use several faults at once.
+const MAX_LINKS: usize = 24;
+
+/// Links between pairs of nodes, each cut in both directions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutLinks([(u16, u16); MAX_LINKS]);
+
+impl CutLinks {
+    /// Node ids start at 1, so unused entries are 0.
+    fn links(&self) -> impl Iterator<Item = [NodeId; 2]> {
+        self.0.into_iter().filter(|(a, _)| *a != 0).map(|(a, b)| [a, b].map(|end| NodeId(end.into())))
+    }
+
+    /// Whether the link between `a` and `b` is cut.
+    #[must_use]
+    pub fn separates(&self, a: NodeId, b: NodeId) -> bool {
+        self.links().any(|link| link == [a, b] || link == [b, a])
+    }
+
+    /// The ends of all links; a node may occur more than once.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.links().flatten()
+    }
+}
+
+impl fmt::Display for CutLinks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let links: Vec<String> = self.links().map(|[a, b]| format!("{a}-{b}")).collect();
+        f.write_str(&links.join("+"))
+    }
+}
+
+impl FromStr for CutLinks {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut links = [(0, 0); MAX_LINKS];
+        for (index, link) in text.split('+').enumerate() {
+            let ends = link.split_once('-').and_then(|(a, b)| Some((a.parse().ok()?, b.parse().ok()?)));
+            let ends = ends.filter(|(a, b)| *a != 0 && *b != 0 && a != b);
+            let slot = links.get_mut(index);
+            *slot.ok_or_else(|| {
+                format!("a fault cuts at most {MAX_LINKS} links; repeat --fault for more")
+            })? = ends.ok_or_else(|| {
+                format!("'{link}' is not a link between two nodes; use for example cut:1-3+1-4")
+            })?;
+        }
+        Ok(Self(links))
+    }
+}

@@ -1,0 +1,297 @@
+//! Turns an availability trace into faults and joins at fixed times. docs/NETWORKS.md has the formats.
+//!
+//! A machine that is removed takes its disk with it. The next machine that arrives takes over its node id with
+//! an empty store, as a replaced spot instance would. A machine that has an outage returns with its store.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+
+use replication::NodeId;
+use serde::Deserialize;
+
+use super::{Change, Fault, Kind, When, Who};
+use crate::exit::Usage;
+use crate::link::{line_of, read_input};
+use crate::units::{MAX_DURATION, nanoseconds};
+
+/// The name of the built-in example trace, which is synthetic.
+pub const BUILT_IN: &str = "spot";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Arrives,
+    Departs,
+    Fails,
+    Recovers,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+struct Event {
+    at_s: f64,
+    step: Step,
+    machine: String,
+}
+
+/// The initial cluster size, faults and joins that reproduce an availability trace in a run.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Replay {
+    /// The number of nodes at the start.
+    pub nodes: u64,
+    pub faults: Vec<Fault>,
+    pub joins: Vec<Change>,
+}
+
+impl Replay {
+    /// Reads a trace, to be replayed `speed` times as fast as it was recorded. With `nodes`, only that many of its
+    /// machines take part at a time. Events after [`MAX_DURATION`] are left out.
+    ///
+    /// # Errors
+    /// Returns the line and the problem.
+    pub fn load(source: &str, nodes: Option<u64>, speed: f64) -> Result<Self, Usage> {
+        if !(speed.is_finite() && speed > 0.0) {
+            return Err(Usage::option(
+                "--availability-speed",
+                speed,
+                "must be above 0",
+                "use for example 60",
+            ));
+        }
+        let replay = match source {
+            BUILT_IN => Self::parse(include_str!("../../../../profiles/spot.csv"), nodes, speed),
+            _ => read_input(Path::new(source)).and_then(|text| Self::parse(&text, nodes, speed)),
+        };
+        replay.map_err(|problem| Usage::option("--availability", source, problem, "see docs/NETWORKS.md"))
+    }
+
+    /// Like [`load`](Self::load), from the text of a trace.
+    ///
+    /// # Errors
+    /// Returns the line and the problem.
+    pub fn parse(text: &str, nodes: Option<u64>, speed: f64) -> Result<Self, String> {
+        let events =
+            if text.trim_start().starts_with('[') { parse_outages(text)? } else { parse_spot(text)? };
+        let is_initial = |event: &&Event| event.step == Step::Arrives && event.at_s <= events[0].at_s;
+        let initial = events.iter().take_while(is_initial).count();
+        let wanted = nodes.unwrap_or(initial as u64);
+        if wanted > initial as u64 || initial < 2 {
+            return Err(format!("it starts with {initial} machines, but the run needs {}", wanted.max(2)));
+        }
+        let first = events[..wanted as usize].iter().map(|event| event.machine.as_str());
+        let mut replayer = Replayer {
+            replay: Self { nodes: wanted, ..Self::default() },
+            running: first.zip((1..).map(NodeId)).collect(),
+            may_grow: nodes.is_none(),
+            ..Replayer::default()
+        };
+        for event in &events[initial..] {
+            let at_s = (event.at_s - events[0].at_s) / speed;
+            if at_s <= MAX_DURATION.as_secs_f64() {
+                replayer.apply(event, nanoseconds(std::time::Duration::from_millis((at_s * 1e3) as u64)));
+            }
+        }
+        Ok(replayer.replay)
+    }
+}
+
+/// Converts the events of a trace into faults and joins. When a machine goes down, its node gets a `kill`
+/// fault. If the node returns later, that fault is changed into one that restarts the node.
+#[derive(Default)]
+struct Replayer<'a> {
+    replay: Replay,
+    running: BTreeMap<&'a str, NodeId>,
+    /// Nodes whose machine was removed and not yet replaced, each with the index of the fault that killed the
+    /// node.
+    vacant: VecDeque<(NodeId, usize)>,
+    /// For machines that are down: the number of overlapping outages, and the index of the fault.
+    down: BTreeMap<&'a str, (u32, usize)>,
+    /// Whether an arriving machine joins as a new member when there is no removed machine for it to replace.
+    may_grow: bool,
+}
+
+impl<'a> Replayer<'a> {
+    fn apply(&mut self, event: &'a Event, at_ns: u64) {
+        let machine = event.machine.as_str();
+        match (event.step, self.running.get(machine).copied(), self.down.get_mut(machine)) {
+            (Step::Arrives, ..) => self.arrive(machine, at_ns),
+            (Step::Departs, Some(node), _) => {
+                self.running.remove(machine);
+                let fault = self.kill(node, at_ns);
+                self.vacant.push_back((node, fault));
+            }
+            (Step::Fails, Some(node), None) => {
+                let fault = self.kill(node, at_ns);
+                self.down.insert(machine, (1, fault));
+            }
+            (Step::Fails, _, Some((outages, _))) => *outages += 1,
+            (Step::Recovers, _, Some((outages @ 2.., _))) => *outages -= 1,
+            (Step::Recovers, _, Some(&mut (_, fault))) => {
+                self.down.remove(machine);
+                self.revive(fault, at_ns, |after_ns| Kind::Restart { after_ns });
+            }
+            // Ignore events of machines that are not part of the run.
+            _ => {}
+        }
+    }
+
+    fn arrive(&mut self, machine: &'a str, at_ns: u64) {
+        if let Some((node, fault)) = self.vacant.pop_front() {
+            self.running.insert(machine, node);
+            self.revive(fault, at_ns, |after_ns| Kind::Wipe { after_ns });
+        } else if self.may_grow {
+            self.replay.joins.push(Change::Join { when: When::Time(at_ns) });
+            self.running.insert(machine, NodeId(self.replay.nodes + self.replay.joins.len() as u64));
+        }
+    }
+
+    fn kill(&mut self, node: NodeId, at_ns: u64) -> usize {
+        let fault = Fault { kind: Kind::Kill, who: Who::Node(node), when: When::Time(at_ns), lasts_ns: None };
+        self.replay.faults.push(fault);
+        self.replay.faults.len() - 1
+    }
+
+    fn revive(&mut self, fault: usize, at_ns: u64, kind: fn(u64) -> Kind) {
+        let fault = &mut self.replay.faults[fault];
+        if let When::Time(since_ns) = fault.when {
+            fault.kind = kind(at_ns - since_ns);
+        }
+    }
+}
+
+/// Parses lines of `milliseconds,add|remove,name`, the format of Bamboo's spot traces.
+fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
+    let (mut events, mut is_present) = (Vec::<Event>::new(), BTreeMap::new());
+    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+        let fields: Vec<&str> = line.split(',').map(str::trim).collect();
+        let (Some(Ok(at_ms)), [_, step @ ("add" | "remove"), machine]) =
+            (fields.first().map(|time| time.parse::<u64>()), &fields[..])
+        else {
+            return Err(format!("line {number}: expected MILLISECONDS,add|remove,NAME"));
+        };
+        let (at_s, arrives) = (at_ms as f64 / 1e3, *step == "add");
+        if events.last().is_some_and(|last| last.at_s > at_s) {
+            return Err(format!("line {number}: times must not decrease"));
+        }
+        if is_present.insert(*machine, arrives).unwrap_or(false) == arrives {
+            let state = if arrives { "already" } else { "not" };
+            return Err(format!("line {number}: {machine} is {state} present"));
+        }
+        let step = if arrives { Step::Arrives } else { Step::Departs };
+        events.push(Event { at_s, step, machine: (*machine).into() });
+    }
+    Ok(events)
+}
+
+/// An event of the InfiniteHBD fault trace.
+#[derive(Deserialize)]
+struct Outage {
+    node_id: serde_json::Value,
+    /// In days.
+    event_time: f64,
+    event_type: String,
+}
+
+/// Parses a list of [`Outage`] events. Every machine in it is present from the start.
+fn parse_outages(text: &str) -> Result<Vec<Event>, String> {
+    let list: Vec<&serde_json::value::RawValue> =
+        serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let mut events = Vec::new();
+    for raw in list {
+        let event = serde_json::from_str::<Outage>(raw.get()).ok().and_then(|outage| {
+            let step = match outage.event_type.as_str() {
+                "fault_start" => Step::Fails,
+                "fault_end" => Step::Recovers,
+                _ => return None,
+            };
+            let (at_s, machine) = (outage.event_time * 86_400.0, outage.node_id.to_string());
+            (at_s.is_finite() && at_s >= 0.0).then_some(Event { at_s, step, machine })
+        });
+        events.push(event.ok_or_else(|| {
+            let line = line_of(text, raw.get());
+            format!(
+                "line {line}: expected node_id, event_time in days, and event_type fault_start or fault_end"
+            )
+        })?);
+    }
+    // If an outage starts and ends at the same time, sort its start before its end.
+    events.sort_by(|a, b| {
+        a.at_s.total_cmp(&b.at_s).then((a.step == Step::Recovers).cmp(&(b.step == Step::Recovers)))
+    });
+    let mut seen = std::collections::BTreeSet::new();
+    let machines = events.iter().filter(|event| seen.insert(&event.machine));
+    let arrivals: Vec<Event> = machines
+        .map(|event| Event { at_s: 0.0, step: Step::Arrives, machine: event.machine.clone() })
+        .collect();
+    Ok([arrivals, events].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replayed(text: &str, nodes: Option<u64>, speed: f64) -> (u64, Vec<String>) {
+        let Replay { nodes, faults, joins } = Replay::parse(text, nodes, speed).unwrap();
+        (nodes, faults.iter().map(Fault::to_string).chain(joins.iter().map(Change::to_string)).collect())
+    }
+
+    #[test]
+    fn an_arrival_replaces_a_departed_machine_or_joins() {
+        let text = "0,add,a\r\n0,add,b\n0,add,c\n1000,remove,b\n4000,add,d\n6000,add,e\n8000,remove,e\n9000,remove,c\n";
+        let wipe = "wipe@node:2,time:1000ms,after:3000ms";
+        let all = [wipe, "kill@node:4,time:8000ms", "kill@node:3,time:9000ms", "join@time:6000ms"];
+        assert_eq!(replayed(text, None, 1.0), (3, all.map(String::from).into()));
+        assert_eq!(replayed(text, Some(2), 1.0), (2, vec![wipe.to_owned()]));
+        assert!(Replay::parse(text, Some(4), 1.0).unwrap_err().contains("it starts with 3 machines"));
+    }
+
+    #[test]
+    fn overlapping_outages_are_one_restart() {
+        let events = [
+            (1, 1, "start"),
+            (1, 2, "start"),
+            (1, 3, "end"),
+            (2, 4, "end"),
+            (2, 4, "start"),
+            (1, 5, "end"),
+            (2, 6, "start"),
+        ];
+        let events = events.map(|(node, day, step)| {
+            format!(r#"{{"node_id": "{node}", "event_time": {day}, "event_type": "fault_{step}"}}"#)
+        });
+        let expected = [
+            "restart@node:1,time:1000ms,after:4000ms",
+            "restart@node:2,time:4000ms,after:0ms",
+            "kill@node:2,time:6000ms",
+        ];
+        assert_eq!(
+            replayed(&format!("[{}]", events.join(",")), None, 86_400.0),
+            (2, expected.map(String::from).into())
+        );
+    }
+
+    #[test]
+    fn invalid_traces_are_refused_with_their_line() {
+        for (text, expected) in [
+            ("0,add,a\n0,join,b\n", "line 2: expected"),
+            ("5,add,a\n4,add,b\n", "line 2: times"),
+            ("0,add,a\n\n1,remove,b\n", "line 3: b is not present"),
+            ("0,add,a\n1,add,a\n", "line 2: a is already present"),
+            (
+                "[\n{\"node_id\": 1, \"event_time\": -1, \"event_type\": \"fault_end\"}]",
+                "line 2: expected node_id",
+            ),
+            ("[\n{", "line 2"),
+            ("", "it starts with 0 machines"),
+        ] {
+            let error = Replay::parse(text, None, 1.0).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+        assert_eq!(Replay::load(BUILT_IN, None, 1.0).unwrap().nodes, 10);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_text_is_a_replay_or_refused(text in "([0-9]{1,2},(add|remove),[a-d]\n){0,12}", nodes in 0..5_u64) {
+            let _ = (Replay::parse(&text, None, 1.0), Replay::parse(&text, Some(nodes), 0.5));
+        }
+    }
+}

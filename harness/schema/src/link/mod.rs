@@ -1,0 +1,425 @@
+//! Network conditions between nodes, from a named profile or a file. [`Links`] combines them with a
+//! [`Topology`] into the link model of a run.
+//!
+//! ```toml
+//! rate_mbit_per_s = 20       # per node and direction, or in total with shared_air; default: no limit
+//! shared_air = false         # whether all nodes share one medium
+//! slow_nodes = 0             # number of nodes (those with the highest ids) with a slower link
+//! slow_rate_mbit_per_s = 2   # rate of the slow nodes
+//! uplink_trace = "lte.up"    # Mahimahi traces instead of a rate; simulation only
+//! downlink_trace = "lte.down"
+//! queue_ms = 50              # how long a packet may be queued before it is dropped
+//! delay_ms = 2               # one-way delay of every datagram
+//! jitter_ms = 1              # maximum extra delay, uniformly distributed; preserves order
+//! loss = 0.001               # fraction of datagrams that are lost
+//! reorder = 0.0              # fraction of datagrams that overtake delayed ones
+//! netem = false              # whether the kernel's netem applies the last four instead of the nodes
+//! ```
+//!
+//! The kernel enforces the rate, so a rate needs the placement `netns`. The nodes apply the other settings to
+//! their outgoing datagrams, with a random generator seeded from the trial. This works in every placement,
+//! but a capture does not see the lost datagrams. With `netem` the kernel applies them to every packet,
+//! without a seed; this needs `netns` and a kernel with netem.
+
+mod model;
+mod topology;
+
+use std::path::Path;
+use std::time::Duration;
+
+use replication::transport::quic::impair::Impairment;
+use serde::{Deserialize, Serialize};
+
+pub use self::model::{Links, parse_trace};
+pub use self::topology::{Parsed, RadioLink, Shape, Topology, parse as parse_topology};
+use crate::exit::Usage;
+use crate::files;
+
+/// Built-in profiles.
+const BUILT_IN: [(&str, &str); 3] = [
+    ("lan", include_str!("../../../../profiles/lan.toml")),
+    ("wifi-pi3", include_str!("../../../../profiles/wifi-pi3.toml")),
+    ("cellular", include_str!("../../../../profiles/cellular.toml")),
+];
+
+/// Maximum delay, jitter or queueing time, in milliseconds.
+const MAX_MS: f64 = 10_000.0;
+/// Maximum number of packets that netem delays at a node at once.
+const NETEM_QUEUE_PACKETS: u32 = 16_384;
+/// Maximum rate; more than any single host can send.
+const MAX_MBIT_PER_S: f64 = 100_000.0;
+
+/// The network conditions of a run.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Link {
+    /// Rate in Mbit/s at Ethernet level.
+    pub rate_mbit_per_s: Option<f64>,
+    /// Whether all nodes share the rate.
+    pub shared_air: bool,
+    /// Number of nodes with a slower link: those with the highest ids.
+    pub slow_nodes: usize,
+    pub slow_rate_mbit_per_s: Option<f64>,
+    /// The file of a Mahimahi trace that limits what each node sends, instead of the rate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uplink_trace: Option<String>,
+    /// The file of a Mahimahi trace that limits what each node receives, instead of the rate.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub downlink_trace: Option<String>,
+    /// How long a packet may be queued by the rate limit, in milliseconds.
+    pub queue_ms: u32,
+    /// One-way delay in milliseconds.
+    pub delay_ms: f64,
+    /// Maximum extra delay in milliseconds.
+    pub jitter_ms: f64,
+    /// Fraction of datagrams that are lost.
+    pub loss: f64,
+    /// Fraction of datagrams that overtake delayed ones.
+    pub reorder: f64,
+    /// Whether the kernel's netem applies delay, jitter, loss and reordering.
+    pub netem: bool,
+}
+
+impl Default for Link {
+    /// No limit and no impairment.
+    fn default() -> Self {
+        Self {
+            rate_mbit_per_s: None,
+            shared_air: false,
+            slow_nodes: 0,
+            slow_rate_mbit_per_s: None,
+            uplink_trace: None,
+            downlink_trace: None,
+            queue_ms: 50,
+            delay_ms: 0.0,
+            jitter_ms: 0.0,
+            loss: 0.0,
+            reorder: 0.0,
+            netem: false,
+        }
+    }
+}
+
+impl Link {
+    /// Returns the value of `--link`: a profile name, or the settings that differ from the default. Returns
+    /// `None` for the default link.
+    #[must_use]
+    pub fn in_words(&self) -> Option<String> {
+        if let Some((name, _)) = BUILT_IN.iter().find(|(name, text)| parse(name, text).as_ref() == Ok(self)) {
+            return Some((*name).to_owned());
+        }
+        let fields = |link: &Self| serde_json::to_value(link).ok()?.as_object().cloned();
+        let (fields, none) = (fields(self)?, fields(&Self::default())?);
+        let given = fields.iter().filter(|(name, value)| none.get(*name) != Some(value));
+        let words = given.map(|(name, value)| match value.as_f64() {
+            Some(number) => format!("{name}={number}"),
+            None => format!("{name}={value}"),
+        });
+        Some(words.collect::<Vec<_>>().join(",")).filter(|words| !words.is_empty())
+    }
+
+    /// Returns the link of the node at index `place` of `nodes` nodes, ordered by id.
+    #[must_use]
+    pub fn at(&self, place: usize, nodes: usize) -> Self {
+        let slow = place + self.slow_nodes >= nodes;
+        let rate_mbit_per_s = self.slow_rate_mbit_per_s.filter(|_| slow).or(self.rate_mbit_per_s);
+        Self { rate_mbit_per_s, ..self.clone() }
+    }
+
+    #[must_use]
+    pub fn has_trace(&self) -> bool {
+        self.uplink_trace.is_some() || self.downlink_trace.is_some()
+    }
+
+    #[must_use]
+    pub fn rate_bits_per_s(&self) -> Option<u64> {
+        self.rate_mbit_per_s.map(|rate| (rate * 1e6).round() as u64)
+    }
+
+    /// Returns the lowest rate of any node, or infinity if there is no limit.
+    #[must_use]
+    pub fn slowest_bits_per_s(&self) -> f64 {
+        let rates = [self.rate_mbit_per_s, self.slow_rate_mbit_per_s];
+        rates.into_iter().flatten().fold(f64::INFINITY, f64::min) * 1e6
+    }
+
+    /// Returns the round-trip time in nanoseconds while `bytes` are in flight, including the time spent in
+    /// the queue behind them.
+    #[must_use]
+    pub fn answer_ns(&self, bytes: u64) -> u64 {
+        let queued_ms = (bytes as f64 * 8e3 / self.slowest_bits_per_s()).min(self.queue_ms.into());
+        ((2.0 * (self.delay_ms + self.jitter_ms) + queued_ms) * 1e6) as u64
+    }
+
+    /// Returns the impairment that nodes apply to outgoing datagrams, if any.
+    #[must_use]
+    pub fn impairment(&self) -> Option<Impairment> {
+        if self.netem { None } else { self.wanted_impairment() }
+    }
+
+    /// Returns the netem arguments for a node's outgoing packets, or `None` if netem is not used.
+    #[must_use]
+    pub fn netem_arguments(&self) -> Option<String> {
+        self.wanted_impairment().filter(|_| self.netem)?;
+        let us = |ms: f64| (ms * 1000.0).round() as u64;
+        // netem's jitter is symmetric around the delay, whereas `jitter_ms` only adds to it.
+        let (delay, jitter) = (us(self.delay_ms + self.jitter_ms / 2.0), us(self.jitter_ms / 2.0));
+        let mut words = format!("limit {NETEM_QUEUE_PACKETS} delay {delay}us {jitter}us");
+        for (name, share) in [("loss", self.loss), ("reorder", self.reorder)] {
+            if share > 0.0 {
+                words += &format!(" {name} {}%", share * 100.0);
+            }
+        }
+        Some(words)
+    }
+
+    fn wanted_impairment(&self) -> Option<Impairment> {
+        let milliseconds = |value: f64| Duration::from_secs_f64(value / 1000.0);
+        let impairment = Impairment {
+            delay: milliseconds(self.delay_ms),
+            jitter: milliseconds(self.jitter_ms),
+            loss: self.loss,
+            reorder: self.reorder,
+        };
+        (impairment != Impairment::default()).then_some(impairment)
+    }
+
+    /// Returns a description of the first invalid setting.
+    pub fn contradiction(&self) -> Option<String> {
+        let rates =
+            [("rate_mbit_per_s", self.rate_mbit_per_s), ("slow_rate_mbit_per_s", self.slow_rate_mbit_per_s)];
+        for (name, rate) in rates {
+            if let Some(rate) = rate
+                && !(rate > 0.001 && rate <= MAX_MBIT_PER_S)
+            {
+                return Some(format!("{name} {rate} is outside of 0.001 to {MAX_MBIT_PER_S}"));
+            }
+        }
+        if (self.slow_nodes > 0) != self.slow_rate_mbit_per_s.is_some() {
+            return Some("slow_nodes and slow_rate_mbit_per_s must be set together".into());
+        }
+        if self.has_trace() && (self.shared_air || self.slow_nodes > 0) {
+            return Some("a trace cannot be combined with shared_air or slow_nodes".into());
+        }
+        if self.slow_nodes > 0 && self.shared_air {
+            return Some("slow_nodes cannot be combined with shared_air".into());
+        }
+        if self.shared_air && self.rate_mbit_per_s.is_none() {
+            return Some("shared_air without a rate_mbit_per_s has no effect".into());
+        }
+        let spans = [
+            ("queue_ms", f64::from(self.queue_ms)),
+            ("delay_ms", self.delay_ms),
+            ("jitter_ms", self.jitter_ms),
+        ];
+        if let Some((name, value)) = spans.into_iter().find(|(_, value)| !(0.0..=MAX_MS).contains(value)) {
+            return Some(format!("{name} {value} is outside of 0 to {MAX_MS}"));
+        }
+        if self.queue_ms == 0 {
+            return Some("queue_ms 0 would drop everything".into());
+        }
+        let shares = [("loss", self.loss), ("reorder", self.reorder)];
+        if let Some((name, value)) = shares.into_iter().find(|(_, value)| !(0.0..1.0).contains(value)) {
+            return Some(format!("{name} {value} is outside of [0, 1)"));
+        }
+        if self.netem && self.wanted_impairment().is_none() {
+            return Some("netem needs delay_ms, jitter_ms, loss or reorder".into());
+        }
+        (self.reorder > 0.0 && self.delay_ms == 0.0).then(|| "reorder needs a delay_ms above 0".into())
+    }
+}
+
+/// Parses the text of a profile. `name` is used in error messages.
+///
+/// # Errors
+/// If the text is malformed (the error names the line) or a setting is invalid.
+pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
+    let link: Link = toml::from_str(text).map_err(|error| {
+        let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or("");
+        let line = before.matches('\n').count() + 1;
+        let wrong = error.message().replace('\n', " ");
+        Usage::option("--link", name, format_args!("line {line}: {wrong}"), "see docs/NETWORKS.md")
+    })?;
+    match link.contradiction() {
+        None => Ok(link),
+        Some(wrong) => Err(Usage::option("--link", name, wrong, "correct it")),
+    }
+}
+
+/// Returns whether `name` is the path of a profile or a trace.
+#[must_use]
+pub fn is_file(name: &str) -> bool {
+    let is_built_in = BUILT_IN.iter().any(|(built_in, _)| *built_in == name);
+    is_profile(name) || !is_built_in && Path::new(name).is_file()
+}
+
+fn is_profile(name: &str) -> bool {
+    Path::new(name).extension().is_some_and(|extension| extension == "toml")
+}
+
+/// Reads a user-supplied file. The error is a message suitable for a [`Usage`] error.
+pub(crate) fn read_input(path: &Path) -> Result<String, String> {
+    files::text(path).map_err(|error| format!("cannot be read ({error})"))
+}
+
+/// Returns the number of the line on which `part`, a slice of `text`, starts.
+pub(crate) fn line_of(text: &str, part: &str) -> usize {
+    text[..part.as_ptr().addr() - text.as_ptr().addr()].matches('\n').count() + 1
+}
+
+/// Returns the link settings for the Mahimahi trace at `path`. If the file is one of a pair `NAME.up` and
+/// `NAME.down`, both files are used, one per direction.
+fn of_trace(path: &Path) -> Link {
+    let is_half = path.extension().is_some_and(|extension| extension == "up" || extension == "down");
+    let [uplink_trace, downlink_trace] = ["up", "down"].map(|direction| {
+        let half = Some(path.with_extension(direction)).filter(|half| is_half && half.is_file());
+        Some(half.as_deref().unwrap_or(path).display().to_string())
+    });
+    Link { uplink_trace, downlink_trace, ..Link::default() }
+}
+
+/// Loads a built-in profile, a TOML file, a trace, or `KEY=VALUE,...` with the keys of a TOML file.
+///
+/// # Errors
+/// If the name is unknown, or the profile is unreadable or invalid.
+pub fn load(name: &str) -> Result<Link, Usage> {
+    if let Some((name, text)) = BUILT_IN.iter().find(|(built_in, _)| *built_in == name) {
+        return parse(name, text);
+    }
+    let names = BUILT_IN.map(|(name, _)| name).join(", ");
+    let refuse = |problem: String| {
+        Usage::option(
+            "--link",
+            name,
+            problem,
+            format_args!("use {names}, a trace, a .toml file or KEY=VALUE,..."),
+        )
+    };
+    let path = Path::new(name);
+    if is_profile(name) {
+        let mut link = parse(name, &read_input(path).map_err(refuse)?)?;
+        let traces = [&mut link.uplink_trace, &mut link.downlink_trace].into_iter().flatten();
+        for trace in traces.filter(|trace| !model::is_built_in_trace(trace)) {
+            *trace = path.with_file_name("").join(&*trace).display().to_string();
+        }
+        Ok(link)
+    } else if is_file(name) {
+        Ok(of_trace(path))
+    } else if name.contains('=') {
+        let quoted = |setting: &str| match setting.split_once("_trace=") {
+            Some((key, file)) if !file.starts_with('"') => format!("{key}_trace={}", toml::Value::from(file)),
+            _ => setting.to_owned(),
+        };
+        parse(name, &name.split(',').map(quoted).collect::<Vec<_>>().join("\n"))
+    } else {
+        Err(refuse("no such profile or file".into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses a link from TOML.
+    fn link(text: &str) -> Link {
+        parse("test", text).unwrap()
+    }
+
+    #[test]
+    fn the_round_trip_includes_queueing_time() {
+        let answer_ms = |text: &str, bytes| link(text).answer_ns(bytes) / 1_000_000;
+        assert_eq!(answer_ms("", 1 << 40), 0);
+        assert_eq!(answer_ms("delay_ms = 50\njitter_ms = 5", 1 << 40), 110);
+        assert_eq!(answer_ms("rate_mbit_per_s = 8", 20_000), 20);
+        assert_eq!(answer_ms("rate_mbit_per_s = 8", 1_000_000), 50);
+        assert_eq!(answer_ms("rate_mbit_per_s = 80\nslow_nodes = 1\nslow_rate_mbit_per_s = 8", 20_000), 20);
+    }
+
+    #[test]
+    fn built_in_profiles_are_valid() {
+        for (name, _) in BUILT_IN {
+            let link = load(name).unwrap();
+            assert!(link.rate_bits_per_s().is_some() || link.has_trace(), "{name}");
+        }
+        assert!(load("wifi-pi3").unwrap().shared_air);
+        assert_eq!(link(""), Link::default());
+        assert_eq!(load("delay_ms=25,loss=0.01").unwrap(), link("delay_ms = 25\nloss = 0.01"));
+        assert!(load("delay=25").unwrap_err().to_string().contains("unknown field `delay`"));
+        assert_eq!(Link::default().impairment(), None);
+        for name in [
+            "lan",
+            "rate_mbit_per_s=100,slow_nodes=2,slow_rate_mbit_per_s=10",
+            "delay_ms=25,loss=0.01",
+            "uplink_trace=traces/lte.up,delay_ms=20",
+            "netem=true,rate_mbit_per_s=0.5,reorder=0.1,delay_ms=2",
+        ] {
+            let link = load(name).unwrap();
+            assert_eq!(load(&link.in_words().unwrap()), Ok(link), "{name}");
+        }
+        assert_eq!(Link::default().in_words(), None);
+    }
+
+    #[test]
+    fn the_last_nodes_are_the_slow_ones() {
+        let link = link("rate_mbit_per_s = 100\nslow_nodes = 2\nslow_rate_mbit_per_s = 10");
+        let rates = (0..4).map(|place| link.at(place, 4).rate_mbit_per_s.unwrap());
+        assert_eq!(rates.collect::<Vec<_>>(), [100.0, 100.0, 10.0, 10.0]);
+        assert_eq!(Link::default().at(3, 4), Link::default());
+    }
+
+    #[test]
+    fn errors_name_the_line_or_setting() {
+        for (text, expected) in [
+            ("delay_ms = 1\ndelai_ms = 2\n", "--link x.toml: line 2: unknown field `delai_ms`"),
+            ("\n\nloss = \"no\"", "--link x.toml: line 3: invalid type"),
+            ("loss = ", "--link x.toml: line 1:"),
+            ("loss = 1.0", "loss 1 is outside of [0, 1)"),
+            ("loss = nan", "loss NaN is outside of [0, 1)"),
+            ("rate_mbit_per_s = 0", "rate_mbit_per_s 0 is outside"),
+            ("delay_ms = -1", "delay_ms -1 is outside"),
+            ("shared_air = true", "has no effect"),
+            ("slow_nodes = 1", "must be set together"),
+            ("slow_nodes = 1\nslow_rate_mbit_per_s = 0", "slow_rate_mbit_per_s 0 is outside"),
+            (
+                "rate_mbit_per_s = 9\nslow_nodes = 1\nslow_rate_mbit_per_s = 1\nshared_air = true",
+                "cannot be combined",
+            ),
+            ("reorder = 0.1", "needs a delay_ms"),
+            ("netem = true", "netem needs"),
+        ] {
+            let message = parse("x.toml", text).unwrap_err().to_string();
+            assert!(message.contains(expected) && message.lines().count() == 1, "{text:?}: {message}");
+        }
+    }
+
+    #[test]
+    fn netem_replaces_the_impairment_by_nodes() {
+        let text = "delay_ms = 2\njitter_ms = 1\nloss = 0.01\nreorder = 0.25";
+        assert_eq!(link(text).netem_arguments(), None);
+        let netem = link(&format!("{text}\nnetem = true"));
+        assert_eq!(netem.impairment(), None);
+        let expected = "limit 16384 delay 2500us 500us loss 1% reorder 25%";
+        assert_eq!(netem.netem_arguments().as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn an_unknown_profile_is_rejected() {
+        let message = load("wlan").unwrap_err().to_string();
+        assert_eq!(
+            message,
+            "--link wlan: no such profile or file; use lan, wifi-pi3, cellular, a trace, a .toml file or KEY=VALUE,..."
+        );
+        assert!(load("/nowhere/x.toml").unwrap_err().to_string().contains("cannot be read"));
+    }
+    proptest::proptest! {
+        #[test]
+        fn any_text_round_trips_or_gives_a_one_line_error(
+            text in "((rate_mbit_per_s|shared_air|slow_nodes|slow_rate_mbit_per_s|delay_ms|loss|reorder|netem|[a-z]{3})( = |=)(-?[0-9.]{1,4}|true|nan|\"x\")\n){0,5}",
+        ) {
+            match parse("x.toml", &text) {
+                Ok(link) => proptest::prop_assert_eq!(parse("x", &toml::to_string(&link).unwrap()).unwrap(), link),
+                Err(error) => proptest::prop_assert_eq!(error.to_string().lines().count(), 1),
+            }
+        }
+    }
+}

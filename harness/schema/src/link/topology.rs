@@ -1,0 +1,441 @@
+//! Networks in which pairs of nodes differ: a routed radio mesh, or a matrix of round-trip times.
+//!
+//! docs/NETWORKS.md describes the file formats and what is modelled.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use replication::NodeId;
+use replication::transport::route::{Bottleneck, Capacity, Queue, Route};
+use serde::{Deserialize, Serialize};
+
+use super::{line_of, read_input};
+use crate::exit::Usage;
+
+/// Maximum number of nodes in a topology. The number is limited because routes are computed for all pairs of
+/// nodes.
+const MAX_NODES: usize = 1000;
+/// Longest round-trip time, in milliseconds.
+const MAX_ROUND_TRIP_MS: f64 = 20_000.0;
+/// How often a radio sends a frame before it gives up: the short retry limit of IEEE 802.11.
+const MAX_ATTEMPTS: i32 = 7;
+/// The delay assumed for each hop of a mesh, because mesh files specify no delays.
+const HOP_DELAY: Duration = Duration::from_millis(1);
+
+/// The built-in example topologies, which are synthetic, as (name, contents).
+const BUILT_IN: [(&str, &str); 2] = [
+    ("mesh", include_str!("../../../../profiles/mesh.json")),
+    ("regions", include_str!("../../../../profiles/regions.dat")),
+];
+
+/// The nodes of a run and how they are connected. Node `i` of the run is `names[i - 1]`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Topology {
+    /// The value of `--topology`.
+    pub source: String,
+    /// The names of the nodes in the source.
+    pub names: Vec<String>,
+    #[serde(flatten)]
+    pub shape: Shape,
+}
+
+/// How the nodes of a [`Topology`] are connected.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Shape {
+    /// A mesh of direct radio links. Nodes without a direct link communicate over several hops.
+    Mesh(Vec<RadioLink>),
+    /// Round-trip times in microseconds, by sender and receiver.
+    RoundTripsUs(Vec<Vec<u64>>),
+}
+
+/// A link of a mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct RadioLink {
+    /// Indexes into [`Topology::names`].
+    pub ends: (usize, usize),
+    /// Probability that a frame and its acknowledgement both arrive.
+    pub quality: f64,
+}
+
+impl Topology {
+    /// Whether `name` is the path of a file or folder, and not a built-in example.
+    #[must_use]
+    pub fn is_path(name: &str) -> bool {
+        BUILT_IN.iter().all(|(built_in, _)| *built_in != name)
+    }
+
+    /// Reads a built-in example, a mesh (JSON), a file of round-trip times, or a folder with such a file for
+    /// each node.
+    ///
+    /// # Errors
+    /// Returns the file, the line and the problem.
+    pub fn load(source: &str) -> Result<Self, Usage> {
+        let refuse = |problem: String| Usage::option("--topology", source, problem, "see docs/NETWORKS.md");
+        let path = Path::new(source);
+        let parsed = match BUILT_IN.iter().find(|(name, _)| *name == source) {
+            Some((_, text)) => parse(text),
+            None if path.is_dir() => read_folder(path),
+            None => read_input(path).and_then(|text| parse(&text)),
+        };
+        let (names, shape) = parsed.map_err(refuse)?;
+        let topology = Self { source: source.into(), names, shape };
+        topology.check().map_err(refuse)?;
+        Ok(topology)
+    }
+
+    /// Checks that every node can reach every other one.
+    ///
+    /// # Errors
+    /// Returns the first problem.
+    pub fn check(&self) -> Result<(), String> {
+        let nodes = self.names.len();
+        if !(2..=MAX_NODES).contains(&nodes) {
+            return Err(format!("it has {nodes} nodes, but needs 2 to {MAX_NODES}"));
+        }
+        match &self.shape {
+            Shape::RoundTripsUs(rows) => {
+                let is_valid = |row: &Vec<u64>| {
+                    row.len() == nodes && row.iter().all(|us| *us as f64 <= MAX_ROUND_TRIP_MS * 1000.0)
+                };
+                let is_complete = rows.len() == nodes && rows.iter().all(is_valid);
+                is_complete.then_some(()).ok_or_else(|| "its matrix of round-trip times is invalid".into())
+            }
+            Shape::Mesh(links) => {
+                let is_valid = |link: &RadioLink| {
+                    link.ends.0.max(link.ends.1) < nodes && link.quality > 0.0 && link.quality <= 1.0
+                };
+                if !links.iter().all(is_valid) {
+                    return Err("it has an invalid link".into());
+                }
+                let unreached =
+                    shortest_paths(&neighbours(nodes, links), 0).iter().skip(1).position(Option::is_none);
+                unreached.map_or(Ok(()), |at| {
+                    let (first, other) = (&self.names[0], &self.names[at + 1]);
+                    Err(format!(
+                        "node {other} has no path to node {first}; use one connected part of the mesh"
+                    ))
+                })
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn is_mesh(&self) -> bool {
+        matches!(self.shape, Shape::Mesh(_))
+    }
+}
+
+/// The names of the nodes, and their connections.
+pub type Parsed = (Vec<String>, Shape);
+
+/// Parses a mesh, or a file of round-trip times with a `[NAME]` line before those of each node.
+///
+/// # Errors
+/// Returns the line and the problem.
+pub fn parse(text: &str) -> Result<Parsed, String> {
+    if text.trim_start().starts_with('{') {
+        return parse_mesh(text);
+    }
+    let mut rows: Vec<(String, Row)> = Vec::new();
+    for (number, line) in numbered_lines(text) {
+        match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')), rows.last_mut()) {
+            (Some(name), _) => rows.push((name.into(), Row::new())),
+            (None, Some((_, row))) => add_round_trip(row, number, line)?,
+            (None, None) => {
+                return Err(format!(
+                    "line {number}: expected a mesh in JSON or [NAME]; for one file per node, name their folder"
+                ));
+            }
+        }
+    }
+    matrix(rows)
+}
+
+/// Mean round-trip times in microseconds, by destination.
+type Row = BTreeMap<String, u64>;
+
+fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = (1..).zip(text.lines().map(str::trim));
+    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+/// Parses `min/avg/max/mdev:NAME`, the summary of `ping` in milliseconds.
+fn add_round_trip(row: &mut Row, number: usize, line: &str) -> Result<(), String> {
+    let parsed = line.split_once(':').and_then(|(times, name)| {
+        let times: Vec<f64> = times.split('/').map(|time| time.trim().parse().ok()).collect::<Option<_>>()?;
+        let [_, mean_ms, _, _] = times[..] else { return None };
+        (0.0..=MAX_ROUND_TRIP_MS).contains(&mean_ms).then(|| (name.trim(), (mean_ms * 1000.0).round() as u64))
+    });
+    let (name, mean_us) = parsed.ok_or_else(|| {
+        format!("line {number}: expected min/avg/max/mdev:NAME, in milliseconds up to {MAX_ROUND_TRIP_MS}")
+    })?;
+    match row.insert(name.into(), mean_us) {
+        Some(_) => Err(format!("line {number}: {name} is listed twice")),
+        None => Ok(()),
+    }
+}
+
+fn read_folder(folder: &Path) -> Result<Parsed, String> {
+    let entries = fs::read_dir(folder).map_err(|error| format!("cannot be read ({error})"))?;
+    let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
+    let files: BTreeSet<_> = paths.filter(|path| path.extension().is_some_and(|it| it == "dat")).collect();
+    if files.is_empty() {
+        return Err("the folder has no NAME.dat files".into());
+    }
+    let mut rows = Vec::new();
+    for file in files.into_iter().take(MAX_NODES + 1) {
+        let name = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let mut row = Row::new();
+        let read = read_input(&file).and_then(|text| {
+            numbered_lines(&text).try_for_each(|(at, line)| add_round_trip(&mut row, at, line))
+        });
+        read.map_err(|problem| format!("{name}.dat: {problem}"))?;
+        rows.push((name, row));
+    }
+    matrix(rows)
+}
+
+/// Builds the matrix of round-trip times from one row per node. A destination that has no row of its own is
+/// ignored, so that a user can select nodes by deleting the files of the others.
+fn matrix(rows: Vec<(String, Row)>) -> Result<Parsed, String> {
+    let names: Vec<String> = rows.iter().map(|(name, _)| name.clone()).collect();
+    if names.len() > MAX_NODES || BTreeSet::from_iter(&names).len() < names.len() {
+        return Err(format!("it needs at most {MAX_NODES} nodes, with different names"));
+    }
+    let complete = |(from, row): &(String, Row)| {
+        let time = |to: &String| {
+            let time = row.get(to).copied().or((to == from).then_some(0));
+            time.ok_or_else(|| format!("{from} has no round-trip time to {to}"))
+        };
+        names.iter().map(time).collect::<Result<Vec<u64>, String>>()
+    };
+    let times = rows.iter().map(complete).collect::<Result<_, _>>()?;
+    Ok((names, Shape::RoundTripsUs(times)))
+}
+
+/// A mesh file of meshnet-lab.
+#[derive(Deserialize)]
+struct MeshFile<'a> {
+    #[serde(default)]
+    nodes: Vec<MeshNode>,
+    /// Raw, so that an error can name the line of a link.
+    #[serde(borrow)]
+    links: Vec<&'a serde_json::value::RawValue>,
+}
+
+#[derive(Deserialize)]
+struct MeshNode {
+    id: Name,
+}
+
+#[derive(Deserialize)]
+struct MeshLink {
+    source: Name,
+    target: Name,
+    source_tq: Option<f64>,
+    target_tq: Option<f64>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "an id must be a number or a string")]
+enum Name {
+    Number(i64),
+    Text(String),
+}
+
+impl Name {
+    fn into_text(self) -> String {
+        match self {
+            Self::Number(number) => number.to_string(),
+            Self::Text(text) => text,
+        }
+    }
+}
+
+fn parse_mesh(text: &str) -> Result<Parsed, String> {
+    let file: MeshFile = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let has_list = !file.nodes.is_empty();
+    let mut indexes = BTreeMap::new();
+    for node in file.nodes {
+        let next = indexes.len();
+        indexes.entry(node.id.into_text()).or_insert(next);
+    }
+    let mut links = Vec::new();
+    for raw in file.links {
+        let refuse = |problem: &str| format!("line {}: {problem}", line_of(text, raw.get()));
+        let link: MeshLink = serde_json::from_str(raw.get())
+            .map_err(|_| refuse("a link needs a source and a target, and its qualities must be numbers"))?;
+        // Mesh files give no quality for wired links and tunnels, so treat those as lossless.
+        let qualities = [link.source_tq, link.target_tq].map(|quality| quality.unwrap_or(1.0));
+        if !qualities.iter().all(|quality| (0.0..=1.0).contains(quality)) {
+            return Err(refuse("a link quality must be from 0 to 1"));
+        }
+        let mut index = |name: Name| {
+            let (name, next) = (name.into_text(), indexes.len());
+            if has_list && !indexes.contains_key(&name) {
+                return Err(refuse(&format!("node {name} is not in the list of nodes")));
+            }
+            Ok(*indexes.entry(name).or_insert(next))
+        };
+        let (ends, quality) = ((index(link.source)?, index(link.target)?), qualities[0] * qualities[1]);
+        links.extend((quality > 0.0 && ends.0 != ends.1).then_some(RadioLink { ends, quality }));
+    }
+    let names: BTreeMap<usize, String> = indexes.into_iter().map(|(name, index)| (index, name)).collect();
+    Ok((names.into_values().collect(), Shape::Mesh(links)))
+}
+
+/// A neighbour, and the quality of the link to it.
+type Hop = (usize, f64);
+
+fn neighbours(nodes: usize, links: &[RadioLink]) -> Vec<Vec<Hop>> {
+    let mut neighbours = vec![Vec::new(); nodes];
+    for &RadioLink { ends: (a, b), quality } in links {
+        neighbours[a].push((b, quality));
+        neighbours[b].push((a, quality));
+    }
+    neighbours
+}
+
+/// Each node's first hop towards `to`, on the path with the fewest expected transmissions (ETX; De Couto and
+/// others, 2003).
+fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
+    let (mut costs, mut hops) = (vec![f64::INFINITY; neighbours.len()], vec![None; neighbours.len()]);
+    costs[to] = 0.0;
+    // Non-negative floats sort like their bits.
+    let mut open = BTreeSet::from([(0, to)]);
+    while let Some((_, node)) = open.pop_first() {
+        for &(next, quality) in &neighbours[node] {
+            let cost = costs[node] + 1.0 / quality;
+            if cost < costs[next] {
+                (costs[next], hops[next]) = (cost, Some((node, quality)));
+                open.insert((cost.to_bits(), next));
+            }
+        }
+    }
+    hops
+}
+
+/// The routing tables of a mesh.
+#[derive(Debug)]
+pub(super) struct MeshRoutes {
+    /// The next hop of each route, indexed first by the destination and then by the current node.
+    next_hops: Vec<Vec<Option<Hop>>>,
+    radio: Capacity,
+}
+
+impl MeshRoutes {
+    pub(super) fn new(nodes: usize, links: &[RadioLink], radio: Capacity) -> Self {
+        let neighbours = neighbours(nodes, links);
+        Self { next_hops: (0..nodes).map(|to| shortest_paths(&neighbours, to)).collect(), radio }
+    }
+
+    /// Returns the route from node index `from` to node index `to`. Every transmission attempt on a hop,
+    /// including retries, uses the capacity of both the sending and the receiving radio.
+    pub(super) fn route(&self, from: usize, to: usize) -> Route {
+        let id = |index: usize| NodeId(index as u64 + 1);
+        let radio = |index, transmissions| Bottleneck {
+            queue: Queue::Radio(id(index)),
+            capacity: self.radio.clone(),
+            transmissions,
+        };
+        let (mut route, mut at, mut received) = (Route::default(), from, 0.0);
+        while let Some((next, quality)) = self.next_hops[to][at] {
+            let loss = (1.0 - quality).powi(MAX_ATTEMPTS);
+            let attempts = (1.0 - loss) / quality;
+            route.bottlenecks.push(radio(at, received + attempts));
+            route.relays.extend((at != from).then_some(id(at)));
+            route.loss += (1.0 - route.loss) * loss;
+            route.delay += HOP_DELAY;
+            (at, received) = (next, attempts);
+        }
+        route.bottlenecks.push(radio(to, received));
+        route
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn topology(text: &str) -> Result<Topology, String> {
+        let (names, shape) = parse(text)?;
+        let topology = Topology { source: "test".into(), names, shape };
+        topology.check().map(|()| topology)
+    }
+
+    #[test]
+    fn a_mesh_is_routed_around_a_poor_link_and_the_relay_works_twice() {
+        let mesh = topology(
+            r#"{"links": [{"source": 7, "target": "b"}, {"source": "b", "target": 3, "source_tq": 1, "target_tq": 1},
+            {"source": 7, "target": 3, "source_tq": 0.5, "target_tq": 0.5, "type": "wifi"}]}"#,
+        );
+        let Topology { names, shape: Shape::Mesh(links), .. } = mesh.unwrap() else { panic!("not a mesh") };
+        assert_eq!(names, ["7", "b", "3"]);
+        let rate = Capacity::Rate { bytes_per_s: 1 };
+        let route = MeshRoutes::new(3, &links, rate.clone()).route(0, 2);
+        let load: Vec<_> = route.bottlenecks.iter().map(|it| (it.queue, it.transmissions)).collect();
+        let radio = |node| Queue::Radio(NodeId(node));
+        assert_eq!(load, [(radio(1), 1.0), (radio(2), 2.0), (radio(3), 1.0)]);
+        assert_eq!((route.relays, route.delay, route.loss), (vec![NodeId(2)], HOP_DELAY * 2, 0.0));
+
+        let direct = MeshRoutes::new(3, &links[2..], rate).route(0, 2);
+        assert!(
+            (direct.loss - 0.1335).abs() < 1e-3 && (direct.bottlenecks[0].transmissions - 3.466).abs() < 1e-3
+        );
+    }
+
+    #[test]
+    fn a_folder_has_a_file_of_round_trip_times_for_each_node() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::write(folder.path().join("west.dat"), "1/20.5/30/2:east\r\n0/0.2/1/0:west\n9/9/9/9:other\n")
+            .unwrap();
+        fs::write(folder.path().join("east.dat"), "1/21/30/2:west\n").unwrap();
+        fs::write(folder.path().join("README"), "not data").unwrap();
+        let load = || Topology::load(folder.path().to_str().unwrap());
+        let topology = load().unwrap();
+        assert_eq!(topology.names, ["east", "west"]);
+        assert_eq!(topology.shape, Shape::RoundTripsUs(vec![vec![0, 21_000], vec![20_500, 200]]));
+        fs::write(folder.path().join("east.dat"), "\n1/21/30:west\n").unwrap();
+        assert!(load().unwrap_err().to_string().contains("east.dat: line 2: expected min/avg/max/mdev:NAME"));
+    }
+
+    #[test]
+    fn invalid_files_are_refused_with_their_line() {
+        for (text, expected) in [
+            ("{\"links\": [\n{\"source\": 1, \"target\": 2},\n{\"source\": 1}]}", "line 3: a link needs"),
+            ("{\"links\": [\n{\"source\": 1, \"target\": 2, \"source_tq\": 255}]}", "line 2: a link quality"),
+            (
+                "{\"nodes\": [{\"id\": 1}],\n\"links\": [{\"source\": 1, \"target\": 2}]}",
+                "line 2: node 2 is not",
+            ),
+            ("{\"links\": [\n\n}", "line 3"),
+            ("{\"nodes\": [{\"id\": 1}, {\"id\": 5}], \"links\": []}", "node 5 has no path to node 1"),
+            ("[a]\n1/1/1/1:b\n[b]\n", "b has no round-trip time to a"),
+            ("[a]\n1/nan/1/1:b\n", "line 2: expected"),
+            ("1/1/1/1:b\n", "line 1: expected a mesh"),
+            ("", "it has 0 nodes"),
+        ] {
+            let error = topology(text).unwrap_err();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_examples_have_ten_nodes() {
+        for (name, _) in BUILT_IN {
+            assert_eq!(Topology::load(name).unwrap().names.len(), 10, "{name}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_text_is_a_topology_or_refused(
+            text in r#"(\{"links": \[(\{"source": [0-3], "target": [0-3], "source_tq": [01]\.[0-9]\},?){0,4}\]\}|(\[[ab]\]\n|1/[0-9]{1,6}/1/1:[abc]\n){0,6})"#,
+        ) {
+            let _ = topology(&text);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! `harness map`: runs every store in every setting, and prints the best ones.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use comfy_table::{Table, presets};
+use report::map::{Label, Map, Purpose, SAMPLES, Sample, best, percent};
+use runner::clock;
+use runner::machine::{Machine, Program};
+use runner::record::make_folder;
+use schema::exit::{Exit, Usage};
+use schema::results::LAYOUT;
+use schema::{files, shell};
+use serde::{Deserialize, Serialize};
+
+use super::run::{block_on, exit_of, stop_signals};
+use super::{print, terminal};
+use crate::cli::MapArgs;
+use crate::map::{self, BUILT_IN, Definition, Progress, Run};
+use crate::preflight;
+
+const MANIFEST: &str = "manifest.json";
+
+/// The manifest of a map's results folder.
+#[derive(Serialize, Deserialize)]
+struct Manifest {
+    layout: u32,
+    kind: String,
+    command: String,
+    started_utc: String,
+    program: Program,
+    machine: Machine,
+    about: String,
+    settings: Vec<Label>,
+    stores: Vec<Label>,
+    definition: Definition,
+}
+
+pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
+    if args.print {
+        print(BUILT_IN.as_bytes())?;
+        return Ok(Exit::Success);
+    }
+    let definition = args.resume.as_deref().map_or_else(|| definition(args), resumed)?;
+    let mut runs = definition.runs()?;
+    if let Some(real) = runs.iter().find(|run| run.sample.purpose == Purpose::Real) {
+        preflight::check(&real.trial)
+            .context("the runs on real processes cannot start (--simulate-only skips them)")?;
+    }
+    let dir = args.resume.clone().map_or_else(|| create_folder(&args.out, &definition), Ok)?;
+    let (mut samples, mut table) = open_samples(&dir)?;
+    let key = |sample: &Sample| (sample.setting.clone(), sample.store.clone(), sample.purpose, sample.seed);
+    let done: BTreeSet<_> = samples.iter().map(key).collect();
+    runs.retain(|run| !done.contains(&key(&run.sample)));
+    eprintln!("{} runs; results go to {}", runs.len(), dir.display());
+    let keep = |sample: Sample| {
+        table.serialize(&sample)?;
+        samples.push(sample);
+        table.flush().context("cannot write a result")
+    };
+    if let Some(stop) = execute(runs, keep)? {
+        eprintln!("stopped by {stop}; continue with: harness map --resume {}", dir.display());
+        return Ok(exit_of(stop));
+    }
+    let (settings, stores) = definition.labels();
+    let text = summary(&Map { about: definition.about, settings, stores, samples });
+    print(
+        format!("{text}\n\nFor the whole map and its costs: harness report {}\n", dir.display()).as_bytes(),
+    )?;
+    Ok(Exit::Success)
+}
+
+/// Executes `runs` and passes each result to `keep`. Runs on real processes start only after all simulations
+/// have ended, because the CPU load of a simulation would delay the timers of real nodes.
+fn execute(
+    runs: Vec<Run>,
+    mut keep: impl FnMut(Sample) -> anyhow::Result<()>,
+) -> anyhow::Result<Option<runner::run::Stop>> {
+    let progress = Progress::new(runs.len());
+    let (real, simulated): (Vec<Run>, Vec<Run>) =
+        runs.into_iter().partition(|run| run.sample.purpose == Purpose::Real);
+    block_on(async {
+        let mut stops = stop_signals()?;
+        match map::execute(&simulated, &progress, &mut stops, &mut keep).await? {
+            None => map::execute(&real, &progress, &mut stops, keep).await,
+            stopped => Ok(stopped),
+        }
+    })
+}
+
+fn definition(args: &MapArgs) -> Result<Definition, Usage> {
+    let mut definition = match &args.definition {
+        None => Definition::parse("the built-in map", BUILT_IN)?,
+        Some(file) => {
+            let name = file.display().to_string();
+            let text =
+                files::text(file).map_err(|error| Usage(format!("{name}: cannot be read ({error})")))?;
+            Definition::parse(&name, &text)?
+        }
+    };
+    if !args.only.is_empty() {
+        definition.select(&args.only)?;
+    }
+    args.set.iter().for_each(|(name, value)| definition.set(name, value));
+    definition.seeds = args.seeds.unwrap_or(definition.seeds);
+    definition.first_seed = args.first_seed.unwrap_or(definition.first_seed);
+    if args.simulate_only {
+        definition.real.seeds = 0;
+    }
+    Ok(definition)
+}
+
+fn resumed(dir: &Path) -> Result<Definition, Usage> {
+    let manifest = files::bytes(&dir.join(MANIFEST))
+        .ok()
+        .and_then(|json| serde_json::from_slice::<Manifest>(&json).ok());
+    let refuse = || {
+        Usage::option(
+            "--resume",
+            dir.display(),
+            "not the results of a map",
+            "name a folder made by `harness map`",
+        )
+    };
+    Ok(manifest.ok_or_else(refuse)?.definition)
+}
+
+fn create_folder(out: &Path, definition: &Definition) -> anyhow::Result<PathBuf> {
+    let (started, machine) = (clock::utc_now(), Machine::this());
+    let dir = make_folder(out, started, &machine.host)?;
+    let (settings, stores) = definition.labels();
+    let manifest = Manifest {
+        layout: LAYOUT,
+        kind: "map".into(),
+        command: shell::line(&std::env::args().collect::<Vec<_>>()),
+        started_utc: clock::utc_rfc3339(started),
+        program: Program::this(),
+        machine,
+        about: definition.about.clone(),
+        settings,
+        stores,
+        definition: definition.clone(),
+    };
+    files::write_whole(&dir, MANIFEST, &serde_json::to_vec_pretty(&manifest)?)?;
+    Ok(dir)
+}
+
+/// Opens samples.csv in `dir`. Returns the results that are already in the file, and a writer that appends
+/// new ones.
+fn open_samples(dir: &Path) -> anyhow::Result<(Vec<Sample>, csv::Writer<File>)> {
+    let path = dir.join(SAMPLES);
+    let failed = || format!("cannot use {}", path.display());
+    let bytes = match files::table(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        bytes => bytes.with_context(failed)?,
+    };
+    // A crash may have cut the last line short.
+    let whole = &bytes[..bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1)];
+    let samples =
+        csv::Reader::from_reader(whole).deserialize().collect::<Result<_, _>>().with_context(failed)?;
+    files::write_whole(dir, SAMPLES, whole)?;
+    let file = File::options().append(true).open(&path).with_context(failed)?;
+    Ok((samples, csv::WriterBuilder::new().has_headers(whole.is_empty()).from_writer(file)))
+}
+
+fn summary(map: &Map) -> String {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING).set_header(["setting", "best", "finished", "slower", "of traffic"]);
+    for Label { name, .. } in &map.settings {
+        let cells = map.row(name, Purpose::Map);
+        let best = best(&cells);
+        if best.is_empty() {
+            table.add_row([name, "no store finishes"]);
+        }
+        for (index, cell) in best.iter().enumerate() {
+            let setting = if index == 0 { name.clone() } else { String::new() };
+            let finished = format!("{}/{}", cell.finished(), cell.runs.len());
+            table.add_row([
+                setting,
+                cell.store.into(),
+                finished,
+                percent(cell.slowdown()),
+                percent(cell.traffic_share()),
+            ]);
+        }
+    }
+    terminal::fit(table, terminal::width())
+}

@@ -1,0 +1,225 @@
+//! The TOML definition of a map, the table of `harness map` that compares every store in every setting. The
+//! job, the settings and the stores are each given as options of `harness run`. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use replication::settings::current_name;
+use report::map::{BASELINE, Label, Purpose};
+use schema::exit::Usage;
+use schema::units::parse_duration_range;
+use serde::{Deserialize, Serialize};
+use toml::Value;
+
+use super::{Options, Run};
+
+/// The definition of the map in the README.
+pub const BUILT_IN: &str = include_str!("../../../experiments/map/map.toml");
+
+/// Maximum number of seeds, and so of runs, for one store in one setting.
+const MAX_SEEDS: u64 = 1000;
+
+/// Options of `harness run` as a TOML table.
+type Table = BTreeMap<String, Value>;
+
+/// A map. `experiments/map/map.toml` documents the format.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Definition {
+    pub about: String,
+    pub first_seed: u64,
+    pub seeds: u64,
+    job: Table,
+    /// Options added to the runs of every store. The baseline runs, which have no store, do not get them.
+    #[serde(default)]
+    all_stores: Table,
+    /// Options from `--set`, which take precedence over all options in the definition.
+    #[serde(default)]
+    overrides: Table,
+    #[serde(default)]
+    pub real: Real,
+    stores: Vec<Store>,
+    settings: Vec<Setting>,
+}
+
+/// A shorter job that is run both on real processes and in the simulator, to check that their results agree.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Real {
+    pub seeds: u64,
+    job: Table,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Store {
+    name: String,
+    about: String,
+    options: Table,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Setting {
+    name: String,
+    about: String,
+    options: Table,
+    /// Options that inject this setting's faults. The baseline runs (no store, no faults) do not get them.
+    faults: Table,
+    /// Multiplies the stores' election timeouts, for networks with outages.
+    timeout_factor: Option<u32>,
+    /// Whether this setting is also run on real processes, to check the simulator's results.
+    #[serde(default)]
+    real: bool,
+}
+
+fn values(value: &Value) -> Vec<String> {
+    match value {
+        Value::String(text) => vec![text.clone()],
+        Value::Boolean(is_set) => is_set.then(String::new).into_iter().collect(),
+        Value::Array(list) => list.iter().flat_map(values).collect(),
+        other => vec![other.to_string()],
+    }
+}
+
+impl Definition {
+    /// Parses a definition; `name` is for errors.
+    ///
+    /// # Errors
+    /// Returns the line and the problem.
+    pub fn parse(name: &str, text: &str) -> Result<Self, Usage> {
+        toml::from_str(text).map_err(|error| {
+            let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
+            let problem = error.message().replace('\n', " ");
+            Usage(format!("{name}: line {line}: {problem}; `harness map --print` shows an example"))
+        })
+    }
+
+    /// Sets an option for every run.
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.overrides.insert(name.into(), Value::String(value.into()));
+        self.about += &format!(" Changed: --{name} {value}.");
+    }
+
+    /// Keeps only the settings in `names`, whose case is ignored.
+    ///
+    /// # Errors
+    /// Returns an error for an unknown name.
+    pub fn select(&mut self, names: &[String]) -> Result<(), Usage> {
+        let matches = |setting: &Setting, name: &String| setting.name.eq_ignore_ascii_case(name);
+        if let Some(unknown) =
+            names.iter().find(|name| !self.settings.iter().any(|setting| matches(setting, name)))
+        {
+            let known: Vec<&str> = self.settings.iter().map(|setting| setting.name.as_str()).collect();
+            return Err(Usage::option(
+                "--only",
+                unknown,
+                "unknown setting",
+                format_args!("use {}", known.join(", ")),
+            ));
+        }
+        self.settings.retain(|setting| names.iter().any(|name| matches(setting, name)));
+        Ok(())
+    }
+
+    /// Returns the labels of the settings, and of the stores.
+    #[must_use]
+    pub fn labels(&self) -> (Vec<Label>, Vec<Label>) {
+        let label = |name: &String, about: &String| Label { name: name.clone(), about: about.clone() };
+        let settings = self.settings.iter().map(|setting| label(&setting.name, &setting.about));
+        (settings.collect(), self.stores.iter().map(|store| label(&store.name, &store.about)).collect())
+    }
+
+    /// Returns all runs of the map: first the simulations, then the runs on real processes. The simulations
+    /// are ordered by seed, so that an interrupted map has results for every store and setting with the first
+    /// seeds.
+    ///
+    /// # Errors
+    /// Returns the first invalid name or option.
+    pub fn runs(&self) -> Result<Vec<Run>, Usage> {
+        let (settings, stores) = self.labels();
+        let is_unique = |labels: &[Label]| {
+            labels.iter().map(|it| &it.name).collect::<BTreeSet<_>>().len() == labels.len()
+        };
+        if !is_unique(&settings) || !is_unique(&stores) || stores.iter().any(|store| store.name == BASELINE) {
+            return Err(Usage(format!(
+                "settings and stores need unique names, and no store may be named {BASELINE}"
+            )));
+        }
+        if !(1..=MAX_SEEDS).contains(&self.seeds) || self.real.seeds > MAX_SEEDS {
+            return Err(Usage::option(
+                "--seeds",
+                self.seeds,
+                "out of range",
+                format_args!("use 1 to {MAX_SEEDS}"),
+            ));
+        }
+        let mut runs = Vec::new();
+        for (purpose, seeds) in
+            [(Purpose::Map, self.seeds), (Purpose::Twin, self.real.seeds), (Purpose::Real, self.real.seeds)]
+        {
+            for seed in (0..seeds).map(|index| self.first_seed.wrapping_add(index)) {
+                for setting in self.settings.iter().filter(|setting| setting.real || purpose == Purpose::Map)
+                {
+                    for store in [None].into_iter().chain(self.stores.iter().map(Some)) {
+                        let name = store.map_or(BASELINE, |store| &store.name);
+                        let run = Run::new(
+                            &setting.name,
+                            name,
+                            purpose,
+                            seed,
+                            &self.options(setting, store, purpose),
+                        );
+                        runs.push(run.map_err(|error| Usage(format!("{}, {name}: {error}", setting.name)))?);
+                    }
+                }
+            }
+        }
+        Ok(runs)
+    }
+
+    /// Returns the `harness run` options for `store` in `setting`, or for the baseline if `store` is `None`.
+    /// Merges the option tables in order; if two set the same option, the later table wins.
+    fn options(&self, setting: &Setting, store: Option<&Store>, purpose: Purpose) -> Options {
+        let baseline = Table::from([("backend".into(), Value::String(BASELINE.into()))]);
+        let mut tables = vec![&self.job, &setting.options];
+        tables.extend((purpose != Purpose::Map).then_some(&self.real.job));
+        match store {
+            Some(store) => tables.extend([&self.all_stores, &store.options, &setting.faults]),
+            None => tables.push(&baseline),
+        }
+        tables.push(&self.overrides);
+        let mut options: Options = tables
+            .into_iter()
+            .flatten()
+            .map(|(name, value)| (current_name(name).to_owned(), values(value)))
+            .collect();
+        for range in options.get_mut("election-timeout").into_iter().flatten() {
+            // An invalid range is left for the validation of the run to report.
+            if let (Some(factor), Ok((low, high))) = (setting.timeout_factor, parse_duration_range(range)) {
+                let [low, high] = [low, high].map(|time| time.saturating_mul(factor).as_millis());
+                *range = format!("{low}-{high}ms");
+            }
+        }
+        options
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_baseline_has_the_links_of_its_setting_but_no_faults() {
+        let mut definition = Definition::parse("map", BUILT_IN).unwrap();
+        (definition.seeds, definition.real.seeds) = (1, 1);
+        definition.set("rounds", "30");
+        let runs = definition.runs().unwrap();
+        for run in &runs {
+            let of_setting = runs.iter().find(|other| other.sample.setting == run.sample.setting).unwrap();
+            assert_eq!(run.trial.faults.is_empty(), run.sample.store == BASELINE, "{:?}", run.sample);
+            assert_eq!(run.trial.plan.link, of_setting.trial.plan.link);
+            assert_eq!(run.trial.plan.job().unwrap().rounds, 30);
+        }
+        assert!(definition.select(&["moon".into()]).unwrap_err().to_string().contains("use LAN, Wi-Fi"));
+    }
+}

@@ -1,0 +1,32 @@
+//! Byzantine fault injection: falsifies the frames that a node sends.
+//!
+//! Checksums, certificates and signatures remain valid, and each receiver may get a different frame.
+
+use bytes::BytesMut;
+use rand::RngExt;
+use rand_chacha::ChaCha8Rng;
+
+use crate::ledger;
+use crate::transport::Frame;
+use crate::transport::signer::Signer;
+
+/// Returns a falsified version of `frame`. A signed ledger message is replaced by a conflicting, correctly
+/// signed one. In any other frame, one bit is flipped before encoding.
+#[must_use]
+pub fn falsify(frame: &Frame, signer: &dyn Signer, rng: &mut ChaCha8Rng) -> Frame {
+    ledger::contradict(frame, signer, rng).unwrap_or_else(|| change(frame, rng))
+}
+
+fn change(frame: &Frame, rng: &mut ChaCha8Rng) -> Frame {
+    let mut head = BytesMut::from(&frame.head[..]);
+    let mut body = BytesMut::from(&frame.body.concat()[..]);
+    // Prefer the head: it is usually much smaller than the body, but determines what the receiver does.
+    let in_head = body.is_empty() || (!head.is_empty() && rng.random_bool(0.8));
+    let part = if in_head { &mut head } else { &mut body };
+    if !part.is_empty() {
+        let bit = rng.random_range(0..part.len() * 8);
+        part[bit / 8] ^= 1 << (bit % 8);
+    }
+    let body = if body.is_empty() { Vec::new() } else { vec![body.freeze()] };
+    Frame { tag: frame.tag, head: head.freeze(), body }
+}

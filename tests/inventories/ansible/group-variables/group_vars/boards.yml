@@ -1,2 +1,0 @@
-ansible_user: pi
-ansible_port: 2222

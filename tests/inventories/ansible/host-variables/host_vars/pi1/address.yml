@@ -1,1 +1,0 @@
-ansible_host: 10.0.0.1

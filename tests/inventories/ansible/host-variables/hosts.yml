@@ -1,3 +1,0 @@
-all:
-  hosts:
-    pi1:

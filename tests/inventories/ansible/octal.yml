@@ -1,4 +1,0 @@
-all:
-  hosts:
-    10.0.0.1:
-      ansible_port: 04256

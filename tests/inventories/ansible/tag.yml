@@ -1,3 +1,0 @@
-all:
-  hosts:
-    10.0.0.1: {ansible_user: !!str pi}

@@ -1,8 +1,0 @@
-all:
-  children:
-    shelf:
-      children:
-        boards:
-boards:
-  hosts:
-    10.0.0.1:

@@ -1,7 +1,0 @@
----
-# One
-all: # two
-  hosts: # three
-    10.0.0.1: # four
-      ansible_user: pi # five
-...

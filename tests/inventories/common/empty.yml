@@ -1,7 +1,0 @@
-all:
-  vars:
-  children:
-    none:
-    boards:
-      hosts:
-        10.0.0.1:

@@ -1,0 +1,64 @@
+//! Tests `harness map` on a small map.
+
+use std::fs;
+
+use crate::cli::{harness, refused_in_a_line};
+use crate::rows;
+
+const MAP: &str = r#"
+about = "A small map."
+first_seed = 1
+seeds = 2
+job = { nodes = 5, rounds = 3, fit-time = "2s", min-fit-clients = 1 }
+
+[[stores]]
+name = "Raft"
+about = "all nodes vote"
+options = { backend = "raft" }
+
+[[stores]]
+name = "Weak gossip"
+about = "two replicas"
+options = { backend = "gossip", holders = 2 }
+
+[[settings]]
+name = "Majority lost"
+about = "Three nodes die."
+options = { link = "lan" }
+faults = { fault = "kill@majority,random:2" }
+"#;
+
+#[test]
+fn a_map_names_the_store_that_finishes_and_can_be_resumed() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("small.toml"), MAP).unwrap();
+    let said = harness(dir.path(), &["map", "small.toml", "--out", "out"]);
+    assert_eq!(said.code, 0, "{}", said.err);
+    assert!(said.out.contains("Weak gossip") && !said.out.contains("Raft"), "{}", said.out);
+
+    let results = fs::read_dir(dir.path().join("out")).unwrap().next().unwrap().unwrap().path();
+    let samples = results.join("samples.csv");
+    let sorted_rows = || {
+        let mut rows = rows(&samples);
+        rows.sort();
+        rows
+    };
+    let complete = sorted_rows();
+    assert_eq!(complete.len(), 2 * 3, "two seeds of two stores and the baseline");
+    assert!(
+        complete.iter().all(|row| (row["finished"] == "true") == (row["store"] != "Raft")),
+        "{complete:?}"
+    );
+
+    let text = fs::read(&samples).unwrap();
+    fs::write(&samples, &text[..text.len() - 100]).unwrap();
+    let said = harness(dir.path(), &["map", "--resume", results.to_str().unwrap()]);
+    assert_eq!(said.code, 0, "{}", said.err);
+    assert_eq!(sorted_rows(), complete);
+}
+
+#[test]
+fn an_unknown_setting_or_option_starts_nothing() {
+    assert!(refused_in_a_line(&["map", "--only", "Moon"]).contains("Moon"));
+    assert!(refused_in_a_line(&["map", "--simulate-only", "--set", "colour=red"]).contains("colour"));
+}

@@ -1,0 +1,167 @@
+//! Tests topologies, traces, partial partitions, client sampling and their cost, in the simulator.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use serde_json::Value;
+
+use crate::cli::{harness, refused_in_a_line};
+use crate::side_by_side;
+use crate::simulation::{simulated, summary};
+
+const SECOND_NS: u64 = 1_000_000_000;
+
+/// Simulates a job that must finish, and returns its summary.
+fn finished(options: &str) -> Value {
+    let summary = summary(&simulated(options));
+    assert_eq!(summary["outcome"], "completed", "{options}");
+    summary
+}
+
+fn figure(summary: &Value, pointer: &str) -> u64 {
+    summary.pointer(pointer).and_then(Value::as_u64).unwrap_or_else(|| panic!("no {pointer} in {summary}"))
+}
+
+/// Returns a `--fault` value that cuts every link between five nodes, except the links for which `keeps`
+/// returns true.
+fn cut_all_but(keeps: impl Fn(u64, u64) -> bool) -> String {
+    let pairs = (1..=5).flat_map(|one| (one + 1..=5).map(move |other| (one, other)));
+    let cut: Vec<String> = pairs.filter(|(a, b)| !keeps(*a, *b)).map(|(a, b)| format!("{a}-{b}")).collect();
+    format!("cut:{},round:2", cut.join("+"))
+}
+
+#[test]
+fn a_job_resumes_within_ten_seconds_of_a_partial_partition() {
+    side_by_side(["raft", "raft-subset", "gossip"], |backend| {
+        let job = format!("--backend {backend} --nodes 5 --rounds 3 --fit-time 1s --min-fit-clients 2");
+        let undisturbed_ns = figure(&finished(&job), "/job_ns");
+        // Rotate each partition pattern through all five nodes, so that the aggregator is tested in every
+        // position, whichever node it is.
+        for node in 1..=5 {
+            let next = node % 5 + 1;
+            let position = |other: u64| (other + 5 - node) % 5;
+            let faults = [
+                cut_all_but(|a, b| ![a, b].contains(&node) || [a, b].contains(&next)),
+                cut_all_but(|a, b| position(a).abs_diff(position(b)) == 1),
+                cut_all_but(|a, b| [a, b].contains(&node)),
+            ];
+            // With `raft-subset`, skip the star pattern if the node at its centre is not a voter. See
+            // "Partial partitions" in docs/FAILURES.md.
+            let cases = if backend == "raft-subset" && node > 3 { 2 } else { 3 };
+            for fault in &faults[..cases] {
+                let job_ns = figure(&finished(&format!("{job} --fault {fault}")), "/job_ns");
+                assert!(job_ns <= undisturbed_ns + 10 * SECOND_NS, "{backend} {fault}: {job_ns} ns");
+            }
+        }
+    });
+}
+
+#[test]
+fn gossip_keeps_its_aggregator_for_an_hour_at_five_percent_loss() {
+    let summary = finished("--backend gossip --nodes 10 --rounds 12 --fit-time 300s --link loss=0.05");
+    assert_eq!(summary["failovers"]["count"], 0, "{summary}");
+}
+
+#[test]
+fn the_idle_traffic_of_a_gossip_node_barely_grows_with_the_cluster() {
+    let [small, large] = [10, 40].map(|nodes| {
+        let summary = finished(&format!("--backend gossip --nodes {nodes} --rounds 1 --fit-time 60s"));
+        figure(&summary, "/cost/idle_bytes_per_s") / nodes
+    });
+    assert!(small < 1500 && large < 2 * small, "{small} and {large} B/s");
+}
+
+#[test]
+fn a_mesh_sets_the_number_of_nodes_and_counts_every_hop() {
+    let dir = tempfile::tempdir().unwrap();
+    let [direct, chain] = [|_| 1, |target| target - 1].map(|source: fn(u64) -> u64| {
+        let nodes: Vec<Value> = (1..=4).map(|id| serde_json::json!({"id": id})).collect();
+        let link = |target| serde_json::json!({"source": source(target), "target": target, "source_tq": 1, "target_tq": 1});
+        let mesh = serde_json::json!({"nodes": nodes, "links": (2..=4).map(link).collect::<Vec<_>>()});
+        let file = dir.path().join("mesh.json");
+        fs::write(&file, mesh.to_string()).unwrap();
+        finished(&format!("--backend none --rounds 2 --fit-time 1s --topology {}", file.display()))
+    });
+    assert_eq!(chain["nodes_alive"], 4);
+    // In the chain, node 1 needs 1 + 2 + 3 hops to reach the other three nodes; with direct links it needs 3.
+    // The chain should therefore carry twice the bytes.
+    let ratio = figure(&chain, "/cost/all_bytes") as f64 / figure(&direct, "/cost/all_bytes") as f64;
+    assert!((1.9..2.1).contains(&ratio), "{ratio}");
+}
+
+#[test]
+fn the_examples_of_each_format_survive_a_failover() {
+    side_by_side(["--topology regions", "--topology mesh", "--link cellular"], |network| {
+        let options =
+            "--backend raft --adaptive-timeout --rounds 3 --fit-time 5s --fault kill@aggregator,round:2";
+        assert!(figure(&finished(&format!("{options} {network}")), "/failovers/count") >= 1, "{network}");
+    });
+}
+
+#[test]
+fn endless_failovers_end_the_run_with_a_remedy() {
+    let dir = tempfile::tempdir().unwrap();
+    let words = "simulate --seed 1 --backend raft --nodes 5 --fit-time 120s --link cellular --election-timeout 500-600ms";
+    let said = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+    assert!(said.code == 1 && said.err.contains("use an --election-timeout that outlasts"), "{}", said.err);
+}
+
+#[test]
+fn a_run_ends_when_more_voters_are_wiped_than_can_be_refilled() {
+    let dir = tempfile::tempdir().unwrap();
+    let words = "simulate --seed 1 --backend raft-subset --nodes 5 --fit-time 1s --fault wipe@node:1,time:2s --fault wipe@node:2,time:2s";
+    let said = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
+    assert!(said.code != 0 && said.err.contains("too few stores are intact"), "{}", said.err);
+}
+
+#[test]
+fn checkpoints_count_as_lost_when_all_stores_are_wiped_and_the_job_starts_again() {
+    let wipes = [1, 2, 3].map(|node| format!("--fault wipe@node:{node},time:2500ms")).join(" ");
+    let summary = finished(&format!("--backend raft --nodes 3 --fit-time 1s {wipes}"));
+    assert_eq!(summary["checkpoints_lost"], 2, "{summary}");
+}
+
+#[test]
+fn an_availability_trace_is_replayed() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("trace.csv");
+    fs::write(
+        &file,
+        "0,add,a\n0,add,b\n0,add,c\n0,add,d\n0,add,e\n5000,remove,a\n9000,remove,b\n20000,add,f\n",
+    )
+    .unwrap();
+    let summary =
+        finished(&format!("--backend raft --rounds 8 --fit-time 5s --availability {}", file.display()));
+    assert_eq!((figure(&summary, "/faults_injected"), figure(&summary, "/nodes_alive")), (2, 4));
+}
+
+#[test]
+fn sampled_clients_receive_fewer_models_so_the_store_sends_more() {
+    let [all, sampled] = ["1", "0.34"].map(|fraction| {
+        let files = simulated(&format!(
+            "--backend raft --nodes 10 --rounds 4 --fit-time 1s --fraction-train {fraction}"
+        ));
+        let rounds = csv::Reader::from_reader(&files["rounds.csv"][..]).into_deserialize();
+        let rounds = rounds.map(Result::<BTreeMap<String, String>, _>::unwrap);
+        let clients: Vec<String> =
+            rounds.filter(|row| !row["fit_ns"].is_empty()).map(|row| row["fit_workers"].clone()).collect();
+        (clients, figure(&summary(&files), "/cost/bytes_per_checkpoint"))
+    });
+    assert_eq!((all.0, sampled.0), (vec!["9".to_owned(); 4], vec!["3".to_owned(); 4]));
+    assert!(sampled.1 > all.1 + 3 * 248_024, "{} and {} bytes", all.1, sampled.1);
+}
+
+#[test]
+fn the_cost_of_a_failure_includes_replacing_the_voter() {
+    let options =
+        "--backend raft-subset --nodes 7 --rounds 3 --fit-time 1s --no-reuse --fault kill@aggregator,round:3";
+    assert!(figure(&finished(options), "/cost/bytes_per_failure") > 248_024);
+}
+
+#[test]
+fn real_processes_refuse_what_they_cannot_emulate() {
+    for (option, value) in [("--topology", "mesh"), ("--link", "cellular")] {
+        let error = refused_in_a_line(&["run", "--placement", "netns", option, value]);
+        assert!(error.contains(option) && error.contains("simulate"), "{error}");
+    }
+}
