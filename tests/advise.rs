@@ -6,7 +6,8 @@ use schema::shell;
 
 use crate::cli::{harness, refused_in_a_line};
 
-/// Returns the output with its line breaks removed, and the command that it offers.
+/// Runs `harness advise`. Returns its output without line breaks, and the `harness simulate` command that it
+/// suggests.
 fn advise(options: &str) -> (String, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
     let words: Vec<&str> = ["advise", "--seeds", "1"].into_iter().chain(options.split(' ')).collect();

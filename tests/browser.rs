@@ -53,7 +53,7 @@ impl Browser {
         loop {
             let told = self.answers.recv_timeout(until.saturating_duration_since(Instant::now()));
             let told = told.unwrap_or_else(|error| panic!("the browser does not answer {method}: {error}"));
-            // Events have no id.
+            // Wait for the response with this request's id. This skips browser events, which have no id.
             if told["id"] == self.asked {
                 assert!(told["error"].is_null(), "{method}: {told}");
                 return told["result"].clone();

@@ -41,12 +41,12 @@ fn inside<T: Send>(network: &Network, node: u64, work: impl FnOnce() -> io::Resu
     network.namespace(NodeId(node)).unwrap().run(work).unwrap()
 }
 
-/// Captures at node 1 while `work` runs. Returns the counts and the last interval.
+/// Captures packets at node 1 while `work` runs. Returns the packet counts and the capture's last report.
 fn counted(settings: &Settings, work: impl FnOnce(&Network, &[Member])) -> (Vec<Count>, Interval) {
     let (network, members) = pair();
     let (tell, told) = mpsc::channel();
     let capture = inside(&network, 1, || {
-        // The capture thread inherits the namespace.
+        // Start the capture inside node 1's network namespace, which the capture thread inherits.
         Capture::start(settings, move |interval| drop(tell.send(interval))).map_err(io::Error::other)
     });
     work(&network, &members);
@@ -202,7 +202,7 @@ fn crafted_packets_are_counted_by_their_headers() {
     let long_option = [&[17, 24][..], &[0; 198]].concat();
     let packets = [
         (V4, ipv4(0, 29, (1, 0), 17, [40_000, 8080])),
-        // Maximum options, and a match on the source port.
+        // A packet with the longest possible IP options, whose source port is a counted port.
         (V4, ipv4(10, 100, (2, 0), 6, [5000, 40_000])),
         // Two datagrams with interleaved fragments.
         (V4, ipv4(0, 1500, (3, 0x2000), 17, [40_000, 8080])),
@@ -261,7 +261,8 @@ fn tunnel_packets_without_an_ethernet_header_are_counted() {
     for others in [true, false] {
         let (counts, interface) = inside(&network, 1, || {
             let mut far = tunnel()?;
-            // Find the interface by its address, which has a label.
+            // The interface must be found by its IP address, even though the address has a label (`tun0:1`)
+            // that differs from the interface's name.
             let has = |interface: &NetworkInterface| {
                 interface.ips.iter().any(|ip| ip.ip().to_string() == "10.8.0.1")
             };
@@ -325,7 +326,7 @@ fn with_offloads_left_on_a_count_is_marked_inexact() {
     assert!(exact());
     inside(&network, 1, || offload::switch(NODE_INTERFACE, true));
     assert!(!exact());
-    // The rows that `harness capture` writes must be marked, too.
+    // The rows that `harness capture` writes must be marked as inexact, too.
     let dir = tempfile::tempdir().unwrap();
     let receiver = inside(&network, 2, || UdpSocket::bind((members[1].ip, 8080)));
     let sender = inside(&network, 1, || UdpSocket::bind((members[0].ip, 40_000)));
@@ -451,7 +452,8 @@ fn harness_capture_counts_each_packet_of_loopback_once() {
     command.args(["capture", "--interface", "lo", "--port", &port, "--csv", "x.csv", "--quiet"]);
     command.current_dir(dir.path()).stdin(Stdio::null()).stdout(Stdio::piped());
     let child = command.spawn().unwrap();
-    // The file exists once the capture is running, and has a header once the signal handler is installed.
+    // The CSV file shows how far the command has got: the file exists once the capture is running, and has a
+    // header once the signal handler is installed.
     let csv = dir.path().join("x.csv");
     let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
     await_some("the capture", || csv.exists().then_some(()));

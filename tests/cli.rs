@@ -35,7 +35,8 @@ fn refused(words: &[&str]) -> String {
     said.err
 }
 
-/// Like [`refused`], for the program's own errors, which must be one line.
+/// Like [`refused`], and also checks that the message is a single line, as all errors are except those from
+/// clap.
 pub(crate) fn refused_in_a_line(words: &[&str]) -> String {
     let error = refused(words);
     assert_eq!(error.lines().count(), 1, "{error}");
@@ -264,7 +265,7 @@ fn help_names_every_option_with_its_default() {
     let dir = tempfile::tempdir().unwrap();
     let help = harness(dir.path(), &["run", "--help"]);
     assert_eq!(help.code, 0);
-    // The help is wrapped to the terminal width.
+    // Collapse white space, because the help is wrapped to the terminal width.
     let text = help.out.split_whitespace().collect::<Vec<_>>().join(" ");
     for expected in [
         "--backend <BACKEND>",

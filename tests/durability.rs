@@ -13,7 +13,8 @@ fn on_disk<'a>(options: &[&'a str]) -> Vec<&'a str> {
     small(&[&DISK[..], options].concat())
 }
 
-/// Returns the incarnations of each node from nodes.csv.
+/// Returns the node ID and the `life` column of each row of nodes.csv. A node begins a new life with each
+/// restart.
 fn lives(run: &Run) -> Vec<(u64, u64)> {
     let rows = run.rows("nodes.csv");
     rows.iter().map(|row| (row["node"].parse().unwrap(), row["life"].parse().unwrap())).collect()
@@ -156,7 +157,7 @@ fn a_run_that_was_stopped_or_whose_controller_was_killed_is_resumed() {
         assert_eq!(says_how, signal == Signal::INT, "{}", stopped.text());
         let before = acknowledged(&old);
         let mut resumed = None;
-        // The nodes of a killed controller may need a moment to release their ports.
+        // Retry, because the nodes of a killed controller may need a moment to release their ports.
         let mut dir = Some(stopped.dir);
         for _ in 0..100 {
             let again = start_in(dir.take().unwrap(), &["--resume", old.to_str().unwrap()]).wait();
@@ -255,7 +256,7 @@ fn a_new_cluster_resumes_from_one_survivor() {
     let old = newest_results(stopped.dir.path()).unwrap();
     let before = acknowledged(&old);
 
-    // The disks of a majority are gone; two nodes are left.
+    // Delete the stores of three of the five nodes, so that no majority is left.
     for node in [1, 2, 4] {
         std::fs::remove_file(old.join(format!("store/node-{node}.redb"))).unwrap();
     }
@@ -313,7 +314,7 @@ fn an_exported_model_initializes_another_job() {
     let (code, text) = export(&results, &npz);
     assert!(code == 2 && text.contains("exists"), "{text}");
 
-    // This learning rate is too small to change the model.
+    // Continue from the exported file, with a learning rate that is too small to change the model.
     let initial = ["--initial", npz.to_str().unwrap()];
     let same = run(&on_disk(&[&initial[..], &["--rounds", "1", "--lr", "1e-30"]].concat()));
     same.assert_completed(1);
@@ -322,7 +323,8 @@ fn an_exported_model_initializes_another_job() {
     let distance = before.iter().zip(&after).map(|(one, other)| (one - other).abs()).fold(0.0, f32::max);
     assert!(distance < 1e-6, "{distance}");
 
-    // This profile writes each array separately.
+    // With `--profile prototype` each array is a separate checkpoint, so the export has to reassemble the
+    // model.
     let in_parts = run(&on_disk(&["--rounds", "1", "--profile", "prototype"]));
     in_parts.assert_completed(1);
     let npz = folder.path().join("parts.npz");

@@ -16,7 +16,8 @@ pub(crate) struct Run {
     pub(crate) dir: tempfile::TempDir,
 }
 
-/// Small shards: these tests are about rounds and failures, not about learning.
+/// Options that give each node few examples. Training is then fast, and these tests check rounds and
+/// failures, not accuracy.
 const SMALL: [&str; 4] = ["--examples-per-node", "64", "--test-examples-per-node", "32"];
 
 pub(crate) fn run(options: &[&str]) -> Run {
@@ -29,7 +30,8 @@ pub(crate) struct Running {
     dir: tempfile::TempDir,
 }
 
-/// Kills the controller, and with it the nodes, when a test fails.
+/// A controller process that is killed on drop, together with its nodes, so that a failed test leaves nothing
+/// running.
 struct Controller(Option<Child>);
 
 impl Controller {
@@ -91,7 +93,7 @@ impl Running {
         loop {
             let text = newest_results(self.dir.path())
                 .and_then(|folder| std::fs::read_to_string(folder.join("events.jsonl")).ok());
-            // The last line may be half written.
+            // Ignore an incomplete last line, because the controller may still be writing it.
             let text = text.unwrap_or_default();
             let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
             let events: Vec<Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -126,7 +128,8 @@ pub(crate) fn events_in(results: &Path, name: &str) -> Vec<Value> {
 pub(crate) fn newest_results(dir: &Path) -> Option<PathBuf> {
     let folders = std::fs::read_dir(dir.join("results/run")).ok()?;
     let folders = folders.map(|folder| folder.unwrap().path());
-    // Names start with the time; within the same second, later ones get a suffix.
+    // The newest folder sorts last: names start with the time, and later folders of the same second get a
+    // suffix.
     folders.max()
 }
 
@@ -434,7 +437,8 @@ fn training_at_full_load_causes_no_election() {
 #[cfg(feature = "torch")]
 #[test]
 fn with_libtorch_the_job_learns_and_outlives_its_aggregator() {
-    // With the paper's learning rate of 0.001, the small test dataset leaves the loss at about 2.30.
+    // Use a high learning rate. With 0.001, as in Dautov and Husom (2024), the loss on this small dataset
+    // stays at about 2.30, the loss of random guessing.
     let learning = ["--engine", "torch", "--lr", "0.02", "--local-epochs", "4"];
     let job = ["--nodes", "4", "--rounds", "6", "--fault", "kill@aggregator,round:3"];
     let run = run(&small(&[&learning[..], &job[..]].concat()));

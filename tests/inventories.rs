@@ -1,4 +1,4 @@
-//! `--inventory` is read by Ansible; `--hosts` works without it.
+//! Tests that `--inventory` is read with Ansible, and that `--hosts` works without Ansible.
 
 use std::fs;
 use std::process::{Command, Stdio};

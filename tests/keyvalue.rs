@@ -61,7 +61,7 @@ fn a_cluster_under_faults_stays_linearizable() {
     assert_eq!(run.events("fault_injected").len(), 3);
 }
 
-/// The controller can inject faults into an external system in every placement.
+/// The controller must be able to inject faults into etcd too, wherever its members run.
 #[test]
 #[ignore = "needs root, iproute2 and etcd"]
 fn etcd_under_faults_stays_linearizable_and_its_elections_are_seen() {
@@ -116,7 +116,7 @@ fn kv(file: &Path, words: &[&str], typed: &str) -> (i32, String) {
     (status.code().unwrap_or(-1), format!("{}{}", text(stdout), text(stderr)))
 }
 
-/// Presses keys at the prompt on a terminal.
+/// Opens the interactive prompt of `harness kv` on a terminal and types `keys`, as [`at_a_terminal`] does.
 fn at_the_prompt(file: &Path, keys: &[(&str, &str)]) {
     let prompt = format!("'{}' kv --cluster '{}'", env!("CARGO_BIN_EXE_harness"), file.display());
     at_a_terminal(&prompt, keys);
@@ -125,7 +125,8 @@ fn at_the_prompt(file: &Path, keys: &[(&str, &str)]) {
 /// Runs `command` on a terminal and asserts that it succeeds. For each pair in `keys`, waits for the first
 /// string and then types the second.
 ///
-/// A shell prints the exit code after the command's output.
+/// The command runs in a shell that prints the exit code afterwards, so that the code can be read from the
+/// terminal's output.
 pub(crate) fn at_a_terminal(command: &str, keys: &[(&str, &str)]) {
     let command = format!("trap : INT; {command}; echo \"exit code $?\"");
     let mut child = Command::new("script")
@@ -279,7 +280,8 @@ fn nodes_are_added_and_removed_while_a_cluster_serves() {
     assert_eq!(running.wait().code(), 143);
 }
 
-/// Two stores, and etcd where it is installed.
+/// An experiment that compares two of this project's stores with etcd. The etcd trials are skipped if etcd is
+/// not installed.
 const PEERS: &str = r#"
     name = "peers"
     repetitions = 2
@@ -299,7 +301,8 @@ const PEERS: &str = r#"
     peer = "etcd"
 "#;
 
-/// Runs `harness experiment` on that experiment in `dir` with `path` as PATH, and returns its output.
+/// Runs `harness experiment` on the experiment [`PEERS`] in `dir`, with `path` as PATH, and returns its
+/// output.
 fn experiment(dir: &Path, command: &str, path: &str) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_harness"))
         .args(["experiment", command, "peers.toml"])

@@ -1,7 +1,7 @@
 //! Tests the leaderboard: votes through HAProxy while nodes die, and the page in a browser.
 //!
-//! HAProxy and Chromium come from Debian's packages (haproxy, chromium), which CI installs. If one is
-//! missing, its tests print a note and pass.
+//! HAProxy and Chromium come from Debian's packages (haproxy, chromium), which CI installs. The tests that
+//! need them are marked `#[ignore]`, and fail if the program is missing.
 
 use std::fs;
 use std::path::Path;
@@ -150,7 +150,7 @@ impl Browser {
         self.evaluate(&script);
     }
 
-    /// Waits until the page shows a line of the board.
+    /// Waits until the leaderboard on the page contains `line`.
     fn await_line(&mut self, line: &str) {
         wait_for(line, || {
             let rows = self.evaluate(

@@ -1,5 +1,6 @@
-//! Tests self-recovery levels 0 to 2 (see docs/RECOVERY.md), at which no checkpoint is replicated. Other test
-//! files cover levels 3 and 4.
+//! Tests the configurations that replicate no checkpoints: `--backend none`, `--backend local` and
+//! `--stateless`. docs/RECOVERY.md calls them self-recovery levels 0 to 2. Other test files cover levels 3
+//! and 4.
 
 use rustix::process::Signal;
 

@@ -1,4 +1,4 @@
-//! Tests `harness map` on a small map.
+//! Tests `harness map` with a small custom comparison of stores.
 
 use std::fs;
 

@@ -65,7 +65,8 @@ fn bytes(page: &Page, plane: &str, direction: &str) -> f64 {
     page.sum("bytes_total", &[("plane", plane), ("direction", direction)])
 }
 
-/// Runs `harness watch` for a single view.
+/// Runs `harness watch` without a terminal, so that it prints the status once. Returns its exit code and
+/// output.
 fn watch(dir: &Path, words: &[&str]) -> (i32, String) {
     let said = crate::cli::harness(dir, &[&["watch"], words].concat());
     (said.code, said.out + &said.err)
@@ -208,7 +209,7 @@ fn watch_refreshes_on_a_terminal_until_ctrl_c() {
     let results = running.results();
     let command =
         format!("'{}' watch --interval 100ms '{}'", env!("CARGO_BIN_EXE_harness"), results.display());
-    // Three views, then Ctrl-C.
+    // Wait until the status has been shown three times, then press Ctrl-C.
     let view = "4 of 4 nodes answer; node ";
     at_a_terminal(&command, &[(view, ""), (view, ""), (view, "\u{3}")]);
     ended(running);
@@ -221,7 +222,8 @@ fn watch_lists_a_target_that_is_not_a_node_and_fails_if_no_node_answers() {
     let at = listener.local_addr().unwrap().to_string();
     let answering = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        // Read the request first; a response that precedes it is invalid.
+        // Read the request before responding, because the client rejects a response that arrives before its
+        // request was sent.
         let head = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
         assert!(head.count() > 0);
         let body = "HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\nother_up 1";

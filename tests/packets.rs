@@ -4,8 +4,8 @@
 use crate::netns::{finished, harness_of};
 
 const NODES: usize = 10;
-/// Number of rounds, with one put each. It is large enough that the uncounted first handshake packets (about
-/// 180 kB) are negligible.
+/// Number of rounds, each of which writes one checkpoint. With this many rounds, the initial handshakes
+/// (about 180 kB), for which the bounds make no allowance, are negligible.
 const ROUNDS: &str = "20";
 const FOLLOWERS: f64 = 9.0;
 /// Upper bounds for the bytes of one heartbeat to one follower, and for the bytes per second that a gossip

@@ -96,7 +96,7 @@ fn leadership_is_transferred_once_to_the_most_suitable_node() {
 fn the_latency_policy_moves_the_aggregator_once_when_its_link_becomes_slow() {
     let timers = ["--election-timeout", "3000-6000ms", "--heartbeat", "400ms"];
     let fault = ["--fault", "delay:200ms@aggregator,round:3"];
-    // No training: only latencies matter, and rounds stay short.
+    // Skip the training to keep rounds short; this test depends only on latencies.
     let endless = ["--nodes", "5", "--rounds", "100000", "--policy", "latency", "--engine", "none"];
     let mut running = start(&small(&[&endless[..], &timers, &fault].concat()));
     let rounds_of = |events: &[Value], node: &Value| {

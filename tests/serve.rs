@@ -1,4 +1,4 @@
-//! `harness serve` on the built binary.
+//! Tests `harness serve` by running the built binary.
 
 use std::fs;
 use std::process::Command;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::leaderboard::{Process, agent, wait_for};
 use crate::network;
 
-/// Three hosts on loopback.
+/// A cluster of three `harness serve` hosts on loopback addresses.
 struct Hosts {
     dir: tempfile::TempDir,
     network: String,
@@ -33,7 +33,8 @@ impl Hosts {
         Process::harness(self.dir.path(), &[&["serve", "--node", &node, "--store", &node], options].concat())
     }
 
-    /// Status and body of the response, if there is one.
+    /// Sends an HTTP request to `node`. Returns the status and body of the response, or `None` if the node
+    /// does not answer.
     fn request(&self, node: u8, method: &str, path: &str, body: &str) -> Option<(u16, String)> {
         let url = format!("http://{}:9465/v1/{path}", self.address(node));
         let request = ureq::http::Request::builder().method(method).uri(url).body(body).unwrap();
@@ -43,7 +44,7 @@ impl Hosts {
         Some((response.status().as_u16(), response.into_body().read_to_string().ok()?))
     }
 
-    /// Stores "round N" on the leader.
+    /// Writes the checkpoint "round N" for `round` through whichever node is the leader.
     fn put(&self, round: u64) {
         let attempt = |node| {
             let leader: serde_json::Value =

@@ -39,7 +39,7 @@ fn children_of(parent: i32) -> Vec<i32> {
     pids.filter(|pid| state_and_parent(*pid).is_some_and(|(_, its)| its == parent)).collect()
 }
 
-/// A zombie counts as dead: it holds no socket and runs no code.
+/// Returns whether a process is gone or is a zombie, which runs no code and only waits to be reaped.
 fn is_dead(pid: i32) -> bool {
     state_and_parent(pid).is_none_or(|(state, _)| matches!(state, 'Z' | 'X'))
 }
@@ -120,7 +120,8 @@ fn a_controller_that_is_killed_leaves_no_process_behind_stopped_ones_included() 
     controller.kill().unwrap();
     controller.wait().unwrap();
     await_some("the nodes' end", || nodes.iter().all(|node| is_dead(*node)).then_some(()));
-    // A process whose main thread is a zombie may have other threads that still hold its sockets.
+    // Wait for the ports separately: a process that already counts as dead may have threads that still hold
+    // its sockets.
     await_some("the ports", || ports_in_use(&network).is_empty().then_some(()));
 }
 

@@ -106,7 +106,8 @@ fn restarted_nodes_recover_from_their_simulated_disks_deterministically() {
 #[test]
 fn a_wiped_node_is_refilled_and_the_cluster_survives_the_next_failure() {
     side_by_side(["raft", "raft-subset", "gossip", "backup", "ledger"], |backend| {
-        // Node 2 is a follower that stores checkpoints under every backend.
+        // Wipe the disk of a follower, and of the aggregator. Node 2 is chosen because it stores checkpoints
+        // under every backend.
         for wipe in ["node:2,round:3", "aggregator,round:3", "aggregator,round:3,after:0s"] {
             let words =
                 format!("--backend {backend} --nodes 5 --rounds 20 --fit-time 1s --fault wipe@{wipe}");
@@ -171,9 +172,12 @@ fn simulated_traffic_matches_real_sockets() {
 
 const FIGURES: [&str; 3] = ["learning_sent_bytes", "replication_sent_bytes", "elapsed_ns"];
 
-/// Returns the measurements of ten real nodes with rounds of half a second (results/fidelity), by store and
-/// payload: bytes per round on the learning and replication planes, and the round time in ns. Subtracting
-/// runs of two lengths removes connection setup and teardown, which a simulation does not count.
+/// Returns the recorded measurements of ten real nodes with rounds of half a second (results/fidelity), by
+/// store and payload mode. Each entry has three values per round: bytes on the learning plane, bytes on the
+/// replication plane, and the duration in ns.
+///
+/// The values are the difference between a long and a short run. This removes connection setup and teardown,
+/// which a simulation does not count.
 fn measured_rounds() -> BTreeMap<(String, String), [f64; 3]> {
     let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results/fidelity");
     let trials = rows(&results(&shipped).join("trials.csv"));

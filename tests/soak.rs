@@ -86,7 +86,8 @@ fn fault(rng: &mut ChaCha8Rng, rounds: u64) -> String {
     match rng.random_range(0..4) {
         0 => format!("kill@{few},{when}"),
         1 => format!("restart@{who},{when},after:{seconds}s"),
-        // A partition that contains all nodes would have no effect.
+        // Partition only a subset of the nodes, because a partition that contains all nodes would have no
+        // effect.
         _ if lasting == "partition" => format!("partition@{few},{when},for:{}s", seconds + 1),
         _ => format!("{lasting}@{who},{when},for:{}s", seconds + 1),
     }

@@ -1,4 +1,4 @@
-//! Checks the dependencies between modules.
+//! Checks that the top-level modules of each crate have no import cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

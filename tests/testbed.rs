@@ -34,7 +34,7 @@ pub(crate) struct Testbed {
     members: Vec<Member>,
     pub(crate) dir: TempDir,
     pub(crate) servers: Vec<Child>,
-    /// Name of the inventory.
+    /// File name of the Ansible inventory that runs on this testbed use.
     pub(crate) inventory: &'static str,
 }
 
@@ -140,7 +140,7 @@ impl Testbed {
         self.servers.push(server);
     }
 
-    /// Starts a program on a host, as its sshd would.
+    /// Returns a command that runs `program` in a host's namespaces, as if the host's sshd had started it.
     pub(crate) fn on_host(&self, host: u64, program: &str) -> Command {
         let server = &self.servers[usize::try_from(host).unwrap() - 1];
         let mut command = Command::new("nsenter");

@@ -1,7 +1,8 @@
 //! The memory allocator and its settings, the same for every node process however it was started.
 //!
-//! mimalloc, because a small operation makes dozens of allocations: with glibc's allocator they take a fifth of the processor
-//! time of a key-value run. Its `MIMALLOC_*` environment variables override the options that are set here.
+//! Nodes use mimalloc because even a small request makes dozens of allocations. With glibc's allocator, these
+//! take a fifth of the processor time in the key-value benchmark. The `MIMALLOC_*` environment variables
+//! override the options that are set here.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long};
@@ -19,7 +20,8 @@ const PURGE_DELAY_MS: c_long = 100;
 /// Freed blocks above this size are returned to the system at once. mimalloc only releases memory during
 /// later calls, so an idle node would otherwise keep the memory of a freed model.
 const LARGE_BYTES: usize = 2 << 20;
-/// A multiple of every page size in use.
+/// The alignment of the memory ranges that are returned to the system. `madvise` needs whole pages, and 64
+/// KiB is a multiple of the page size on every supported platform.
 const PAGE_BYTES: usize = 64 << 10;
 
 static IS_NODE: AtomicBool = AtomicBool::new(false);
@@ -32,8 +34,8 @@ unsafe extern "C" {
 #[derive(Debug)]
 pub struct Allocator;
 
-/// Makes mimalloc commit memory on demand, which saves an idle node 20 to 30 MB of huge pages. Only effective
-/// before the first allocation, so it belongs in `.init_array`.
+/// Makes mimalloc commit memory on demand, which saves an idle node 20 to 30 MB of huge pages. This works
+/// only before the first allocation, so a program must call the function from its `.init_array` section.
 pub extern "C" fn before_main() {
     // SAFETY: this only stores a number, and no other thread exists yet.
     unsafe { mi_option_set_default(ARENA_EAGER_COMMIT, 0) };
@@ -70,7 +72,8 @@ unsafe impl GlobalAlloc for Allocator {
         if layout.size() > LARGE_BYTES && IS_NODE.load(Ordering::Relaxed) {
             let skipped = block.addr().next_multiple_of(PAGE_BYTES) - block.addr();
             let length = (layout.size() - skipped) / PAGE_BYTES * PAGE_BYTES;
-            // SAFETY: these whole pages lie within the block, which is still ours and whose content is no longer needed.
+            // SAFETY: these whole pages lie within the block, which is still ours and whose content is no
+            // longer needed.
             unsafe { libc::madvise(block.add(skipped).cast(), length, libc::MADV_DONTNEED) };
         }
         // SAFETY: the caller's contract is the same.

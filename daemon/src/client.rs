@@ -1,4 +1,4 @@
-//! The HTTP client of the subcommands.
+//! The HTTP client with which the subcommands talk to the local daemon.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
@@ -29,9 +29,10 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the client waits for a lease update before it considers the daemon hung. The daemon sends the
 /// lease's state every 5 s, so this allows three missed updates.
 const LEASE_SILENCE: Duration = Duration::from_secs(15);
-/// Size of the pieces in which files are read and written.
+/// Size of the buffer for reading and writing checkpoint files.
 const PIECE_BYTES: usize = 256 * 1024;
-/// The prefix of the files in a folder that `run` uses itself. They are not part of a checkpoint.
+/// The name prefix of the marker and temporary files that this program creates in a checkpoint folder. They
+/// are left out when the folder is stored.
 pub(crate) const OWN_FILES: &str = ".checkpoint-";
 
 /// The daemon did not answer.
@@ -39,7 +40,7 @@ pub(crate) const OWN_FILES: &str = ".checkpoint-";
 #[error("{0}")]
 pub(crate) struct NoAnswer(String);
 
-/// The kind of `error`, if the daemon refused a request.
+/// Returns the API error code, if `error` is an error response from the daemon.
 pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
     error.downcast_ref::<Problem>().map(|problem| problem.error)
 }
@@ -66,7 +67,7 @@ pub(crate) async fn patiently<T>(
 #[derive(Debug, Clone)]
 pub(crate) struct Client(pub(crate) Endpoint);
 
-/// The options of a put.
+/// The options for storing a checkpoint.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Put {
     /// The round of the new checkpoint. Defaults to the round after the job's newest checkpoint.
@@ -235,7 +236,7 @@ impl Claim {
 struct Source {
     root: PathBuf,
     is_folder: bool,
-    /// Paths with sizes in bytes. They are sorted, so that equal folders have equal digests.
+    /// The path and size in bytes of each file. The list is sorted, so that equal folders get equal digests.
     files: Vec<(PathBuf, u64)>,
 }
 
@@ -267,7 +268,7 @@ impl Source {
         Ok(Self { root: root.to_owned(), is_folder, files })
     }
 
-    /// Writes the file, or the folder as a tar archive. Blocks.
+    /// Writes the file to `to`, or a tar archive if the source is a folder. This function blocks.
     fn write(&self, to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
         let mut to = if self.is_folder { Ok(tar::Builder::new(to)) } else { Err(to) };
         for (path, bytes) in &self.files {
@@ -309,7 +310,7 @@ impl Write for Pipe {
     }
 }
 
-/// A stream as a blocking reader.
+/// Adapts an async stream of bytes to the blocking `Read` trait.
 struct Blocking<S> {
     runtime: Handle,
     pieces: S,
@@ -329,7 +330,8 @@ impl<S: Stream<Item = hyper::Result<Bytes>> + Unpin> Read for Blocking<S> {
     }
 }
 
-/// A checkpoint whose bytes have not been read yet.
+/// A download in progress: the response headers have arrived, but the checkpoint's bytes have not been read
+/// yet.
 pub(crate) struct Download {
     pub(crate) round: u64,
     pub(crate) is_folder: bool,

@@ -23,8 +23,8 @@ use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
 use crate::lock;
 
-/// The daemon's settings for the learning plane. The largest requests are Flower messages without their
-/// arrays.
+/// The daemon's settings for the learning plane. The request size limit is chosen for Flower messages, which
+/// are the largest requests. Their model arrays are transferred separately and do not count.
 pub const LEARNING_PLANE: LearningPlane =
     LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
 
@@ -51,13 +51,14 @@ pub struct Daemon {
     pub settings: Settings,
     /// The folder of the store. It must exist.
     pub store_dir: PathBuf,
-    /// When this host may form a new cluster.
+    /// The condition under which this host may form a new cluster, for example only when all hosts are
+    /// running.
     pub bootstrap: Bootstrap,
-    /// The IP address and ports to bind, if they are not the advertised ones.
+    /// The IP address and ports to bind, if they differ from this host's address in the cluster file.
     pub bind: Option<Address>,
-    /// This host's resources, for backends that rank nodes.
+    /// This host's hardware resources, which some backends use to choose leaders and voters.
     pub resources: Resources,
-    /// Where the jobs of this host reach the daemon.
+    /// The address of the HTTP interface that local programs use.
     pub listen: Endpoint,
     /// An optional second address that serves the read-only status routes without authentication.
     pub monitor: Option<SocketAddr>,
@@ -70,7 +71,7 @@ pub(crate) struct Running {
     pub(crate) log: Log,
 }
 
-/// The database of `node` in the folder of a store.
+/// Returns the path of the database file of `node` in `store_dir`.
 #[must_use]
 pub fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
     store_dir.join(format!("node-{node}.redb"))
@@ -88,18 +89,21 @@ pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> an
 }
 
 impl Daemon {
-    /// Runs the host until `stop` completes or it is removed from its cluster. `application` runs once the store is open, and
-    /// ends the daemon if it returns. `print` receives the lines for the operator.
+    /// Runs the daemon until `stop` completes or this host is removed from the cluster.
+    ///
+    /// `application` is started once the store is open, and the daemon stops if it returns. `print` receives
+    /// the log lines for the operator.
     ///
     /// # Errors
-    /// The node cannot start, its store fails or is fenced, or the application fails.
+    /// The node cannot start, its store fails, the cluster was recovered without this host, or the
+    /// application fails.
     pub(crate) async fn run(
         &self,
         stop: impl Future<Output = ()> + Send,
         print: impl Fn(String),
         application: impl AsyncFnOnce(Running) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        // A queue, so that a blocked standard output does not block the tasks of the store.
+        // Pass log lines through a queue, so that a blocked standard output does not block the store's tasks.
         let (lines, mut queued) = mpsc::channel(QUEUED_LINES);
         let log: Log = Arc::new(move |line| drop(lines.try_send(line)));
         let mut serving = Box::pin(self.serve(stop, log, application));
@@ -185,7 +189,7 @@ impl Daemon {
         ended
     }
 
-    /// Binds the network, and starts to answer other daemons.
+    /// Binds this host's ports, and starts to answer requests from other daemons.
     async fn bind(&self, log: Log) -> anyhow::Result<(Starting, Arc<Cluster>, Readiness)> {
         let (node, roster) = (self.node, &self.file.roster);
         let own = roster.host(node).ok_or(replication::NodeError::NoAddress(node))?;
@@ -203,7 +207,8 @@ impl Daemon {
         };
         let members =
             roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
-        // Keep two versions of the roster. Each job sets the retention of its own checkpoints.
+        // This retention setting keeps two versions of the roster. It does not affect jobs, because each job
+        // sets its own retention.
         let store = StoreConfig::new(self.settings.clone(), members).retaining(2);
         let starting = Node::bind(NodeConfig {
             disk: Some(Disk::File(store_file(&self.store_dir, node))),

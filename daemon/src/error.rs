@@ -18,7 +18,7 @@ pub enum Error {
     /// The request carries no lease token, but a training process currently holds the job's lease.
     #[error("a trainer on node {holder} holds the job's lease; stop it first")]
     Leased {
-        /// The trainer's host.
+        /// The host on which the lease holder runs.
         holder: NodeId,
     },
     /// The job already has a checkpoint of the requested round or of a later round.
@@ -48,7 +48,8 @@ pub enum Error {
     /// The daemon has not joined its cluster yet.
     #[error("{0}")]
     NotReady(String),
-    /// The outcome is unknown. The same request may be repeated.
+    /// The cluster did not answer in time, so the request may or may not have taken effect. It is safe to
+    /// repeat the request.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -82,7 +83,8 @@ impl From<StoreError> for Error {
     }
 }
 
-/// An invalid option or file, with its remedy. Nothing was started or written, and the exit code is 2.
+/// An invalid option or file. The message says how to fix it. Nothing was started or written, and the program
+/// exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadInput(pub String);

@@ -1,14 +1,16 @@
-//! The `checkpoint-store` daemon and its command line: replicated checkpoints for training jobs in any framework.
+//! The `checkpoint-store` daemon and its command line. The daemon replicates the checkpoints of training
+//! jobs, whichever framework they use.
 //!
 //! ```text
 //!   cli       the subcommands                  client    the HTTP client that they use
-//!   daemon    one host, from start to stop     http      the local interface, its OpenAPI document, the status page
+//!   daemon    one host, from start to stop     http      the local API and the status page
 //!   jobs      checkpoints and leases           cluster   the cluster file, membership, secrets, health
 //!   flower    runs a Flower app on the hosts
 
 //! ```
 //!
-//! Replication itself is in the crate `replication`. This crate knows no backend by name, and does not look into checkpoints.
+//! Replication itself is in the crate `replication`. This crate has no code for specific backends, and treats
+//! checkpoints as opaque bytes.
 
 #[cfg(target_pointer_width = "64")]
 pub mod allocator;
@@ -26,7 +28,8 @@ pub use error::{BadInput, Error};
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks `mutex`, also after a panic: a panicking task must not take the daemon's other requests with it.
+/// Locks `mutex` even if it is poisoned, so that a panic in one task does not make the daemon's other
+/// requests fail.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,5 @@
-//! Requests between daemons, on the learning plane. They are JSON, so that hosts of adjacent versions can add fields.
+//! Requests between daemons, on the learning plane. They are encoded as JSON, so that a new release can add
+//! fields and still talk to hosts that run the previous release.
 
 use std::time::Duration;
 
@@ -40,8 +41,8 @@ pub(crate) fn decode<T: DeserializeOwned>(frame: Frame) -> Result<T, Refusal> {
         .map_err(|_| Refusal("cannot parse the message; run the same version on all hosts".into()))
 }
 
-/// Sends one request to another daemon. The outer error means that no valid response arrived; the inner error
-/// is the other daemon's.
+/// Sends one request to another daemon. The outer error means that no valid response arrived. The inner error
+/// is one that the other daemon returned.
 pub(crate) async fn send(transport: &dyn Transport, to: NodeId, request: Frame) -> Result<Reply, Error> {
     let response = transport.request(to, Class::LearningControl, request).await;
     let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;

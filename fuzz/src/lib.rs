@@ -79,7 +79,8 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     runtime.block_on(future)
 }
 
-/// Splits the input into a selector byte and the rest.
+/// Splits off the first byte of the input (the selector), which a target uses to choose what to decode from
+/// the remaining bytes.
 fn selected(bytes: &[u8]) -> Option<(u8, &[u8])> {
     bytes.split_first().map(|(first, rest)| (*first, rest))
 }

@@ -1,4 +1,4 @@
-//! Targets for the JSON lines between controller, nodes and hosts, and for the voters' HTTP requests.
+//! Targets for the JSON lines between controller, nodes and hosts, and for HTTP requests to the leaderboard.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use workloads::leaderboard::{VoteService, router};
 
 use super::{block_on, selected};
 
-/// Input: a selector for the message type, then the stream.
+/// Fuzzes the control messages between controller, nodes and hosts. The first byte selects the message type;
+/// the rest is a stream of JSON lines.
 pub(crate) fn control(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     match selector {
@@ -72,8 +73,8 @@ async fn messages<T: Serialize + DeserializeOwned + PartialEq + Debug + Sync>(by
 
 const OPENAPI: &str = include_str!("../../workloads/src/leaderboard/openapi.json");
 
-/// Input: an HTTP request as text (method and path, headers, an empty line, the body). The response must be
-/// listed in the service's OpenAPI description.
+/// Fuzzes the leaderboard's HTTP API. The input is a request as text (method and path, headers, an empty
+/// line, the body). The response must be listed in the service's OpenAPI description.
 pub(crate) fn rest(bytes: &[u8]) -> bool {
     let Some(request) = request(bytes) else { return false };
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
@@ -125,7 +126,8 @@ async fn asked(request: Request<Body>) -> (StatusCode, Vec<u8>) {
     (status, body.to_vec())
 }
 
-/// Input: a Flower server's request to a worker, a worker's reply, or a trainer file.
+/// Fuzzes the parsers of the Flower runtime. The input is parsed as a server's request to a worker, as a
+/// worker's reply, and as a trainer file.
 pub(crate) fn flower(bytes: &[u8]) -> bool {
     use checkpoint_store::cluster::TrainerFile;
     use checkpoint_store::flower::protocol::{Letter, Request};

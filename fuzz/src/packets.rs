@@ -12,8 +12,8 @@ use runner::workload::kv::etcd::message::{status_of, value_of, version_of};
 /// Ports that are counted separately.
 const PORTS: [u16; 2] = [5000, 8080];
 
-/// Input: Ethernet frames, each preceded by its captured length (two bytes) and its uncaptured length (two
-/// bytes).
+/// Fuzzes the packet counter. The input is a sequence of Ethernet frames. Each is preceded by two 16-bit
+/// lengths: the bytes that were captured, and the bytes that the capture cut off.
 pub(crate) fn packet(mut bytes: &[u8]) -> bool {
     let (mut all, mut some) = (Tally::new(&PORTS, true), Tally::new(&PORTS, false));
     let (mut packets, mut with_ports) = (0, 0);
@@ -44,7 +44,8 @@ pub(crate) fn packet(mut bytes: &[u8]) -> bool {
     with_ports > 0
 }
 
-/// Input: the response to a read, which is also parsed as a member status.
+/// Fuzzes the parsers of etcd's responses. The input is parsed both as the response to a read and as a
+/// member's status.
 pub(crate) fn etcd(bytes: &[u8]) -> bool {
     let _ = (status_of(bytes), version_of(bytes));
     value_of(bytes).is_some_and(|value| {
@@ -53,7 +54,8 @@ pub(crate) fn etcd(bytes: &[u8]) -> bool {
     })
 }
 
-/// Input: a node status, which must round-trip and render.
+/// Fuzzes the JSON status that `harness watch` fetches from a node. An accepted status must survive
+/// serializing and parsing again, and must render without a panic.
 pub(crate) fn node_status(bytes: &[u8]) -> bool {
     let Ok(status) = serde_json::from_slice::<NodeStatus>(bytes) else { return false };
     let again = serde_json::to_vec(&status).expect("a status is JSON");

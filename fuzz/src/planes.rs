@@ -16,14 +16,16 @@ use workloads::keyvalue::message::{self, Change, Command, Request, Response};
 
 use super::selected;
 
-/// Maximum body size in bytes. It exceeds any input, so that a header can claim more than arrives.
+/// Limit on a frame's body size. It is far larger than any fuzz input, so that the decoder accepts headers
+/// that announce more bytes than ever arrive.
 const MAX_BODY_BYTES: u64 = 256 * 1024 * 1024;
 /// The selector bit that marks a response rather than a request.
 const ANSWER: u8 = 0x80;
 const EPOCH: Epoch = Epoch { counter: 1, node: NodeId(1) };
 
-/// Input: a control byte, then a frame. The byte sets the chunk size and whether the checksum is corrected
-/// first.
+/// Fuzzes the frame decoder. The input is a control byte followed by a frame. The low seven bits of the
+/// control byte set how many bytes the decoder gets at a time. If the high bit is set, the frame's checksum
+/// is corrected first, so that mutated frames get past the checksum test.
 pub(crate) fn frame(bytes: &[u8]) -> bool {
     let Some((how, rest)) = selected(bytes) else { return false };
     let mut wire = rest.to_vec();
@@ -38,7 +40,8 @@ pub(crate) fn frame(bytes: &[u8]) -> bool {
     for piece in wire.chunks(usize::from(how & 0x7f).max(1)) {
         arrived += piece.len();
         let outcome = decoder.push(piece);
-        // The allocator rounds up the capacities of both head and body.
+        // The decoder must not reserve much more memory than has arrived. The margin allows for the allocator
+        // rounding up the buffers of the frame's head and body.
         assert!(decoder.reserved() <= 2 * arrived.max(MAX_UNPROVEN_BYTES) + 4096, "{}", decoder.reserved());
         if outcome.is_err() {
             return false;
@@ -54,8 +57,9 @@ pub(crate) fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Input: a message tag (with [`ANSWER`] for a response), the length of the head, the head and the body. Tag
-/// 0 is a greeting.
+/// Fuzzes the messages of the replication plane. The input is a message tag (with the [`ANSWER`] bit set for
+/// a response), the length of the frame's head, the head and the body. Tag 0 selects the greeting that opens
+/// a connection.
 pub(crate) fn replication(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     if selector == 0 {
@@ -70,13 +74,15 @@ pub(crate) fn replication(bytes: &[u8]) -> bool {
     read(&frame).is_ok()
 }
 
-/// Input: a chitchat message, or a value of the gossip state.
+/// Fuzzes the gossip backend's parsers. The input is parsed as a message of the gossip library chitchat, and
+/// as one of the values that nodes gossip.
 pub(crate) fn gossip(bytes: &[u8]) -> bool {
     gossip_message(bytes).is_ok() || std::str::from_utf8(bytes).is_ok_and(gossip_value)
 }
 
-/// Input: a message tag as in [`replication`], then the head. Tag 0 is a checkpoint's tensor index. Tag 1 is
-/// model parameters, formed by repeating the remaining bytes.
+/// Fuzzes the messages of the learning plane. The input is a message tag as in [`replication`], then the
+/// frame's head. Two tags are special: 0 decodes a checkpoint's index of tensors, and 1 decodes model
+/// parameters, which are formed by repeating the remaining bytes.
 pub(crate) fn learning(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     let frame = Frame::new(selector & !ANSWER, rest.to_vec());
@@ -98,7 +104,8 @@ fn parameters(pattern: &[u8]) -> bool {
     true
 }
 
-/// Input: a selector for the type of message or checkpoint, then its bytes.
+/// Fuzzes the key-value store's decoders. The first byte selects the type of message or checkpoint to decode
+/// from the remaining bytes.
 pub(crate) fn keyvalue(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     match selector {

@@ -28,7 +28,8 @@ const FILES: [&str; 11] = [
     "events.csv",
     "elections.csv",
 ];
-/// Prefix of the line that starts a file.
+/// One fuzz input holds several files. Each file begins with a line that consists of this prefix and the
+/// file's name.
 const MARK: &str = "=== ";
 
 /// Splits `bytes` into files, each preceded by a line with its name. Returns `None` if there is content
@@ -58,7 +59,7 @@ fn folder(name: &str, files: &BTreeMap<&str, Vec<u8>>) -> PathBuf {
     dir
 }
 
-/// Input: a results folder to build a report from.
+/// Fuzzes report generation. The input holds the files of a results folder.
 pub(crate) fn report(bytes: &[u8]) -> bool {
     let Some(files) = files(bytes) else { return false };
     let dir = folder("results", &files);
@@ -75,7 +76,8 @@ pub(crate) fn report(bytes: &[u8]) -> bool {
     true
 }
 
-/// Input: the folder of an experiment to resume. The first line of trials.csv defines its columns.
+/// Fuzzes the reopening of an experiment's tables on resume. The input holds the files of the experiment's
+/// folder; the first line of trials.csv defines the expected columns.
 pub(crate) fn tables(bytes: &[u8]) -> bool {
     let Some(files) = files(bytes) else { return false };
     let Some(columns) = files.get(TRIALS).and_then(|text| columns(text)) else { return false };
@@ -94,8 +96,8 @@ pub(crate) fn tables(bytes: &[u8]) -> bool {
     true
 }
 
-/// Opens the tables, retrying while they are locked. A child that another thread has just forked may still
-/// hold the lock of tables that were dropped.
+/// Opens the tables, retrying while they are locked. The lock can outlive the previous `Tables`, because a
+/// child process that another thread has just forked inherits it until exec.
 fn opened(dir: &Path, columns: &[String]) -> anyhow::Result<Tables> {
     loop {
         match Tables::open(dir, columns.to_vec()) {
@@ -111,13 +113,14 @@ fn columns(text: &[u8]) -> Option<Vec<String>> {
     Some(reader.headers().ok()?.iter().map(str::to_owned).collect())
 }
 
-/// Input: a selector for the type of JSON file, then its contents.
+/// Fuzzes the parsers of manifests and other JSON files. The first byte selects the type of file; the rest is
+/// its contents.
 pub(crate) fn manifest(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     let dir = scratch("manifest");
     let file = if selector == b'l' { CLUSTER_FILE } else { "manifest.json" };
     let _ = fs::remove_file(dir.join(CLUSTER_FILE));
-    // A run can be resumed only if its stores exist.
+    // Create a store folder, because a run without one is rejected as not resumable.
     fs::create_dir_all(dir.join("store")).expect("a folder");
     fs::write(dir.join("store").join(CLUSTER_FILE), []).expect("a file");
     fs::write(dir.join(file), rest).expect("a file");

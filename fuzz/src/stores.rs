@@ -16,13 +16,13 @@ use workloads::tensors;
 
 use super::{block_on, scratch, selected};
 
-/// The tables of a node's storage, selected by index. `blobs` comes last; its keys are replaced by the
-/// correct digests.
+/// The tables of a node's storage; the input selects one by its index. For `blobs`, the key in the input is
+/// replaced by the digest of the value, so that the blob is valid.
 const TABLES: [&str; 7] =
     ["raft_state", "raft_log", "raft_ledger", "raft_applied", "ledger", "facts", "blobs"];
 
-/// Input: rows of a node's storage, each with a table index, the lengths of key and value, the key and the
-/// value.
+/// Fuzzes the reading of a node's storage. The input is a sequence of rows, each with a table index, the
+/// lengths of key and value, the key and the value.
 pub(crate) fn storage(mut bytes: &[u8]) -> bool {
     let mut batch = Batch::default();
     let mut rows = 0;
@@ -43,7 +43,8 @@ pub(crate) fn storage(mut bytes: &[u8]) -> bool {
     rows > 0 && block_on(survives(batch))
 }
 
-/// Reads the rows, seeds a new cluster from them, and reads the result back.
+/// Recovers a new cluster from a storage with these rows, as `harness recover` does, and reads the result
+/// back.
 async fn survives(rows: Batch) -> bool {
     let empty = || Storage::inline_on(InMemoryBackend::new()).expect("a storage in memory");
     let storage = empty();
@@ -61,13 +62,13 @@ async fn survives(rows: Batch) -> bool {
     true
 }
 
-/// Input: a selector, then one of the following.
+/// Fuzzes the CIFAR-10 readers. The first byte selects what the remaining bytes are:
 ///
 /// - 0: a compressed archive.
 /// - 1: an uncompressed archive.
-/// - 2: the shard file next to a node's images.
+/// - 2: the file that says which shard of the dataset a folder holds.
 /// - 3: the first records of a dataset folder.
-/// - 4: patches to a file of the Python version, each a two-byte offset and a new byte.
+/// - 4: patches to a batch file in the Python format, each a two-byte offset and a new byte.
 pub(crate) fn cifar(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     match selector {
@@ -118,7 +119,7 @@ pub(crate) fn cifar(bytes: &[u8]) -> bool {
     }
 }
 
-/// Returns the bytes that precede the images in a file of the Python version.
+/// Returns the bytes that precede the images in a batch file of CIFAR-10's Python (pickle) format.
 fn python_head() -> Vec<u8> {
     let labels = [&b"("[..], &b"K\x07".repeat(1000), b"e"].concat().repeat(10);
     let array = b"U\x04datacnumpy.core.multiarray\n_reconstruct\ncnumpy\nndarray\nK\x00\x85U\x01b\x87R(K\x01M\x10'M\x00\x0c\x86cnumpy\n\
@@ -126,7 +127,7 @@ fn python_head() -> Vec<u8> {
     [&b"\x80\x02}(U\x06labels]"[..], &labels, array].concat()
 }
 
-/// Like [`folder`], for the Python version.
+/// Like [`folder`], but in CIFAR-10's Python (pickle) format.
 fn python_folder() -> PathBuf {
     let folder = scratch("cifar-python");
     if !folder.join("test_batch").exists() {
@@ -141,7 +142,7 @@ fn python_folder() -> PathBuf {
     folder
 }
 
-/// A label and an image.
+/// Size of one CIFAR-10 record: a label byte and a 32 x 32 RGB image.
 const RECORD_BYTES: usize = 1 + 3 * 32 * 32;
 
 /// Returns a folder of sparse files with a complete CIFAR-10 of black images.
@@ -180,7 +181,7 @@ fn archive(bytes: &[u8]) -> bool {
     taken
 }
 
-/// Input: a parameter file or a checkpoint. No tensor may be larger than the input.
+/// Fuzzes the readers of parameter files and checkpoints. No decoded tensor may be larger than the input.
 pub(crate) fn tensors(bytes: &[u8]) -> bool {
     for tensor in tensors::of_checkpoint(bytes) {
         assert!(tensor.bytes.len() <= bytes.len());

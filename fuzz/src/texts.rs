@@ -22,7 +22,8 @@ fn text(bytes: &[u8]) -> Option<&str> {
     std::str::from_utf8(bytes).ok()
 }
 
-/// An accepted cluster file must round-trip.
+/// Fuzzes the parser of cluster files. An accepted file must be unchanged after it is written and parsed
+/// again.
 pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
     use checkpoint_store::cluster::ClusterFile;
     let Some(Ok(file)) = text(bytes).map(ClusterFile::parse) else { return false };
@@ -30,7 +31,8 @@ pub(crate) fn cluster_file(bytes: &[u8]) -> bool {
     true
 }
 
-/// Experiments with more cells than this are not expanded.
+/// Experiments with more combinations of settings than this are parsed but not expanded, to keep each fuzz
+/// run fast.
 const MAX_CELLS: u64 = 200;
 
 pub(crate) fn experiment(bytes: &[u8]) -> bool {
@@ -78,7 +80,7 @@ pub(crate) fn link(bytes: &[u8]) -> bool {
     true
 }
 
-/// Input: a selector for the type of option value, then its text.
+/// Fuzzes the parsers of command-line values. The first byte selects the type of value; the rest is its text.
 pub(crate) fn words(bytes: &[u8]) -> bool {
     let Some((selector, rest)) = selected(bytes) else { return false };
     let Some(text) = text(rest) else { return false };

@@ -1,5 +1,5 @@
-//! CPU time of a `put` on Raft: N nodes in one process on the in-process network, in virtual time, so that no
-//! time is spent waiting. `put.rs` and `quic.rs` measure real connections.
+//! Measures the CPU time of a `put` on Raft. All nodes run in one process, on the simulated network and in
+//! virtual time, so no time is spent waiting. `put.rs` and `quic.rs` measure real connections.
 
 mod common;
 
@@ -71,7 +71,8 @@ fn puts(c: &mut Criterion) {
                 let mut seeds = 0..;
                 group.throughput(Throughput::Bytes(bytes as u64));
                 group.bench_function(BenchmarkId::new(size, nodes), |b| {
-                    // New bytes for every put, because known ones are not sent again.
+                    // Use new bytes for every put, because the store does not send bytes that a replica
+                    // already has.
                     let fresh = || parameters(seeds.next().unwrap_or_default(), bytes);
                     b.iter_batched(fresh, |bytes| cluster.put(bytes), BatchSize::PerIteration);
                 });

@@ -1,6 +1,7 @@
-//! Measures the cost of durability for each replicating backend except the ledger: a `put` of 248,024 B among
-//! three nodes over QUIC in one process, two of which must hold it. The state is in memory, on the file
-//! system of the current directory, or on tmpfs (/dev/shm), where flushes are free.
+//! Measures how much writing to disk slows down a `put`, for each replicating backend except the ledger.
+//! Three nodes run over QUIC in one process, and two of them must hold each checkpoint of 248,024 B. The
+//! variants keep their state in memory, on the file system of the current directory, or on tmpfs (/dev/shm),
+//! where flushes cost nothing.
 //!
 //! Run it with `cargo bench -p checkpoint-store-replication --bench disk [-- FILTER]`. After criterion's own
 //! output, a final pass interleaves all variants and prints medians and ratios. Use those for comparisons,

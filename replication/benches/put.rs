@@ -73,7 +73,8 @@ impl RaftCluster {
     }
 }
 
-/// One endpoint with nine plain quinn connections. Each peer reads a whole stream and replies with one byte.
+/// The baseline without replication: one endpoint with nine plain quinn connections. Each peer reads a whole
+/// stream and replies with one byte.
 struct Bare {
     connections: Vec<Connection>,
     round: u64,

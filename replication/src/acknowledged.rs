@@ -23,7 +23,7 @@ pub(crate) enum Admission {
 }
 
 impl Admission {
-    /// Converts the verdict into the result of a write of `id`.
+    /// Converts this result into the return value of a write of checkpoint `id`. A repeated write succeeds.
     ///
     /// # Errors
     /// [`StoreError::Superseded`].
@@ -69,11 +69,12 @@ pub enum Query {
     Named(CheckpointId),
 }
 
-/// Discards the records that `records[at]` makes obsolete, and returns their digests. `records` is sorted
-/// oldest first.
+/// Applies retention to one slot: discards the older records that are no longer needed once `records[at]` is
+/// acknowledged, and returns their digests. `records` is sorted oldest first.
 ///
-/// If that record has a [`RETAIN_KEY`](crate::RETAIN_KEY), only the earlier records listed there are kept.
-/// Otherwise `retained` records are kept, counting the record itself. Later records are always kept.
+/// If the metadata of `records[at]` has a [`RETAIN_KEY`](crate::RETAIN_KEY), only the earlier records listed
+/// there are kept. Otherwise `retained` records are kept, counting `records[at]` itself. Later records are
+/// always kept.
 pub(crate) fn discard_before(records: &mut VecDeque<Record>, at: usize, retained: usize) -> Vec<Digest> {
     let Some(mut listed) = records.get(at).and_then(|record| retained_digests(&record.metadata)) else {
         let surplus = (at + 1).saturating_sub(retained.max(1));
@@ -98,7 +99,7 @@ impl Acknowledged {
         Self { retained: retained.max(1), slots: BTreeMap::new() }
     }
 
-    /// Restores the set from its rows (see [`row`](Self::row)).
+    /// Restores the set from the database rows that were saved, one per slot (see [`row`](Self::row)).
     pub(crate) fn of_rows(retained: usize, rows: impl IntoIterator<Item = (Slot, VecDeque<Record>)>) -> Self {
         Self { slots: rows.into_iter().collect(), ..Self::new(retained) }
     }
@@ -144,8 +145,8 @@ impl Acknowledged {
         self.slots.get(&slot)?.back()
     }
 
-    /// Acknowledges `record` if the rules admit it. Returns the verdict and the digests that no retained
-    /// checkpoint refers to any more.
+    /// Acknowledges `record` if the ordering rules allow it. Returns the result of that check, and the
+    /// digests that no retained checkpoint refers to any more, so that the caller can free their bytes.
     pub(crate) fn insert(&mut self, record: Record) -> (Admission, Vec<Digest>) {
         let admission = self.admit(&record);
         if admission != Admission::New {
@@ -171,9 +172,10 @@ impl Acknowledged {
         self.unreferenced(discarded)
     }
 
-    /// Acknowledges `record`, which the aggregator of `epoch` has written or adopted. First drops every
-    /// checkpoint of the slot that is from an epoch before `epoch` and that `record` may not follow under the
-    /// ordering rules. Returns the same as [`Acknowledged::insert`].
+    /// Acknowledges `record` on the authority of the aggregator of `epoch`, which wrote it or inherited it.
+    /// If checkpoints of earlier epochs would cause the ordering rules to refuse `record`, they are dropped
+    /// first, because the new aggregator does not build on them. Returns the same as
+    /// [`Acknowledged::insert`].
     pub(crate) fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {
         let mut dropped = Vec::new();
         if let Some(slot) = self.slots.get_mut(&record.id.slot) {
@@ -191,9 +193,9 @@ impl Acknowledged {
         (admission, released)
     }
 
-    /// Inserts an acknowledged record in sorted position, even if newer ones exist. A record that is already
-    /// known, or too old to be retained, counts as a repeat. Returns the digests that no retained checkpoint
-    /// refers to any more.
+    /// Inserts an acknowledged record that may have arrived late. Unlike `insert`, it accepts the record even
+    /// if the slot has newer ones. A record that is already known, or too old to be retained, counts as a
+    /// repeat. Also returns the digests that no retained checkpoint refers to any more.
     pub(crate) fn fill(&mut self, record: Record) -> (Admission, Vec<Digest>) {
         let slot = self.slots.entry(record.id.slot).or_default();
         let at = slot.partition_point(|known| known.id < record.id);

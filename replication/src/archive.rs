@@ -15,9 +15,10 @@ use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{NodeId, Record, Slot};
 use crate::storage::{Batch, Storage, StorageError};
 
-/// Table of checkpoints, by slot.
+/// Name of the database table that holds the checkpoint records, in one row per slot.
 pub(crate) const CHECKPOINTS: &str = "ledger";
-/// Table of small values (promises, the last epoch, members), by name.
+/// Name of the database table that holds small named values: the node's election promises, its last epoch and
+/// the cluster's members.
 pub(crate) const NODE_STATE: &str = "facts";
 
 /// A slot with its checkpoints, oldest first.
@@ -40,7 +41,7 @@ pub(crate) async fn copy_blobs(
     Ok(())
 }
 
-/// A node's persistent state, if it has storage.
+/// Reads and writes a node's persistent state. If the node has no storage, writes do nothing.
 #[derive(Debug, Clone)]
 pub(crate) struct Archive(Option<Storage>);
 
@@ -51,8 +52,9 @@ pub(crate) struct Opened {
 }
 
 impl Archive {
-    /// Loads the state of `node` in `cluster` from `storage`, and marks the bytes of its checkpoints as
-    /// referenced in `blobs`. Returns an empty state if there is no storage.
+    /// Loads the state of `node` in `cluster` from `storage`. Marks the bytes of its checkpoints as
+    /// referenced in `blobs`, so that they are not garbage-collected. Returns an empty state if there is no
+    /// storage.
     ///
     /// # Errors
     /// [`StorageError`]: the file belongs to another node, or its content is invalid.
@@ -81,7 +83,7 @@ impl Archive {
         self.0.is_some()
     }
 
-    /// Writes the current checkpoints of a slot.
+    /// Queues a write that replaces the saved checkpoints of `slot` with `records`. `None` deletes the slot.
     pub(crate) fn keep(&self, slot: Slot, records: Option<&VecDeque<Record>>) {
         let Some(storage) = &self.0 else { return };
         let mut batch = Batch::default();
@@ -100,8 +102,8 @@ impl Archive {
         }
     }
 
-    /// Queues a small value for writing under `name`. The write may overtake other queued rows, so it often
-    /// succeeds even on a full disk.
+    /// Queues a small value for writing under `name`. On a full disk, this write may go ahead of larger
+    /// queued writes, so it often still succeeds.
     pub(crate) fn save_state<T: Serialize>(&self, name: &'static str, value: &T) {
         let Some(storage) = &self.0 else { return };
         let mut batch = Batch::default();

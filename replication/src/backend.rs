@@ -63,7 +63,7 @@ pub fn described(name: &str) -> Option<&'static Description> {
     BACKENDS.iter().map(|choice| choice.description).find(|backend| backend.name == name)
 }
 
-/// The selected backend, with its backend-specific settings.
+/// The selected backend, with the settings that apply only to that backend.
 ///
 /// Settings that apply to every backend are in [`Shared`]. [`Settings`] combines the two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,12 +166,13 @@ impl Settings {
         self.scheme.parts().1
     }
 
-    /// Returns how many checkpoints per slot a node should retain if each is `bytes` long.
+    /// Returns how many checkpoints per slot a node should retain if each is `bytes` long. The larger the
+    /// checkpoints, the fewer are retained, to save memory.
     #[must_use]
     pub fn retained(&self, bytes: u64, on_disk: bool) -> usize {
-        // With these backends, retaining only the newest checkpoint is safe. Under Raft and the ledger, an
-        // applied checkpoint is already on a majority. A gossip or backup node keeps the previous checkpoint
-        // anyway until the newest one replaces it.
+        // Retaining only the newest checkpoint is safe in two cases. Under Raft with digest payloads and
+        // under the ledger, a checkpoint is on a majority before it is applied. Under gossip and backup, a
+        // node keeps the previous checkpoint anyway until the newest is safely replicated.
         let one_is_enough = match self.scheme {
             Scheme::Raft | Scheme::RaftSubset(_) => self.shared.payload == Payload::Digest,
             Scheme::Gossip(_) | Scheme::Backup(_) | Scheme::Ledger => true,
@@ -194,9 +195,9 @@ impl Settings {
     /// Returns the shortest and the longest time, in nanoseconds, from a node's last contact with the
     /// aggregator until the node suspects that the aggregator has failed.
     ///
-    /// These values can differ from the configured election timeout. For gossip they are about the gossip
-    /// interval times the `suspicion` option. For backup they are the times of the node that is first in line
-    /// to take over. Both are 0 for backends without failover.
+    /// These values can differ from the configured election timeout. For gossip, both are roughly the gossip
+    /// interval multiplied by the `suspicion` option. For backup, they are the timeouts of the node that is
+    /// first in line to take over. For backends without failover, both are 0.
     #[must_use]
     pub fn detection_ns(&self) -> (u64, u64) {
         self.rules().detection_ns(&self.shared)
@@ -274,7 +275,8 @@ impl StoreConfig {
         }
     }
 
-    /// Returns the backend's procedure for rebuilding a lost store, or `None` if it has no replicas.
+    /// Returns the backend's procedure for rebuilding a node's lost store from its peers, or `None` if the
+    /// backend does not replicate.
     pub(crate) fn refill(&self) -> Option<Box<dyn Refill>> {
         Some(match self.settings.scheme {
             Scheme::None | Scheme::Local => return None,
@@ -336,8 +338,8 @@ impl BackupStore {
 
 /// Opens this node's store. Most callers use [`Node::start`](crate::Node::start) instead.
 ///
-/// If the node has storage, pass the site returned by [`admit`](crate::admit). Otherwise a node that has lost
-/// its store would vote as if the store were intact.
+/// If the node has storage, call [`admit`](crate::admit) first and pass the [`Site`] that it returns.
+/// Otherwise a node that has lost its stored data would vote as if that data were intact.
 ///
 /// # Errors
 /// Fails if the configuration is invalid or the storage cannot be used.
@@ -449,7 +451,7 @@ mod tests {
 
     #[test]
     fn quorums_follow_membership_changes() {
-        // Of five nodes, 1 and 2 have left and 3 is dead.
+        // The cluster started with five nodes. Nodes 1 and 2 have left, and node 3 is dead.
         let after = membership([3, 4, 5], [4, 5], [3, 4, 5]);
         assert_eq!(plan(Scheme::Raft).shortfall(&after), None);
         assert_eq!(plan(Scheme::Raft).rules().replicas(&after), Replicas::Nodes(ids([4, 5])));

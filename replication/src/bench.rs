@@ -1,4 +1,4 @@
-//! Access to private code for the benches. Not part of the interface.
+//! Exposes internals to this project's benchmarks. Not part of the public API.
 
 pub use crate::gossip::bench::Neighbourhood;
 pub use crate::raft::bench::Proposal;

@@ -1,6 +1,7 @@
 //! Byzantine fault injection: falsifies the frames that a node sends.
 //!
-//! Checksums, certificates and signatures remain valid, and each receiver may get a different frame.
+//! A falsified frame has a valid checksum and valid signatures, and is sent over an authenticated connection,
+//! so the transport cannot detect it. Each receiver may get a different version of the frame.
 
 use bytes::BytesMut;
 use rand::RngExt;
@@ -20,7 +21,8 @@ pub fn falsify(frame: &Frame, signer: &dyn Signer, rng: &mut ChaCha8Rng) -> Fram
 fn change(frame: &Frame, rng: &mut ChaCha8Rng) -> Frame {
     let mut head = BytesMut::from(&frame.head[..]);
     let mut body = BytesMut::from(&frame.body.concat()[..]);
-    // Prefer the head: it is usually much smaller than the body, but determines what the receiver does.
+    // Flip a bit in the head most of the time. The head determines what the receiver does, but it is usually
+    // so much smaller than the body that a uniform choice would rarely hit it.
     let in_head = body.is_empty() || (!head.is_empty() && rng.random_bool(0.8));
     let part = if in_head { &mut head } else { &mut body };
     if !part.is_empty() {

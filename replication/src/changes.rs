@@ -4,7 +4,8 @@ use std::pin::pin;
 
 use tokio::sync::Notify;
 
-/// Change notifications for state that is stored elsewhere.
+/// An async condition variable: tasks wait on it until shared state meets a condition. It does not hold that
+/// state, so whoever changes the state must call `notify`.
 #[derive(Default)]
 pub(crate) struct Changes(Notify);
 

@@ -33,12 +33,12 @@ pub struct Site {
     pub resources: Resources,
     /// Persistent state. Without it, the state is lost with the process.
     pub storage: Option<Storage>,
-    /// Whether this node joins a running cluster instead of bootstrapping one. If so, its configuration lists
-    /// itself and the nodes that it knows.
+    /// Whether this node joins a running cluster instead of bootstrapping one. A joining node's
+    /// `StoreConfig::nodes` lists the node itself and the members that it knows of.
     pub joins: bool,
-    /// The failed node that this joining node replaces. A node without storage must rejoin under a new id
-    /// after a restart, and names its old id here. The `raft-subset` backend replaces failed voters
-    /// automatically.
+    /// The failed member that this joining node replaces. For example, a node without storage forgets its
+    /// votes when it restarts, so it must rejoin under a new id and give its old id here. The `raft-subset`
+    /// backend does not need this, because it replaces failed voters automatically.
     pub replaces: Option<NodeId>,
     /// The liveness connection, which reports a crash of the aggregator immediately. Without it, only the
     /// failure detector notices a crash.
@@ -49,13 +49,14 @@ pub struct Site {
     pub compression: Compression,
     /// The chunk store, if [`admit`](crate::admit) has opened it already.
     pub blobs: Option<Blobs>,
-    /// The transport that the application uses if it sends checkpoint bytes to the replicas itself
-    /// ([`Carrier::Caller`](crate::Carrier)). As long as data moves on this transport, the store keeps
-    /// waiting for those bytes instead of transferring them again.
+    /// Set this if the application sends checkpoint bytes to the replicas itself
+    /// ([`Carrier::Caller`](crate::Carrier)); it is the transport that the application uses for that. The
+    /// store watches it for progress: while data is moving, the store waits for the bytes instead of sending
+    /// a second copy.
     pub carrier: Option<Arc<dyn Transport>>,
-    /// Whether the election timeout grows beyond the configured one when measured round trips require it.
+    /// Whether to lengthen the configured election timeout on slow links, based on measured round-trip times.
     pub adaptive: bool,
-    /// Reports fatal failures, after which the store is closed.
+    /// Records the failure of any task that the store depends on. The store is closed after such a failure.
     pub supervisor: Supervisor,
 }
 
@@ -197,7 +198,8 @@ pub enum Exchange {
     /// The sender transfers the whole blob to each receiver.
     #[default]
     Star,
-    /// The sender splits the blob into pieces, and the receivers forward their pieces to each other.
+    /// The sender gives each receiver a different part of the blob, and the receivers forward their parts to
+    /// each other. This reduces the load on the sender's link.
     Swarm,
     /// Like [`Swarm`](Self::Swarm), but the sender serves only two receivers at a time. Meant for a shared
     /// medium such as Wi-Fi, where more concurrent transfers only cause packet loss.
@@ -205,8 +207,8 @@ pub enum Exchange {
 }
 
 impl Exchange {
-    /// Returns how many receivers a sender serves pieces to concurrently, or `None` if receivers do not
-    /// forward pieces.
+    /// Returns the maximum number of receivers to which the sender transfers its blob at the same time.
+    /// Returns `None` for [`Star`](Self::Star), which does not split the blob among the receivers.
     #[must_use]
     pub fn given_at_once(self) -> Option<usize> {
         match self {
@@ -217,7 +219,8 @@ impl Exchange {
     }
 }
 
-/// Minimum election timeout. Timers have millisecond resolution, so a shorter one leaves no margin.
+/// Minimum election timeout. Timers have a resolution of one millisecond, so shorter timeouts would be too
+/// imprecise.
 const MIN_ELECTION_TIMEOUT_MS: u64 = 10;
 
 /// Maximum election timeout.
@@ -283,7 +286,7 @@ pub enum ConfigError {
     OutOfRange {
         /// The role that is counted, for example "voters".
         what: &'static str,
-        /// The number that the configuration requires.
+        /// The number of such nodes that the configuration asks for.
         count: u32,
         /// The size of the cluster.
         nodes: u32,

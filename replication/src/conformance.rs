@@ -1,4 +1,5 @@
-//! The conformance suite: one check per property of the store contract, which runs on any cluster.
+//! The conformance suite: one check for each property that the `CheckpointStore` contract promises. The
+//! checks run against any implementation of [`Cluster`].
 //!
 //! [`conformance_suite!`](crate::conformance_suite) generates one test per property. Properties that a
 //! backend does not promise are skipped based on its [`Guarantees`](crate::Guarantees), never on its name.
@@ -22,7 +23,8 @@ use crate::checkpoint::{
 use crate::error::{Outcome, StoreError};
 use crate::store::{AnyStore, Carrier, Receipt};
 
-/// How long the suite waits for any condition. It then fails and prints the last observed state.
+/// How long the suite waits for a condition. After this time, the test fails and prints the last observed
+/// state.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A small cluster of the stores under test, on any network.
@@ -59,15 +61,16 @@ pub struct Suite<C> {
 }
 
 thread_local! {
- /// Notified by a panic on this thread, while [`simulate`] runs on it.
+ /// While [`simulate`] runs on this thread, the panic hook notifies this value so that the simulation stops.
  static PANICKED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
 /// Runs `work` in virtual time on one thread, so that the run is a function of `seed`.
 ///
 /// # Panics
-/// If any task panics. Tokio's `UnhandledPanic::ShutdownRuntime` is not used for that: in tokio 1.x it can abort the whole
-/// process with "RefCell already borrowed" before the seed is reported.
+/// Panics if any task panics. This uses a panic hook instead of tokio's `UnhandledPanic::ShutdownRuntime`,
+/// because in tokio 1.x that option can abort the whole process with "RefCell already borrowed" before the
+/// seed is reported.
 pub fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
@@ -176,8 +179,8 @@ impl<C: Cluster> Suite<C> {
         }
     }
 
-    /// Transfers leadership and returns the old and the new epoch. In real time, retries a failed transfer,
-    /// because the contract allows it to fail if the successor gets no CPU time.
+    /// Transfers leadership and returns the old and the new epoch. When the test runs in real time, a failed
+    /// transfer is retried, because on a busy machine the successor may not get CPU time soon enough.
     async fn transfer_leadership(&self, mut epoch: Epoch) -> (Epoch, Epoch) {
         let transfer = async {
             loop {
@@ -213,7 +216,7 @@ impl<C: Cluster> Suite<C> {
         known.unwrap_or_else(|_| panic!("node {node} does not learn of {id} within {TIMEOUT:?}"));
     }
 
-    /// Waits until `node` serves `digest` as its latest checkpoint.
+    /// Waits until reading the latest checkpoint on `node` returns one with this `digest`.
     async fn serves(&self, node: NodeId, digest: Digest) {
         let mut seen = None;
         let served = async {
@@ -516,8 +519,8 @@ impl<C: Cluster> Suite<C> {
     }
 }
 
-/// Generates one test per property. `$cluster` is an expression that creates a fresh [`Cluster`],
-/// `$attribute` the test attribute.
+/// Generates one test for each property of the store contract. `$cluster` is an expression that creates a
+/// fresh [`Cluster`]. `$attribute` is put on every test, for example `#[tokio::test]`.
 #[macro_export]
 macro_rules! conformance_suite {
     ($(#[$attribute:meta])+ $cluster:expr) => {

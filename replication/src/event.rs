@@ -27,12 +27,12 @@ pub enum StoreEvent {
     },
     /// This node learned of a new aggregator (itself included), or that there is none.
     AggregatorChanged { epoch: Option<Epoch> },
-    /// A checkpoint became part of this node's acknowledged state.
+    /// This node applied an acknowledged checkpoint, so reads on this node can now return it.
     Applied {
         id: CheckpointId,
-        /// Digest of its parameters.
+        /// Digest of the checkpoint's bytes.
         digest: Digest,
-        /// Size of its parameters in bytes.
+        /// Size of the checkpoint in bytes.
         bytes: u64,
     },
     /// This node's state was replaced by a snapshot from the aggregator.
@@ -46,7 +46,8 @@ pub enum StoreEvent {
         /// The expected digest.
         digest: Digest,
     },
-    /// A peer advertised bytes but did not serve them. The node asked another replica instead.
+    /// A peer announced that it has a checkpoint's bytes, but did not send them on request. This node asked
+    /// another replica instead.
     FalseClaim { from: NodeId, digest: Digest },
     /// This node learned that two nodes led at the same time.
     RivalAggregators {
@@ -62,7 +63,8 @@ pub enum StoreEvent {
         /// The current voters, in ascending order.
         voters: Vec<NodeId>,
     },
-    /// This node cannot start yet, or a peer cannot join it; see [`admit`](crate::admit).
+    /// The admission status of this node or of a peer has changed, for example because the node is waiting
+    /// for its peers before it starts. See [`admit`](crate::admit).
     Admission { state: AdmissionState },
     /// This node's disk failed, or recovered.
     Disk {
@@ -82,20 +84,25 @@ pub enum StoreEvent {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AdmissionState {
-    /// The node needs an answer from more of its peers.
+    /// The node cannot start until more of its peers have reported the state of their stores.
     Connecting { unreachable: Vec<NodeId> },
-    /// All reachable stores are empty, but an unreachable one may hold checkpoints.
+    /// This node does not form a new cluster yet. All reachable stores are empty, but an unreachable node may
+    /// hold checkpoints.
     Empty { unreachable: Vec<NodeId> },
     /// This node's store is out of date, for example restored from a backup: a peer has seen a later state of
     /// it.
     RolledBack,
-    /// Too few stores are intact to refill a lost one without the risk of losing acknowledged writes.
+    /// This node's store is lost or out of date, and cannot be rebuilt yet. Too few peers have an intact
+    /// store, so a copy of their state could lack acknowledged writes.
     NoQuorum { intact: Vec<NodeId>, unreachable: Vec<NodeId> },
-    /// Enough stores are intact for a refill, but an unreachable node may be the leader.
+    /// Enough peers are intact to rebuild this node's store, but none of them is the leader. The node waits,
+    /// because an unreachable node may be the leader and still count a vote or acknowledgement from the lost
+    /// store.
     NoLeader { unreachable: Vec<NodeId> },
-    /// The node is copying the state of these nodes.
+    /// The node is rebuilding its store by copying the state of the peers in `from`.
     Refilling { from: Vec<NodeId> },
-    /// The node has formed a new cluster; see [`Bootstrap::Recover`](crate::Bootstrap::Recover).
+    /// The node has formed a new cluster in a disaster recovery; see
+    /// [`Bootstrap::Recover`](crate::Bootstrap::Recover).
     Recovered,
     /// A peer's store belongs to another cluster, so the two nodes ignore each other.
     OtherCluster {

@@ -13,8 +13,8 @@ use crate::transfer::Transfers;
 use crate::transport::{Class, Frame, Refusal, Transport, TransportError};
 use crate::wire;
 
-/// Delay before a request is retried if only one of the two connections to the peer (control and bulk) is
-/// established yet.
+/// Delay before retrying a request to a peer that is only partly connected. Each peer has a control and a
+/// bulk connection, and the one that the request needs may not be established yet.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// How long a peer may take to list its checkpoints.
@@ -28,8 +28,8 @@ fn unavailable(reason: impl ToString) -> StoreError {
 /// timeout of its own.
 ///
 /// If `attach` is true and the blob is small, its bytes are included in the request. Otherwise the aggregator
-/// fetches the bytes from this node, and only if it lacks them. That often saves a transfer, because workers
-/// often write back bytes that the aggregator sent them.
+/// fetches the bytes from this node if it does not already have them. It often does have them, because
+/// workers often checkpoint the parameters that the aggregator sent them.
 pub(crate) async fn put(
     transport: &dyn Transport,
     checkpoint: &Checkpoint<PinnedBlob>,
@@ -63,8 +63,8 @@ pub(crate) async fn put_within(
     }
 }
 
-/// Sends a request once `to` is connected. A node may learn of an aggregator before both connections to it
-/// are established.
+/// Waits until `to` is connected, then sends the request. The wait is needed because a node can learn who the
+/// aggregator is before its control and bulk connections to the aggregator are established.
 async fn request_once_connected(
     transport: &dyn Transport,
     to: NodeId,

@@ -7,11 +7,12 @@
 //!   leave      transfers leadership if this node leads, and asks until it is no longer a member
 //! ```
 //!
-//! Configurations are ordered by epoch, then by version. The order is total: within an epoch only the
-//! aggregator creates configurations, each differing from the previous one by one node, and a new aggregator
-//! adopts the newest configuration that it finds into its own epoch. The backends decide when one
-//! configuration may follow another (`gossip::membership`, `backup::membership`); this module does not deal
-//! with quorums or checkpoints.
+//! Configurations are totally ordered: by epoch, then by version. Within an epoch, only the aggregator
+//! creates configurations, and each differs from the previous one by one node. A new aggregator takes the
+//! newest configuration that it can find and relabels it with its own epoch.
+//!
+//! The backends decide when one configuration may follow another (`gossip::membership`,
+//! `backup::membership`). This module does not deal with quorums or checkpoints.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,12 +27,13 @@ use crate::store::CheckpointStore;
 use crate::transport::{Class, Frame, Refusal, Transport};
 use crate::wire;
 
-/// Key of the persistent configuration.
+/// The key under which a node saves its membership configuration on disk.
 pub(crate) const STATE_KEY: &str = "members";
 
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout of one request, including the step that the aggregator takes for it.
+/// How long a node waits for the answer to one join or leave request. This includes the time that the
+/// aggregator needs to change the membership.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The sort key of a configuration: its epoch and version.
@@ -84,7 +86,7 @@ impl Members {
     }
 }
 
-/// A request to the aggregator.
+/// A node's request to the aggregator to join or leave the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     Join {
@@ -108,7 +110,7 @@ pub(crate) enum Answer {
     TooFew {
         /// Live members that would be left.
         left: u32,
-        /// Members that the guarantees need.
+        /// Live members that the backend's guarantees require.
         needed: u32,
     },
 }
@@ -116,13 +118,13 @@ pub(crate) enum Answer {
 /// What the aggregator does next for a request to join or leave.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// The configuration is already as requested.
+    /// Nothing is left to do: the node has already joined or left.
     Done,
-    /// A precondition is not met yet.
+    /// The change cannot be made yet, for example because the joining node has not caught up.
     Wait,
     /// Change to this configuration, which differs by one node.
     Become(BTreeSet<NodeId>),
-    /// As [`Answer::TooFew`].
+    /// Refuse the request, because too few live members would remain; see [`Answer::TooFew`].
     TooFew { left: u32, needed: u32 },
 }
 
@@ -138,7 +140,7 @@ pub(crate) fn step(
     let without = |gone: NodeId| {
         let mut left = members.nodes.clone();
         left.remove(&gone);
-        // Only live members count.
+        // Dead members cannot acknowledge writes, so count only the live ones.
         let (count, needed) = (left.intersection(living).count() as u32, needed(left.len()));
         if count < needed { Step::TooFew { left: count, needed } } else { Step::Become(left) }
     };
@@ -194,8 +196,8 @@ async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, request: Requ
     Answer::Elsewhere(None)
 }
 
-/// Polls `wanted` at intervals of `pause`, and sends each join request that it returns to the aggregator.
-/// Runs until the store closes.
+/// Keeps asking the aggregator to add this node to the cluster. Calls `wanted` every `pause`, and sends the
+/// request that it returns, if any. Runs until the store closes.
 pub(crate) async fn join(
     transport: &dyn Transport,
     aggregator: watch::Receiver<Option<Epoch>>,
@@ -211,7 +213,8 @@ pub(crate) async fn join(
     }
 }
 
-/// Transfers leadership if this node leads, and asks the aggregator until this node is no longer a member.
+/// Removes this node from the cluster. If this node is the aggregator, it first transfers leadership. It then
+/// repeats its leave request until the aggregator confirms the change.
 ///
 /// # Errors
 /// As [`CheckpointStore::leave`].

@@ -52,21 +52,23 @@ impl Survivor {
     }
 
     /// Converts the Raft store of `node`, in place, into a new single-node cluster. Nodes of the old cluster
-    /// that contact it later are fenced. Returns false and changes nothing if `storage` holds no Raft log.
+    /// are shut out if they contact it later. Returns false and changes nothing if `storage` holds no Raft
+    /// log.
     ///
     /// # Errors
     /// [`StorageError`]: the content is invalid, or cannot be written.
     pub async fn continue_alone(storage: &Storage, node: NodeId) -> Result<bool, StorageError> {
         let blobs = Blobs::open(storage.clone())?;
         let Some(survivor) = raft::Survivor::read(storage, &blobs).await? else { return Ok(false) };
-        // Keeps the blobs from being garbage-collected when the survivor's pins are dropped.
+        // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
         survivor.records().for_each(|record| blobs.refer(record.id, record.digest));
         storage.write(admission::next_generation(storage, survivor.alone(storage, node)?)?);
         storage.flush().await.map(|()| true)
     }
 
-    /// Returns a key for comparing survivors of one cluster; the greater one is more up to date. The key is
-    /// the term and index of the last log entry, or the epoch counter and round of the newest checkpoint.
+    /// Returns how up to date this survivor is, for choosing among the survivors of one cluster: greater is
+    /// newer. Under Raft, the value is the term and index of the last log entry. Otherwise it is the epoch
+    /// counter and round of the newest checkpoint.
     #[must_use]
     pub fn position(&self) -> (u64, u64) {
         match self {
@@ -165,7 +167,7 @@ impl Replica {
         }
         storage.write(batch);
         let mut node_state = Batch::default();
-        // Members of the old cluster are not members of the new one.
+        // Do not copy the saved membership, because the new cluster has its own members.
         let others = |(name, _): &&(Bytes, Bytes)| name[..] != *members::STATE_KEY.as_bytes();
         for (name, value) in self.node_state.iter().filter(others) {
             node_state.put(NODE_STATE, name.clone(), value.clone());

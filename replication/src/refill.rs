@@ -1,9 +1,9 @@
-//! How a backend rebuilds a lost store from the stores of its peers, the *donors*. This module is pure;
-//! [`admission`](crate::admission) does the I/O.
+//! How a backend rebuilds a lost store (a *refill*) from the stores of its peers (the *donors*). This module
+//! only computes the new content; [`admission`](crate::admission) does the I/O.
 //!
-//! The lost store may have been part of any quorum. If the donors intersect every quorum, then together they
-//! know every vote and every write in which the lost store took part. This is the recovery protocol of
-//! Viewstamped Replication (Liskov and Cowling 2012, section 4.3).
+//! The lost store may have been part of any quorum. If every quorum includes at least one donor, then the
+//! donors together know every vote and every write in which the lost store took part. This is the recovery
+//! protocol of Viewstamped Replication (Liskov and Cowling 2012, section 4.3).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,7 +19,8 @@ use crate::storage::{Batch, Tables};
 use crate::transport::Refusal;
 use crate::wire;
 
-/// A consistent copy of one store, without the bytes of its checkpoints.
+/// A snapshot of one peer's database tables, from which a lost store is rebuilt. It does not include the
+/// bytes of checkpoints.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Donor {
     pub(crate) tables: Tables,
@@ -57,19 +58,21 @@ pub(crate) struct Seed {
     pub(crate) rows: Batch,
     /// The checkpoints whose bytes the store needs.
     pub(crate) records: Vec<Record>,
-    /// Whether the donors intersect every quorum. Otherwise acknowledged writes may be missing.
+    /// Whether every quorum includes at least one donor. If not, the rebuilt store may lack acknowledged
+    /// writes.
     pub(crate) complete: bool,
     /// The highest epoch counter that a donor knows.
     pub(crate) epoch_counter: u64,
 }
 
 impl Seed {
-    /// Copies a whole table of `donor`.
+    /// Copies all rows of the donor's `table` into the rebuilt store.
     pub(crate) fn copy(&mut self, donor: &Donor, table: &'static str) {
         donor.rows(table).for_each(|(key, value)| self.rows.put(table, key.clone(), value.clone()));
     }
 
-    /// Adds `records`, which are oldest first, to `table`, and keeps the newest `retained` of each slot.
+    /// Writes the newest `retained` records of each slot to `table` in the rebuilt store. `records` must be
+    /// sorted oldest first.
     pub(crate) fn keep(
         &mut self,
         table: &'static str,
@@ -102,7 +105,8 @@ impl Seed {
     }
 }
 
-/// Returns the donors' values for `key` in [`NODE_STATE`].
+/// Returns the value that each donor has saved under `key` in the table [`NODE_STATE`]. Donors without such a
+/// value are skipped.
 pub(crate) fn node_states<T: DeserializeOwned>(donors: &Donors, key: &str) -> Result<Vec<T>, Refusal> {
     donors.values().filter_map(|donor| donor.get(NODE_STATE, key).transpose()).collect()
 }
@@ -126,17 +130,18 @@ pub(crate) fn includes_leader(donors: &Donors, epoch_counter: u64) -> bool {
     donors.values().filter_map(|donor| donor.leads).any(|epoch| epoch.counter >= epoch_counter)
 }
 
-/// The backend-specific part of a refill. Implemented by the configuration of every backend that has
-/// replicas.
+/// The backend-specific part of rebuilding a lost store: which tables to copy from the peers, and how to
+/// merge them. The configuration of every backend that has replicas implements it.
 pub(crate) trait Refill: Send + Sync {
-    /// Returns the name of the protocol. Only stores of the same protocol refill each other.
+    /// Returns the name of the replication protocol. A store is rebuilt only from peers that report the same
+    /// name.
     fn protocol(&self) -> &'static str;
 
     /// Returns the names of the backend's tables, excluding the one with checkpoint bytes.
     fn tables(&self) -> &'static [&'static str];
 
-    /// Returns how many Byzantine nodes are tolerated. A report is trusted only if more peers than this agree
-    /// on it.
+    /// Returns how many Byzantine nodes the backend tolerates. Admission trusts a claim, for example that a
+    /// store was rolled back, only if more than this many peers make it.
     fn byzantine_nodes(&self) -> usize {
         0
     }

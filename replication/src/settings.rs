@@ -28,7 +28,8 @@ pub struct Description {
     pub about: &'static str,
     /// The backend-specific options.
     pub options: &'static [Setting],
-    /// The default payload mode for small values. Checkpoints default to [`Payload::Digest`].
+    /// The default payload mode for workloads that write small values, such as the key-value store. Workloads
+    /// that write checkpoints default to [`Payload::Digest`] instead.
     pub payload: Payload,
     /// The default heartbeat interval, in nanoseconds.
     pub heartbeat_ns: u64,
@@ -36,7 +37,8 @@ pub struct Description {
     pub elects: bool,
     /// Where the backend can keep its state.
     pub medium: StorageMedium,
-    /// Whether all nodes agree on one log. If so, reads can be linearizable, and a node's log can lag behind.
+    /// Whether the backend orders all writes in one replicated log. If so, reads can be linearizable, and a
+    /// node's copy of the log can lag behind the leader's.
     pub has_log: bool,
     /// Whether the backend selects nodes by their [resources](crate::suitability::Resources).
     pub ranks_nodes: bool,
@@ -75,8 +77,8 @@ pub fn current_name(option: &str) -> &str {
     RENAMED_OPTIONS.iter().find(|(former, _)| *former == option).map_or(option, |(_, current)| current)
 }
 
-/// Translates a former value of a [`Kind::Word`] option to its current name. The only renamed value is the
-/// failure detector `phi`, now `swim`.
+/// Returns the current name of a value of a [`Kind::Word`] option, so that old names keep working. Only one
+/// value was renamed: the failure detector `phi` is now `swim`.
 #[must_use]
 pub fn current_word(word: &str) -> &str {
     if word == "phi" { "swim" } else { word }
@@ -93,7 +95,7 @@ pub struct Setting {
     pub about: &'static str,
     /// The type of the value.
     pub kind: Kind,
-    /// Why the option does not apply to other backends. Shown when it is used with one of them.
+    /// The explanation to show if the user gives this option with a backend that does not support it.
     pub elsewhere: &'static str,
 }
 
@@ -142,7 +144,8 @@ pub struct Conditions {
     pub nodes: u64,
     /// Number of simultaneous node failures that the store should survive.
     pub losses: u64,
-    /// Expected response time on busy links, in nanoseconds, or 0 if it is unknown.
+    /// Expected time until a request is answered while the links are busy, in nanoseconds, or 0 if it is
+    /// unknown. The default timers grow with it.
     pub answer_ns: u64,
 }
 
@@ -185,8 +188,9 @@ impl Shared {
     /// Returns the default settings of `backend` under `conditions`. On fast links, the election timeout is
     /// 1-2 s.
     ///
-    /// Heartbeat traffic grows with the number of nodes. Above 100 nodes, all timers therefore grow with the
-    /// square root of the cluster size, which splits the cost between traffic and failover time.
+    /// Above 100 nodes, all timers grow with the square root of the cluster size. This is a compromise: fixed
+    /// timers would let heartbeat traffic grow in proportion to the cluster, and proportional timers would do
+    /// the same to failover time.
     ///
     /// On slow links, the heartbeat interval is 1.5 times the expected response time, and the election
     /// timeout is at least five such intervals.
@@ -231,7 +235,8 @@ impl Shared {
                 "use for example 100ms",
             ));
         }
-        // A backend that suspects a node after a number of missed heartbeats validates that number itself.
+        // Skip this check for a backend that counts missed heartbeats instead of using the election timeout.
+        // Such a backend validates its own limit.
         if rules.uses_election_timeout() && heartbeat >= low / 2 {
             let wrong = format!(
                 "not below half of the low end of --election-timeout {election_timeout}: one late heartbeat would start an election"
@@ -284,7 +289,8 @@ impl InvalidSetting {
         Self { option, value: value.to_string(), wrong: wrong.to_string(), remedy: remedy.to_string() }
     }
 
-    /// Checks that `count` is between 1 and `most`. `none` is the error text for a count of 0.
+    /// Checks that `count`, the value of `option`, is between 1 and `most`. The error message uses the text
+    /// `none` if `count` is 0, and mentions the cluster size `nodes` if `count` is too large.
     pub(crate) fn unless_possible(
         option: &'static str,
         count: u32,
@@ -347,7 +353,7 @@ pub trait Rules: fmt::Debug {
     /// Returns the live nodes that are expected to hold an acknowledged checkpoint.
     fn replicas(&self, membership: &Membership) -> Replicas;
 
-    /// Returns the `members` that vote, assuming that no voter has been replaced.
+    /// Returns those of `members` that are voters, assuming that no voter has failed and been replaced.
     fn electorate<'a>(&self, members: &'a [NodeId]) -> &'a [NodeId] {
         members
     }
@@ -363,13 +369,14 @@ pub trait Rules: fmt::Debug {
         1
     }
 
-    /// Returns whether acknowledged checkpoints survive every network partition of a cluster of `nodes` nodes.
+    /// Returns whether acknowledged checkpoints survive every network partition of a cluster of `nodes`
+    /// nodes.
     fn is_partition_safe(&self, _nodes: u64) -> bool {
         true
     }
 
-    /// Returns whether the backend still has to replace a dead node before it regains its full fault
-    /// tolerance.
+    /// Returns whether the backend's fault tolerance is temporarily reduced, because it has not yet replaced
+    /// a dead node.
     fn is_repairing(&self, _membership: &Membership) -> bool {
         false
     }
@@ -388,7 +395,7 @@ pub trait Rules: fmt::Debug {
         (self.electorate(of).len().saturating_sub(needed)) as u64
     }
 
-    /// Returns one line for each setting that is valid but not advisable.
+    /// Returns a one-line warning for each setting that is valid but not advisable.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }
@@ -402,7 +409,7 @@ pub struct Membership {
     pub members: Vec<NodeId>,
     /// Nodes that have not failed permanently.
     pub alive: Vec<NodeId>,
-    /// The voters that were last reported. Empty until the first report.
+    /// The voters, as the cluster last reported them. Empty until the first report.
     pub voters: Vec<NodeId>,
     /// Number of initial members.
     pub initial_members: usize,

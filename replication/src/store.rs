@@ -97,7 +97,8 @@ pub struct Receipt {
 /// The guarantees of a store. Callers should branch on these values, never on the name of the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guarantees {
-    /// The weakest guarantee that a receipt may carry.
+    /// Every acknowledged checkpoint is stored at least this safely. A [`Receipt`] may report a stronger
+    /// guarantee.
     pub acknowledged: Guarantee,
     /// An acknowledged checkpoint survives the loss of any `tolerated_losses` nodes.
     pub tolerated_losses: u32,
@@ -110,9 +111,11 @@ pub struct Guarantees {
     pub fails_over: bool,
     /// A restart of all nodes loses nothing that was acknowledged.
     pub survives_full_restart: bool,
-    /// The store uses the bytes passed to [`CheckpointStore::provide`] instead of sending them again.
+    /// Whether the store makes use of [`CheckpointStore::provide`], and so skips the transfer of bytes that a
+    /// node has already received by other means.
     pub takes_provided: bool,
-    /// A node that knows a checkpoint also knows every retained one that was acknowledged before it.
+    /// Nodes learn of checkpoints in order: a node that knows a checkpoint also knows every retained
+    /// checkpoint that was acknowledged before it.
     pub in_order: bool,
 }
 
@@ -121,10 +124,10 @@ pub struct Guarantees {
 /// # Contract
 /// - **Fencing.** Every checkpoint carries the epoch in which it was taken. After a change of aggregator, the
 ///   store refuses writes of the old epoch.
-/// - **Order.** Within a slot, acknowledged `(round, phase)` pairs only increase, with two exceptions. In
-///   slots other than [a job's state](Slot::is_state), a later epoch may rewrite the newest pair, to repeat
-///   an unfinished phase. In any slot, a later epoch may rewrite it with the same digest, to get a receipt
-///   for a checkpoint that it inherited.
+/// - **Order.** Within a slot, each acknowledged checkpoint has a higher `(round, phase)` than the one
+///   before. A later epoch may reuse the newest `(round, phase)` in two cases. It may write the same bytes
+///   again, to get a receipt for a checkpoint that it inherited. And in slots that do not hold [a job's
+///   state](Slot::is_state), it may write different bytes, to repeat an unfinished phase.
 /// - **Idempotence.** Repeating an acknowledged write (same id, same digest) succeeds and changes nothing, so
 ///   a write whose outcome is unknown can be retried within its epoch.
 /// - **Monotonic reads.** On one node, `newest` never returns an older checkpoint of a slot than it returned
@@ -154,8 +157,9 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         carrier: Carrier,
     ) -> Result<Receipt, StoreError>;
 
-    /// Finds an acknowledged checkpoint, fetches the chunks that this node lacks, and pins its bytes. Returns
-    /// `None` if this node does not know such a checkpoint or has discarded it.
+    /// Finds an acknowledged checkpoint and fetches the chunks that this node lacks. The bytes are pinned:
+    /// they are not deleted while the caller holds the result. Returns `None` if this node does not know such
+    /// a checkpoint or has discarded it.
     ///
     /// On the current aggregator, [`Query::Newest`] includes every checkpoint that was acknowledged in
     /// earlier epochs.
@@ -184,8 +188,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         Ok(self.list().await?.into_iter().rev().filter(|record| record.id.slot == slot).collect())
     }
 
-    /// Writes an in-memory checkpoint of at most [`MAX_PARAMETER_BYTES`]. Otherwise like
-    /// [`commit`](Self::commit).
+    /// Like [`put`](Self::put), but `carrier` selects who sends the bytes to the replicas. The checkpoint
+    /// must not exceed [`MAX_PARAMETER_BYTES`].
     ///
     /// # Errors
     /// As [`commit`](Self::commit).
@@ -205,8 +209,9 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         self.put_carried(checkpoint, Carrier::Store).await
     }
 
-    /// Gives the store a blob that this node received by other means, so that a write in progress need not
-    /// transfer it again. A store that cannot use the blob ignores it.
+    /// Gives the store a blob that this node received outside the store, for example in a message of the
+    /// application. A write in progress then need not transfer that blob to this node. A store that cannot
+    /// use the blob ignores it.
     fn provide(&self, blob: Blob) {
         if self.guarantees().takes_provided {
             self.blobs().provide(blob);
@@ -283,9 +288,12 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Verifies that this node is still the aggregator of `epoch`. If the store is
-    /// [`linear`](Guarantees::linear) and elects by majority, success means that no write of a later epoch
-    /// was acknowledged before the call. Otherwise the result reflects only this node's local view.
+    /// Verifies that this node is still the aggregator of `epoch`, for example before it answers a read
+    /// locally.
+    ///
+    /// If the store is [`linear`](Guarantees::linear) and elects by majority, success means that no write of
+    /// a later epoch was acknowledged before the call. Other stores check only this node's local view, which
+    /// may be stale.
     ///
     /// # Errors
     /// [`StoreError::NotAggregator`] if another epoch is current; [`StoreError::Unavailable`] if this cannot
@@ -315,8 +323,9 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// Removes a member, alive or not. Must be called on the aggregator. Returns once the change is
     /// committed, or immediately if `node` is not a member.
     ///
-    /// If `node` is the aggregator itself, it only transfers leadership; repeat the call on its successor.
-    /// See [`Description::removes_members`](crate::settings::Description::removes_members).
+    /// If `node` is the aggregator itself, the call only transfers leadership; repeat the call on the new
+    /// aggregator. [`Description::removes_members`](crate::settings::Description::removes_members) tells
+    /// whether a backend supports this method.
     ///
     /// # Errors
     /// As [`leave`](Self::leave), and [`StoreError::NotAggregator`].

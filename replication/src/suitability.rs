@@ -5,9 +5,9 @@
 //!   s(x)  = x / (1 + x)
 //! ```
 //!
-//! `s` is 1/2 for the reference machine (roughly a Raspberry Pi 3) and saturates, so one strong resource
-//! cannot compensate for weak ones. A score depends only on the node's own report, so all nodes with the same
-//! reports compute the same ranking. Ties go to the lower node id.
+//! `s` is 1/2 for the reference machine (roughly a Raspberry Pi 3) and never reaches 1, so one strong
+//! resource cannot compensate for weak ones. A score depends only on the resources that the node reports, so
+//! all nodes that have the same reports compute the same ranking. Ties go to the lower node id.
 
 use serde::{Deserialize, Serialize};
 

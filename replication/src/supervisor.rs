@@ -1,8 +1,8 @@
 //! Fails the whole node when a task that its store depends on dies.
 //!
-//! A store that has lost a protocol task may still send heartbeats, so its peers would never replace it. When
-//! a [`Supervisor`] reports a failure, [`open`](crate::open) closes the store, and the application should
-//! exit.
+//! Without this, a store that has lost a protocol task could keep sending heartbeats, and its peers would
+//! never replace it. When a [`Supervisor`] reports a failure, a store that was opened with
+//! [`open`](crate::open) is closed, and the application should exit.
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
@@ -44,7 +44,8 @@ impl Supervisor {
         async move { failure.wait_for(Option::is_some).await.ok()?.clone() }
     }
 
-    /// Runs `task` and records a panic as a failure of `library`. The panic then continues to unwind.
+    /// Runs `task`. If it panics, records the panic as the node's fatal failure and then resumes unwinding.
+    /// `library` names the owner of the task in the failure message.
     pub async fn supervise<T>(self, library: &'static str, task: impl Future<Output = T>) -> T {
         let outcome = CURRENT.scope(self.clone(), AssertUnwindSafe(task).catch_unwind()).await;
         outcome.unwrap_or_else(|payload| {
@@ -57,8 +58,9 @@ impl Supervisor {
     }
 }
 
-/// Installs a process-wide panic hook that prints nothing for supervised tasks, for programs that log
-/// [`Supervisor::failure`]. Other panics go to the previous hook.
+/// Installs a process-wide panic hook that prints nothing when a supervised task panics. Use it in programs
+/// that log [`Supervisor::failure`], so that such a panic is not reported twice. Other panics go to the
+/// previous hook.
 pub fn silence_supervised_panics() {
     let previous = panic::take_hook();
     panic::set_hook(Box::new(move |panic| match Supervisor::current() {

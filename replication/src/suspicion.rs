@@ -1,9 +1,10 @@
-//! The suspicion level of a failure detector, for monitoring and alerts.
+//! The suspicion level: how close a failure detector is to suspecting a node. It is meant for monitoring and
+//! alerts.
 //!
 //! All detectors share one scale: the time since the last heartbeat divided by the timeout after which the
 //! detector suspects the node. A node is suspected at 1 and above.
 //!
-//! The protocols do not use this value.
+//! The level is only reported. No backend bases a decision on it.
 
 use std::time::Duration;
 

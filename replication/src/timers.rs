@@ -1,5 +1,5 @@
-//! Timeouts that adapt to the network. A reply may take several measured round trips, and a transfer times
-//! out only when it makes no progress.
+//! Timeouts that adapt to the network. The timeout for a reply grows with the measured round-trip time, and a
+//! transfer times out only when it makes no progress.
 //!
 //! Progress is observed per connection, not per message. A transfer that is queued behind another one
 //! therefore keeps waiting. This is intended: resending it would not make it faster.
@@ -13,13 +13,15 @@ use tokio::time::{Instant, sleep};
 use crate::checkpoint::NodeId;
 use crate::transport::Transport;
 
-/// Shortest timeout, in round trips. An election needs three: pre-vote, vote and first heartbeat.
+/// Every timeout lasts at least this many round trips. Five leave a margin for an election, which needs
+/// three: pre-vote, vote and first heartbeat.
 const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
 
-/// How often progress is sampled within a timeout.
+/// How many times the progress of a transfer is checked during one timeout period.
 const SAMPLES_PER_TIMEOUT: u32 = 8;
 
-/// How long measured round trips are cached. Collecting them visits every connection.
+/// How long measured round-trip times are cached. They are cached because collecting them queries every
+/// connection.
 const ROUND_TRIPS_MAX_AGE: Duration = Duration::from_millis(100);
 
 /// A reply did not arrive in time, or a transfer made no progress.
@@ -38,9 +40,11 @@ struct RoundTrips {
 #[derive(Debug, Clone)]
 pub struct Timers {
     transport: Arc<dyn Transport>,
-    /// See [`Site::carrier`](crate::Site::carrier).
+    /// The transport on which the application sends checkpoint bytes itself, if any. Its traffic also counts
+    /// as progress; see [`Site::carrier`](crate::Site::carrier).
     carrier: Option<Arc<dyn Transport>>,
-    /// See [`Site::adaptive`](crate::Site::adaptive).
+    /// Whether the election timeout grows with round-trip times; see
+    /// [`Site::adaptive`](crate::Site::adaptive).
     adaptive: bool,
     round_trips: Arc<Mutex<RoundTrips>>,
     remote_progress: Arc<AtomicU64>,
@@ -78,8 +82,8 @@ impl Timers {
         self.allowance(of_peer) / ROUND_TRIPS_PER_TIMEOUT
     }
 
-    /// Returns the factor (at least 1) by which to scale an election timeout whose lower bound is
-    /// `configured`.
+    /// Returns the factor (at least 1) by which to lengthen the election timeout, so that its lower bound,
+    /// `configured`, covers five round trips.
     ///
     /// It considers only the round trips to `leader` and to the nearest two thirds of the peers, so that one
     /// distant follower does not delay every failover.
@@ -129,7 +133,8 @@ impl Timers {
         self.transport.progress(peer) + carried + remote
     }
 
-    /// Records progress in a transfer between two other nodes that this node is waiting for.
+    /// Records that a transfer between two other nodes has advanced. This node cannot see that traffic, so
+    /// without this call it would time out while it waits for the transfer.
     pub(crate) fn record_remote_progress(&self) {
         self.remote_progress.fetch_add(1, Ordering::Relaxed);
     }
@@ -139,7 +144,8 @@ impl Timers {
     pub async fn stalled(&self, peer: Option<NodeId>, idle: Duration) {
         let step = (idle / SAMPLES_PER_TIMEOUT).max(Duration::from_millis(1));
         let mut moved_at = Instant::now();
-        // Sleep first: most transfers finish before the first sample, and so avoid its cost.
+        // Sleep before reading the progress counter. Most transfers finish during this sleep, so they never
+        // pay for reading it.
         sleep(step).await;
         let mut seen = self.progress(peer);
         while moved_at.elapsed() < idle || moved_at.elapsed() < self.reply_timeout(idle) {

@@ -1,5 +1,5 @@
-//! Reports disk failures, and makes an aggregator with an unresponsive disk step down. Such a process is
-//! alive, so no failure detector suspects it, but it cannot acknowledge any write.
+//! Reports disk failures, and makes an aggregator step down if its disk stops responding. Such an aggregator
+//! cannot acknowledge any write, but it still sends heartbeats, so no failure detector would replace it.
 //!
 //! An aggregator with a full disk does not step down: it still serves reads, and small writes often fit.
 //! [`Watchdog`] holds the pure decision logic; [`run`] polls the disk and acts on it. Both apply to every
@@ -14,10 +14,11 @@ use crate::event::{Observer, StoreEvent};
 use crate::storage::{Backlog, Disk};
 use crate::store::CheckpointStore;
 
-/// How often the disk is checked within its timeout.
+/// How many times the disk is checked during one timeout period.
 const CHECKS_PER_TIMEOUT: u32 = 8;
 
-/// The lowest write rate at which a disk still counts as responsive, in bytes per millisecond.
+/// Assumed write speed of a slow but working disk, in bytes per millisecond. The timeout is extended by the
+/// time that the queued bytes take at this speed.
 const SLOWEST_BYTES_PER_MS: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -30,7 +31,7 @@ enum Condition {
 
 #[derive(Debug)]
 struct Watchdog {
-    /// How long the disk may take to write a few bytes.
+    /// How long a small write may take before the disk counts as unresponsive.
     timeout: Duration,
     condition: Condition,
     /// Whether this node has stepped down because of its disk. It steps down only once per outage, because
@@ -43,7 +44,8 @@ impl Watchdog {
         Self { timeout, condition: Condition::Healthy, stepped_down: false }
     }
 
-    /// Evaluates the disk's `backlog` at `now`; returns the condition if it has changed.
+    /// Updates the disk's condition from `backlog`, the writes that are waiting at the time `now`. Returns
+    /// the new condition if it has changed.
     fn check(&mut self, backlog: Backlog, now: Instant) -> Option<Condition> {
         let Backlog { full, since, bytes } = backlog;
         let timeout = self.timeout + Duration::from_millis(bytes / SLOWEST_BYTES_PER_MS);
@@ -85,7 +87,8 @@ pub(crate) async fn run(
         }
         let Some(store) = store.upgrade() else { return };
         if watchdog.should_step_down() {
-            // This fails if another node already leads, or if there is no successor yet.
+            // Stepping down fails if this node is not the aggregator, or if there is no successor yet. It is
+            // then retried at the next check.
             watchdog.stepped_down = store.step_down(None).await.is_ok();
         }
         drop(store);

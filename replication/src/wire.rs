@@ -1,4 +1,4 @@
-//! Tags of the replication plane's frames.
+//! The message types of the replication plane. Every frame carries one of these tags.
 
 pub(crate) use crate::transport::head::{decode, encode};
 #[cfg(feature = "fuzz")]
@@ -11,9 +11,9 @@ pub(crate) const RAFT_SNAPSHOT: u8 = 4;
 pub(crate) const RAFT_TRANSFER: u8 = 5;
 /// A follower's write, forwarded to the leader.
 pub(crate) const FORWARD_PUT: u8 = 6;
-/// A node's resources and its replication progress.
+/// Asks a Raft node for its hardware resources and its replication progress.
 pub(crate) const REPORT: u8 = 7;
-/// Tells the most suitable nodes to form their Raft group.
+/// Asks one of the nodes that were chosen as voters to initialise the Raft group with those voters.
 pub(crate) const BOOTSTRAP: u8 = 8;
 /// Announces the current leader and voters to the nodes outside the Raft group.
 pub(crate) const NOTICE: u8 = 9;
@@ -24,23 +24,23 @@ pub(crate) const MEMBERSHIP: u8 = 11;
 /// Asks for the list of retained checkpoints.
 pub(crate) const RECORDS: u8 = 12;
 
-// See `transfer::protocol` for these five.
+// The five messages of the blob transfer protocol; see `transfer::protocol`.
 pub(crate) const BLOB_OFFER: u8 = 16;
 pub(crate) const BLOB_PULL: u8 = 17;
 pub(crate) const BLOB_AWAIT: u8 = 18;
 pub(crate) const BLOB_PIECE: u8 = 19;
 pub(crate) const BLOB_MISSING: u8 = 20;
 
-/// A starting node asks for the membership status of the receiver's store, and for the latest state of the
-/// sender's store that the receiver has seen.
+/// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks how far
+/// its own store had advanced when the receiver last heard from it, to detect a rollback.
 pub(crate) const ADMISSION_SURVEY: u8 = 24;
-/// Asks for a copy of the receiver's tables.
+/// Asks for a copy of the receiver's database tables, from which the sender rebuilds its lost store.
 pub(crate) const ADMISSION_TABLES: u8 = 25;
-/// A message of chitchat; the response carries its answer, if there is one.
+/// A message of the gossip library, chitchat. The response carries chitchat's reply, if there is one.
 pub(crate) const GOSSIP_MESSAGE: u8 = 32;
-/// Announces a new record.
+/// Announces a new checkpoint by its record, without the bytes.
 pub(crate) const GOSSIP_RUMOUR: u8 = 33;
-/// Reports that the sender stores a checkpoint and accepts its record.
+/// Acknowledges a checkpoint: the sender has stored its bytes and accepted its record.
 pub(crate) const GOSSIP_HAVE: u8 = 34;
 /// Asks for the metadata of a record.
 pub(crate) const GOSSIP_DESCRIBE: u8 = 36;
@@ -50,13 +50,14 @@ pub(crate) const GOSSIP_PROMISE: u8 = 37;
 pub(crate) const GOSSIP_CLAIM: u8 = 38;
 /// Leadership transfer: the aggregator asks the receiver to take over.
 pub(crate) const GOSSIP_TRANSFER_LEADERSHIP: u8 = 39;
-/// The sender led at the same time as another node, and steps down.
+/// Announces that the sender steps down, because it found that another node was the aggregator at the same
+/// time.
 pub(crate) const GOSSIP_YIELD: u8 = 40;
 /// The cluster's members, from the aggregator.
 pub(crate) const GOSSIP_MEMBERS: u8 = 41;
-/// Probes the receiver.
+/// Checks that the receiver is alive (a direct probe of the SWIM failure detector).
 pub(crate) const GOSSIP_PING: u8 = 42;
-/// Asks the receiver to probe another node.
+/// Asks the receiver to check that another node is alive (an indirect probe of the SWIM failure detector).
 pub(crate) const GOSSIP_PING_FOR: u8 = 43;
 /// The aggregator's heartbeat.
 pub(crate) const BACKUP_HEARTBEAT: u8 = 48;
@@ -85,7 +86,8 @@ pub fn again<T: serde::Serialize + serde::de::DeserializeOwned>(frame: Frame) ->
     Ok(Frame { head: encode(&head), ..frame })
 }
 
-/// Checks that `read`, which decodes and re-encodes a frame, reaches a fixed point after one step.
+/// Checks that encoding is stable. `read` decodes a frame and encodes it again; applying it a second time
+/// must not change the result of the first.
 ///
 /// # Errors
 /// Returns the error of the first `read`.

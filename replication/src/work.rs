@@ -1,9 +1,9 @@
 //! Measures the time that this process spends on hashing checkpoints and on encoding and decoding messages
 //! and parameters.
 //!
-//! The counters are statics, because every measured node is its own process, and the alternative would be to
-//! pass a meter to every function that hashes. Each measurement reads the clock twice, which takes about 50
-//! ns.
+//! The counters are global, so that no meter has to be passed to every function that hashes. They still
+//! measure a single node, because each measured node runs in its own process. Each measurement reads the
+//! clock twice, which takes about 50 ns.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -21,16 +21,16 @@ pub enum Kind {
 
 static SPENT_NS: [AtomicU64; 3] = [const { AtomicU64::new(0) }; 3];
 
-/// Time spent so far, summed over all threads, in nanoseconds.
+/// The time that this process has spent on each kind of work, summed over all threads, in nanoseconds.
 ///
-/// This is wall-clock time, so it includes waiting for a core. Reading the CPU time would take longer than
-/// encoding a message.
+/// This is wall-clock time, so it includes waiting for a core. CPU time is not used, because reading that
+/// clock takes longer than encoding a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkTime {
     pub hash_ns: u64,
-    /// Encoding: message heads and parameters.
+    /// Time spent encoding message heads and model parameters.
     pub encode_ns: u64,
-    /// Decoding: message heads and parameters.
+    /// Time spent decoding message heads and model parameters.
     pub decode_ns: u64,
 }
 
@@ -66,7 +66,7 @@ mod tests {
             7
         });
         timed(Kind::Decode, || std::thread::sleep(2 * span));
-        // Other tests of this process hash and decode, too.
+        // Check only lower bounds, because other tests in this process add to the same counters.
         let after = spent();
         assert_eq!(answer, 7);
         assert!(after.hash_ns - before.hash_ns >= 5_000_000);

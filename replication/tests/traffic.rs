@@ -1,5 +1,5 @@
-//! Traffic of a checkpoint on the replication plane: ten nodes over QUIC on loopback, with warm connections
-//! and no loss.
+//! Measures the network traffic that replicating one checkpoint causes. Ten nodes run over QUIC on loopback,
+//! with established connections and no packet loss.
 //!
 //! Bytes are taken from quinn's connection statistics, plus 28 B of IPv4 and UDP headers per datagram, and
 //! counted at the sender. The traffic of an idle period of the same length is subtracted. The result is the
@@ -35,9 +35,10 @@ const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 1000, to_ms
 const HEADER_BYTES: u64 = 28;
 /// Traffic sent up to this long after a write is attributed to that write.
 const STRETCH: Duration = Duration::from_millis(300);
-/// Length of the idle period.
+/// How long the traffic of the idle cluster is measured. This background traffic is subtracted from the
+/// traffic of each write.
 const IDLE: Duration = Duration::from_secs(5);
-/// Timeout until all nodes have a checkpoint.
+/// How long the test waits for a checkpoint to reach its replicas.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn nodes() -> BTreeSet<NodeId> {
@@ -52,7 +53,7 @@ fn raft(scheme: Scheme, payload: Payload) -> StoreConfig {
     StoreConfig { min_put_timeout_ms: 10_000, seed: 1, ..StoreConfig::new(settings, nodes()) }
 }
 
-/// Gossip with a majority of replicas.
+/// Returns a gossip configuration that stores each checkpoint on six of the ten nodes.
 fn gossip() -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
         replicas: 6,
@@ -165,9 +166,9 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 /// The traffic of a put.
 struct Cost {
-    /// Bytes of all nodes together, in units of a checkpoint.
+    /// Bytes sent by all nodes together, in multiples of the checkpoint size.
     all: f64,
-    /// Most bytes sent by one node during a put, in units of a checkpoint.
+    /// Bytes sent by the busiest node, in multiples of the checkpoint size.
     busiest: f64,
     /// Bytes per second that an idle node sends, on average.
     idle_bytes_per_s: f64,
@@ -198,7 +199,8 @@ async fn cost(backend: StoreConfig, carrier: Carrier, copies: usize) -> Cost {
     cost
 }
 
-/// Idle bytes per heartbeat and follower, both directions.
+/// Returns the bytes that an idle cluster sends per heartbeat interval and follower, counting both
+/// directions.
 fn per_heartbeat(cost: &Cost) -> f64 {
     let per_s = cost.idle_bytes_per_s * NODES as f64;
     per_s / (1000.0 / HEARTBEAT_MS as f64) / (NODES - 1) as f64

@@ -15,7 +15,7 @@ fn ahead_ns(node: u64) -> i128 {
     i128::from(node * AHEAD_S) * 1_000_000_000
 }
 
-/// Rows of `clocks.csv`.
+/// The rows of `clocks.csv`. Each is one comparison of a node's clock with the controller's.
 struct Comparisons(Vec<BTreeMap<String, String>>);
 
 fn number(row: &BTreeMap<String, String>, name: &str) -> i128 {

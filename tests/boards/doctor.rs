@@ -26,14 +26,14 @@ fn the_doctor_accepts_healthy_hosts_and_leaves_nothing_behind() {
     }
 }
 
-/// Returns a different build of the same size.
+/// Writes a modified copy of the `harness` binary that has the same size, and returns its path.
 fn another_build(testbed: &Testbed) -> PathBuf {
     let mut build = fs::read(PROGRAM).unwrap();
     *build.last_mut().unwrap() ^= 1;
     program(testbed, "build", &build)
 }
 
-/// Returns an executable header for a foreign architecture.
+/// Writes a file that looks like a program for another CPU architecture, and returns its path.
 fn foreign_program(testbed: &Testbed) -> PathBuf {
     let mut foreign = vec![0; 256];
     foreign[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
@@ -41,7 +41,7 @@ fn foreign_program(testbed: &Testbed) -> PathBuf {
     program(testbed, "foreign", &foreign)
 }
 
-/// Returns a program that reports another version.
+/// Writes a program that reports a different version of `harness`, and returns its path.
 fn older_program(testbed: &Testbed) -> PathBuf {
     let version = format!(r#""version":"{}""#, env!("CARGO_PKG_VERSION"));
     let script = format!("#!/bin/sh\n'{PROGRAM}' \"$@\" | sed -u 's/{version}/\"version\":\"0.0.9\"/'\n");
@@ -55,7 +55,7 @@ fn forget_key(testbed: &Testbed, host: u64) {
     fs::write(testbed.path("known_hosts"), others.join("\n") + "\n").unwrap();
 }
 
-/// Returns the shard of another board, created for another run.
+/// Returns the path of a dataset shard that was made for a different node and a different run.
 fn foreign_shard(testbed: &Testbed) -> PathBuf {
     let shard = r#"{"place":2,"cut":{"nodes":9,"partition":"iid","examples_per_node":64,"test_examples_per_node":32,"seed":8}}"#;
     fs::write(testbed.path("shard.json"), shard).unwrap();
@@ -79,7 +79,8 @@ fn sick_hosts(testbed: &Testbed) -> Vec<Sick> {
     let [one, two, three, four] = [1, 2, 3, 4].map(|host| testbed.address(host));
     let own = |address, more: &str| format!("ansible_host={address} {more} harness_program={PROGRAM}");
     let other = |address, program: PathBuf| {
-        // Use a unique address, because duplicate addresses are rejected earlier.
+        // Give each entry its own node address. An inventory with duplicate addresses is rejected before any
+        // host is checked.
         format!("ansible_host={two} harness_address={address} harness_program={}", program.display())
     };
     let hosts = [

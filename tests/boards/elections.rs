@@ -13,7 +13,7 @@ use crate::{rows, side_by_side};
 
 const HOSTS: u64 = 3;
 const OUT: &str = "results/election";
-/// Timers that are long enough for a busy machine.
+/// Timers that are long enough to avoid false suspicions on a busy machine.
 const CALM: [&str; 4] = ["--election-timeout", "1500-3000ms", "--heartbeat", "150ms"];
 const LOW_NS: u64 = 1_500_000_000;
 const HEARTBEAT_NS: u64 = 150_000_000;

@@ -41,13 +41,15 @@ fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {
             _ => Some(3),
         };
         if name == "int" {
-            // The controller has waited for its hosts to clean up.
+            // After SIGINT the controller waits for its hosts to clean up, so nothing may be left once it has
+            // exited.
             let (code, _, said) = ended(run);
             assert_eq!(code, expected, "{said}");
             testbed.assert_nothing_left_now(1..=HOSTS);
             return;
         }
-        // A killed controller cannot wait for its hosts, and a disconnected one cannot reach them.
+        // Give the hosts time to clean up by themselves, because a killed or disconnected controller cannot
+        // wait for them.
         testbed.assert_nothing_left(1..=HOSTS, Duration::from_secs(within_s));
         let (code, _, said) = ended(run);
         assert_eq!(code, expected, "{name}: {said}");
@@ -59,7 +61,7 @@ fn signal(run: &Child, signal: rustix::process::Signal) {
     rustix::process::kill_process(pid, signal).unwrap();
 }
 
-/// Disconnects the controller without notifying either side.
+/// Cuts the controller's network link, so that its connections to the hosts go silent without being closed.
 fn cut(testbed: &Testbed) {
     let mut command = Command::new("ip");
     command.args(["link", "set", "eth0", "down"]);

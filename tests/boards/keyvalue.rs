@@ -12,7 +12,7 @@ use crate::netns::await_some_for;
 use crate::rows;
 use crate::testbed::{LONG, PROGRAM, Testbed};
 
-/// A load on etcd, with faults of its members.
+/// Options that run a key-value load on etcd while its leader is first restarted and later paused.
 const ETCD: &str = "--workload kv --peer etcd --clients 4 --entries 20 --rate 200 --duration 10 \
     --fault restart@aggregator,time:500ms --fault stop@aggregator,time:5s,for:3s";
 
@@ -42,7 +42,7 @@ fn clients_on_a_host_of_their_own_load_a_store_on_others() {
             command.args(["kv", "load", "--clients", "3", "--cluster", "cluster.json"]);
             command.current_dir(testbed.dir.path()).stdin(Stdio::null()).output()
         });
-        // The load fails until the nodes are up.
+        // Retry, because `harness kv load` fails until the nodes are up.
         eprint!("{}", String::from_utf8_lossy(&load.stderr));
         load.status.success().then(|| String::from_utf8_lossy(&load.stdout).into_owned())
     });
@@ -82,7 +82,8 @@ fn etcd_on_other_hosts_has_faults_and_figures_and_leaves_nothing_behind() {
     let lives = rows(&results.join("nodes.csv"));
     assert_eq!(lives.len(), 4, "one of three has two: {lives:?}");
     assert!(lives.iter().all(|life| number(life, "rss_peak_bytes") > 1_000_000), "{lives:?}");
-    // The hosts' clocks are hours ahead of the controller's, which observes the elections.
+    // Check that the election times are plausible, although the hosts' clocks are hours ahead of the clock of
+    // the controller, which observes the elections.
     let failovers = rows(&results.join("failovers.csv"));
     for fault in ["restart@", "stop@"] {
         let of_fault = |row: &&BTreeMap<String, String>| {

@@ -1,4 +1,5 @@
-//! Tests the leaderboard with nodes on boards, and the load balancer and voters on the controller's machine.
+//! Tests the leaderboard with nodes on boards, and the load balancer and the voting clients on the
+//! controller's machine.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,4 +1,5 @@
-//! Tests on boards that are reached over ssh, emulated by [`testbed`](crate::testbed).
+//! Tests runs on remote single-board computers (boards) over ssh. The boards are emulated by
+//! [`testbed`](crate::testbed).
 
 mod clocks;
 mod doctor;
@@ -44,13 +45,15 @@ fn ended(run: Child) -> (Option<i32>, Value, String) {
 #[ignore = "needs root, OpenSSH and Ansible"]
 fn hosts_that_are_lost_are_survived_and_one_comes_back_with_what_it_stored() {
     let mut testbed = Testbed::new(5);
-    // Use a single `find`: one command per process would exceed the hook's timeout on a busy machine.
+    // This script emulates a power-off by killing every process in a host's network namespace. It uses a
+    // single `find`, because one command per process would exceed the hook's timeout on a busy machine.
     let script = "#!/bin/sh\nfind /proc/[0-9]*/ns/net -maxdepth 0 -printf '%l/%p\\n' 2>/dev/null |\n\
                   grep -F \"$1/\" | cut -d/ -f4 | xargs -r kill -9\ntrue\n";
     let off = program(&testbed, "off", script.as_bytes());
     let hook = |host| format!("harness_power_off='{} {}'", off.display(), testbed.namespace(host));
     fs::write(testbed.path("hosts.ini"), testbed.inventory(5, hook)).unwrap();
-    // A Raft cluster of five continues with three nodes; the restarted node restores that number.
+    // Two of the five hosts are lost for good. Raft needs the other three, so the job can finish only if the
+    // restarted node 3 comes back.
     let options = ["--rounds", "60", "--durability", "disk", "--out", "out", "--min-fit-clients", "1"];
     let faults = [
         "--fault",

@@ -79,7 +79,8 @@ impl Stage {
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
     }
 
-    /// Checks the settings of a store for users' own jobs.
+    /// Runs the playbook serve.yml, and checks that it installs the cluster file and the daemon's options on
+    /// a host.
     fn serve(&self) {
         let cluster = self.testbed.path("cluster.toml");
         let mut harness = Command::new(PROGRAM);

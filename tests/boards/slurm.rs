@@ -50,7 +50,8 @@ impl Slurm {
              ProctrackType=proctrack/pgid\nTaskPlugin=task/none\nMpiDefault=none\nReturnToService=2\n",
             self.testbed.address(0)
         );
-        // cgroups are not used, because a machine may lack them, but this Slurm version still looks for them.
+        // The test avoids cgroups, because a machine may lack them. This Slurm version still looks for a
+        // cgroup plugin, so configure one.
         fs::write(self.testbed.path("cgroup.conf"), "CgroupPlugin=cgroup/v1\n").unwrap();
         let mut names = String::from("127.0.0.1 localhost\n");
         for host in 1..=self.hosts {

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 
-/// Number of mutations per target. They are deterministic.
+/// Number of mutated inputs per target. Every test run generates the same inputs.
 const MUTATIONS: usize = 2000;
 
 fn root() -> PathBuf {

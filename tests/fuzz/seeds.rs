@@ -1,5 +1,5 @@
-//! Generates the seeds that are real encodings: the messages that nodes of every backend exchange on the
-//! seeded network, and their data on disk. Run it manually after a format change:
+//! Generates seed inputs for the fuzzer from real data: the messages that the nodes of every backend exchange
+//! on a simulated network, and the data that they store on disk. Run it manually after a format change:
 //!
 //! ```sh
 //! cargo test --test suite -- --ignored fuzz::seeds
@@ -47,7 +47,8 @@ fn write(target: &str, name: &str, bytes: &[u8]) {
     std::fs::write(root().join("fuzz/corpus").join(target).join(name), bytes).unwrap();
 }
 
-/// The shortest message and the longest one within the size limit, by tag and by request or response.
+/// The recorded messages, keyed by message tag and by whether they are responses. For each key, only the
+/// shortest message and the longest one within the size limit are kept.
 type Heard = BTreeMap<(u8, bool), [Frame; 2]>;
 
 /// A transport wrapper that records messages.
@@ -254,7 +255,7 @@ fn rows(storage: &Storage) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a message in the input format of the plane targets.
+/// Encodes a message in the input format of the fuzz targets for the learning and replication planes.
 fn message(frame: &Frame, answers: bool, with_length: bool) -> Vec<u8> {
     let length = (frame.head.len() as u16).to_le_bytes();
     let length = if with_length { &length[..] } else { &[] };
@@ -286,7 +287,8 @@ fn of_the_replication_plane_and_storage() {
     let greeting =
         [&frame::MAGIC[..], &[frame::VERSION], &7_u64.to_be_bytes(), &1_u64.to_be_bytes()].concat();
     write("replication_plane", "greeting", &[&[0], &greeting[..]].concat());
-    // A survey request from a node that is not admitted, and the response of an empty node.
+    // Build two admission messages by hand: the request of a node that is waiting to be admitted to the
+    // cluster, and the response of a node with an empty store.
     let waiting = Some(replication::AdmissionState::Empty { unreachable: vec![NodeId(3)] });
     let survey = Frame::new(24, head::encode(&(None::<()>, waiting)));
     write("replication_plane", "admission-24-request", &message(&survey, false, true));

@@ -1,4 +1,5 @@
-//! Instruction counts of this crate's hot paths, by Callgrind. `scripts/bench-gate` runs and compares them.
+//! Counts the instructions of this crate's hot paths with Callgrind. `scripts/bench-gate` runs these benches
+//! and compares them with the baseline.
 //!
 //! Nothing here depends on time, threads or chance, so the counts are reproducible.
 

@@ -1,8 +1,9 @@
 //! Benchmarks the main computations of workers and aggregators: an SGD step, averaging, encoding parameters
 //! and reading a shard.
 //!
-//! Finally, averaging is timed alternately with a plain pass over the same memory. Compare the printed ratio
-//! of the medians across runs: it is robust to machine load, which affects both alike.
+//! After criterion's own output, a final pass alternates between averaging and a plain loop over the same
+//! memory, and prints the ratio of their median times. Use this ratio to compare runs, because machine load
+//! slows both sides equally.
 
 mod inputs;
 mod paths;
@@ -18,7 +19,7 @@ use workloads::federated::{
 
 const INTERLEAVED_SAMPLES: usize = 200;
 
-/// One step per call of `fit`: the shard is one batch.
+/// Measures one SGD step. The training data is exactly one batch, so each call of `fit` takes one step.
 fn sgd_step(c: &mut Criterion) {
     let training = Training { local_epochs: 1, batch_size: 32, lr: 0.001, momentum: 0.9 };
     let examples = synthetic(32);
@@ -41,8 +42,8 @@ fn averaging(c: &mut Criterion) {
     group.finish();
 }
 
-/// A pass over the memory that averaging needs, with minimal arithmetic: it reads every upload, reads and
-/// writes every 64-bit sum for each, and writes the mean.
+/// The baseline for the averaging bench. It accesses the same memory as averaging (each upload, the 64-bit
+/// sums and the result), but does almost no arithmetic.
 fn floor(uploads: &[Vec<f32>]) -> Vec<f32> {
     let mut sums = vec![0_i64; model::PARAMETERS];
     for upload in uploads {

@@ -66,7 +66,7 @@
 //! # Feature flags
 //!
 //! - `torch` adds a training engine based on libtorch 1.13. The default engine is pure Rust.
-//! - `fuzz` exposes private decoders to fuzz targets, and a flooding-consensus baseline to tests.
+//! - `fuzz` exposes private decoders to fuzz targets.
 
 pub mod federated;
 pub mod keyvalue;

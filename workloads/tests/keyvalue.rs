@@ -1,5 +1,5 @@
-//! The key-value store on the seeded network in virtual time: real stores, servers and clients, faults from a
-//! seed, and a check of the history of all operations.
+//! Tests the key-value store with real stores, servers and clients on the simulated network in virtual time.
+//! The tests inject faults chosen by a seed, and then check the history of all operations for consistency.
 
 #![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
 
@@ -238,7 +238,8 @@ fn raft_is_linearizable_while_nodes_are_paused_and_partitioned() {
     }
 }
 
-/// Falsifies the history: the last read of a key returns the first value of that key.
+/// Returns a copy of `history` with a stale read, which the checker must reject. The last read is changed to
+/// return the value that its key was first set to.
 fn falsify(history: &[Operation]) -> Vec<Operation> {
     let mut falsified = history.to_vec();
     let last = falsified
@@ -430,7 +431,8 @@ fn entries_are_read_written_and_iterated_from_any_node() {
     });
 }
 
-/// A server that redirects every client to a node, or to none.
+/// A fake server that answers every request with a redirect to the given node. With `None`, it claims to know
+/// no leader.
 struct Misleading(Option<NodeId>);
 
 #[async_trait]
@@ -465,8 +467,8 @@ fn a_redirect_loop_and_a_missing_leader_end_with_a_timeout() {
     assert!(no_leader.to_string().starts_with("no leader found within 2"), "{no_leader}");
 }
 
-/// Runs a load against flooding servers, optionally crashing one. Returns the history and the number of
-/// frames between servers per instance.
+/// Runs a load against flooding servers, optionally crashing one. Returns the history, and the mean number of
+/// frames that the servers exchanged per consensus instance.
 async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
     let everyone = nodes().into_iter().chain((0..CLIENTS).map(client_id));
     let outer = ChannelNetwork::new(seed ^ 1, LINK, everyone);
@@ -508,7 +510,7 @@ async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
     let alive = || (0..NODES as usize).filter(|index| !(crash && *index == 1));
     let sent: u64 =
         alive().flat_map(|index| transports[index].traffic().frames).map(|(_, of)| of.sent_frames).sum();
-    // The last instance may not be decided on every node yet.
+    // Before comparing the states, wait until every live node has decided the last consensus instance.
     let decided = || alive().map(|index| servers[index].decided());
     let most = decided().max().unwrap();
     let same = async {

@@ -1,4 +1,5 @@
-//! `ls`, `get`, `put`, `rollback`, `pin`, `unpin`, `retain` and `rm`.
+//! The subcommands that manage a job's checkpoints: `ls`, `get`, `put`, `rollback`, `pin`, `unpin`, `retain`
+//! and `rm`.
 
 use std::path::{Path, PathBuf};
 
@@ -64,7 +65,7 @@ async fn warn_if_stale(client: &Client) {
 
 #[derive(Debug, Args)]
 pub(super) struct LsArgs {
-    /// List all retained checkpoints of this job, instead of the newest of every job.
+    /// List all checkpoints of this job. By default, only each job's newest checkpoint is listed.
     #[arg(long, value_name = "NAME")]
     job: Option<JobName>,
     /// Print JSON instead of a table.
@@ -107,7 +108,7 @@ impl LsArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct GetArgs {
-    /// Where to write the file or folder. It must not exist, or be an empty folder.
+    /// Where to write the checkpoint: a new path, or an empty folder if the checkpoint is a folder.
     path: PathBuf,
     #[command(flatten)]
     job: JobArgs,
@@ -147,15 +148,17 @@ impl GetArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct PutArgs {
-    /// The file or folder. It must not change until the command returns.
+    /// The file or folder to store. It must not change until the command returns.
     path: PathBuf,
     #[command(flatten)]
     job: JobArgs,
-    /// The checkpoint's round number. Round numbers must increase [default: the one after the newest, unless
-    /// that has the same bytes].
+    /// The checkpoint's round number, which must exceed the job's newest round [default: the next round].
+    ///
+    /// Without this option, storing the newest checkpoint again does not add a round, so it is safe to repeat
+    /// the command.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=MAX_ROUND))]
     round: Option<u64>,
-    /// A number that `retain --best` ranks the checkpoint by, such as its loss.
+    /// A score for the checkpoint, such as its loss. `retain --best` ranks checkpoints by it.
     #[arg(long, value_name = "X", allow_negative_numbers = true)]
     metric: Option<f64>,
 }
@@ -177,7 +180,7 @@ impl PutArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct RoundArgs {
-    /// A retained round; see `ls --job NAME`.
+    /// The round of a checkpoint, as listed by `ls --job NAME`.
     round: u64,
     #[command(flatten)]
     job: JobArgs,
@@ -207,10 +210,11 @@ pub(super) struct RetainArgs {
     /// Keep this many of the newest checkpoints. A new job keeps 2.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=MAX_RETAINED as i64))]
     last: Option<u8>,
-    /// Also keep this many checkpoints with the best metric (see `put --metric`). For a new job, this is 0.
+    /// Also keep this many checkpoints with the best metric (see `put --metric`). A new job keeps none by
+    /// metric.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=MAX_RETAINED as i64))]
     best: Option<u8>,
-    /// Whether a lower or a higher metric is better.
+    /// Whether --best prefers a lower or a higher metric.
     #[arg(long, value_enum)]
     mode: Option<Mode>,
 }

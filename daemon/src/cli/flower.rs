@@ -1,4 +1,5 @@
-//! The options of `serve` for a Flower app, and the command `trainer`.
+//! The options of `serve` that run a Flower app, and the `trainer` subcommand, which manages machines that
+//! only train.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -19,26 +20,36 @@ use crate::jobs::JobName;
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Flower")]
 pub(super) struct FlowerArgs {
-    /// Run this Flower app: the folder with its pyproject.toml, with the same code on every host.
+    /// Run the Flower app in this folder, which contains its pyproject.toml.
+    ///
+    /// Every host must have the same app code. If the host that runs the ServerApp fails, another host
+    /// resumes from the last finished round.
     #[arg(long, value_name = "APP_DIR")]
     flower: Option<PathBuf>,
     /// Override the app's run config, as with `flwr run`. Must be the same on every host. Repeatable.
     #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
     run_config: Vec<String>,
-    /// This host's node config. Repeatable [default: a unique partition-id, and num-partitions].
+    /// Set Flower's node config for this host's ClientApp. Repeatable.
+    ///
+    /// By default, each machine gets a unique partition-id, and num-partitions is the number of machines that
+    /// train.
     #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
     node_config: Vec<String>,
-    /// The job name for the app's checkpoints [default: the project name].
+    /// The job name for the app's checkpoints [default: the project name in pyproject.toml].
     #[arg(long, value_name = "NAME", requires = "flower")]
     job: Option<JobName>,
-    /// The Python that has the app's dependencies [default: the one beside this program, or python3].
+    /// The Python interpreter that has the app's dependencies.
+    ///
+    /// If this program is installed in a virtual environment, the default is that environment's Python.
+    /// Otherwise it is python3.
     #[arg(long, value_name = "PROGRAM", requires = "flower")]
     python: Option<PathBuf>,
-    /// Act as a standby for the ServerApp, but do not run the ClientApp.
+    /// Do not run the ClientApp on this host. The host can still run the ServerApp.
     #[arg(long, requires = "flower", conflicts_with = "node_config")]
     no_train: bool,
-    /// Only run the ClientApp, and connect with this credential file from `trainer add` instead of the
-    /// cluster file.
+    /// Run only the ClientApp, and connect to the cluster with this credential file from `trainer add`.
+    ///
+    /// Such a machine stores no checkpoints and needs no cluster file.
     #[arg(long, value_name = "FILE", requires = "flower", conflicts_with_all =
         ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "recover", "no_train", "run_config"])]
     pub(super) trainer: Option<PathBuf>,
@@ -67,7 +78,8 @@ impl FlowerArgs {
     }
 }
 
-/// Runs `app` alongside a daemon. The hosts and trainers of the roster are its participants.
+/// Runs `app` alongside a daemon, and keeps the app's list of participants in step with the cluster's hosts
+/// and trainers.
 pub(super) async fn run_beside(
     daemon: Running,
     app: Loaded,
@@ -102,17 +114,17 @@ pub(super) async fn run_beside(
     }
 }
 
-/// The default name of the file of trainer `number`.
+/// Returns the default name of the credential file for trainer `number`.
 pub(super) fn trainer_file_name(number: u32) -> String {
     format!("trainer-{number}.toml")
 }
 
 #[derive(Debug, Args)]
 pub(super) struct IssueArgs {
-    /// This host's cluster file, whose secret signs the credential.
+    /// This host's cluster file. The secret in it is used to sign the trainer's credential.
     #[arg(long, value_name = "FILE", default_value = "cluster.toml")]
     cluster: PathBuf,
-    /// The file to write. It must not exist [default: trainer-N.toml].
+    /// The credential file to write. It must not exist [default: trainer-N.toml].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -129,25 +141,28 @@ impl IssueArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TrainerCommand {
-    /// List the trainers.
+    /// List the trainers (machines that only train a Flower app).
     List(Connection),
-    /// Admit a machine that trains, but cannot vote, lead, or read checkpoints and other machines' updates.
+    /// Add a machine that only trains, and write its credential file.
+    ///
+    /// A trainer cannot vote or become the leader. It cannot read checkpoints or the model updates of other
+    /// machines.
     Add {
         #[command(flatten)]
         issue: IssueArgs,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Write a trainer's credential file again, after `rotate-secret`.
+    /// Write a new credential file for a trainer, as is needed after `rotate-secret`.
     Renew {
-        /// The trainer's number.
+        /// The trainer's number, as shown by `trainer list`.
         number: u32,
         #[command(flatten)]
         issue: IssueArgs,
     },
     /// Disconnect a trainer, and refuse its credential file from now on.
     Remove {
-        /// The trainer's number.
+        /// The trainer's number, as shown by `trainer list`.
         number: u32,
         #[command(flatten)]
         connection: Connection,

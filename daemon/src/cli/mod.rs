@@ -48,13 +48,19 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the daemon of this host, and optionally a Flower app.
+    /// Run the daemon on this host, and optionally a Flower app.
     Serve(Box<ServeArgs>),
-    /// Write the cluster file of a new cluster.
+    /// Write the configuration file for a new cluster.
+    ///
+    /// The file lists the hosts and contains a new secret, with which they authenticate each other. Copy it
+    /// to every host, then start `serve` on each.
     Cluster(ClusterArgs),
-    /// Run a command on one host at a time, from the newest checkpoint.
+    /// Run a training command on one host at a time, with failover.
+    ///
+    /// The command runs on the host that holds the job's lease, which is the exclusive right to write the
+    /// job's checkpoints. If that host fails, another host resumes from the newest checkpoint.
     Run(run::RunArgs),
-    /// Show every host, and whether the cluster is healthy.
+    /// Show the state of every host, and whether the cluster is healthy.
     #[command(after_help = "Exit codes: 0 healthy, 1 degraded, 3 unavailable.")]
     Status(operate::StatusArgs),
     /// List the jobs, or the checkpoints of one job.
@@ -63,11 +69,11 @@ enum Command {
     Get(checkpoints::GetArgs),
     /// Store a file or a folder as a checkpoint.
     Put(checkpoints::PutArgs),
-    /// Drop the checkpoints after a round, and resume the job from that round.
+    /// Delete the checkpoints after a round, and resume the job from that round.
     Rollback(checkpoints::RoundArgs),
-    /// Keep a checkpoint regardless of the job's retention.
+    /// Protect a checkpoint from automatic deletion (see `retain`).
     Pin(checkpoints::RoundArgs),
-    /// Undo `pin`, so that the job's retention applies to the checkpoint again.
+    /// Undo `pin`, so that the checkpoint can be deleted automatically again.
     Unpin(checkpoints::RoundArgs),
     /// Show or set which checkpoints a job keeps.
     Retain(checkpoints::RetainArgs),
@@ -79,15 +85,20 @@ enum Command {
     /// List, add or remove machines that only train a Flower app.
     #[command(subcommand)]
     Trainer(flower::TrainerCommand),
-    /// Replace the cluster's secret on all hosts.
+    /// Replace the secret with which the hosts authenticate each other.
+    ///
+    /// All hosts must be reachable. Afterwards, old copies of the cluster file no longer work.
     RotateSecret(Connection),
-    /// Continue from this host alone, after the permanent loss of a majority.
+    /// Rebuild the cluster from this host, after permanently losing most hosts.
+    ///
+    /// Stop this host's daemon first. The result is a cluster of one host, which `member add` can grow again.
+    /// Nothing is changed without --accept-loss.
     Recover(recover::RecoverArgs),
 }
 
 #[derive(Debug, Args)]
 struct Connection {
-    /// The daemon of this host: http://IP:PORT or unix:PATH.
+    /// The address of this host's daemon: http://IP:PORT or unix:PATH.
     #[arg(long, env = "CHECKPOINT_STORE_URL", default_value = "http://127.0.0.1:9465", display_order = 100)]
     url: Endpoint,
 }
@@ -139,7 +150,8 @@ impl Command {
     }
 }
 
-/// Runs a command on the main thread. Does not wait for threads that are still reading or writing a file.
+/// Runs a subcommand on the main thread. Returns without waiting for background threads that are still
+/// reading or writing a file, so that an interrupted subcommand exits at once.
 fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;

@@ -1,4 +1,4 @@
-//! `status`, `member` and `rotate-secret`.
+//! The subcommands that inspect and change the cluster: `status`, `member` and `rotate-secret`.
 
 use std::time::Duration;
 
@@ -20,15 +20,15 @@ pub(super) struct StatusArgs {
     /// Print JSON instead of a table.
     #[arg(long)]
     json: bool,
-    /// First wait this long for the cluster to be healthy, with no host still joining or catching up.
+    /// Wait up to this long for the cluster to be healthy, with no host still joining or catching up.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     wait: u32,
     #[command(flatten)]
     connection: Connection,
 }
 
-/// Formats the ROUND column: the host's newest round if there is one job, otherwise the number of jobs that
-/// are up to date on it.
+/// Formats the ROUND column of `host`. If the cluster has one job, the column shows the host's newest round.
+/// With several jobs, it shows for how many of them the host is up to date.
 fn rounds(host: &HostStatus, status: &Status) -> String {
     let mut newest = std::collections::BTreeMap::new();
     for (job, round) in status.hosts.iter().flat_map(|host| &host.rounds) {
@@ -103,21 +103,21 @@ impl StatusArgs {
 pub(super) enum MemberCommand {
     /// List the hosts.
     List(Connection),
-    /// Add a host. It votes once it runs and has caught up.
+    /// Add a host. It becomes a voter once it is running and has caught up.
     Add {
         /// The host's name or IP address, optionally with a port.
         address: Address,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Remove a host, running or not, unless the others would have no quorum.
+    /// Remove a host, even one that is down, unless that would leave no quorum.
     Remove {
-        /// The host's node id.
+        /// The host's node id, as shown by `member list`.
         node: u64,
         #[command(flatten)]
         connection: Connection,
     },
-    /// Add a host, and remove an old one once the new one votes.
+    /// Add a new host, and remove an old host once the new one is a voter.
     Replace {
         /// The node id of the old host.
         node: u64,

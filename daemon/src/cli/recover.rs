@@ -17,8 +17,10 @@ use crate::jobs::Catalog;
 pub(super) struct RecoverArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// Perform the recovery. Checkpoints that this host lacks are lost. Without this flag, only show what the
-    /// host has.
+    /// Perform the recovery, and accept the loss of any checkpoints that this host does not have.
+    ///
+    /// Without this flag, the command only lists this host's checkpoints, so that you can compare the
+    /// surviving hosts.
     #[arg(long)]
     accept_loss: bool,
 }

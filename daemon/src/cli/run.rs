@@ -27,8 +27,8 @@ use crate::jobs::{JobName, LeaseState};
 /// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores
 /// the folder and then removes the file.
 const READY_MARKER: &str = ".checkpoint-ready";
-/// Suffix of the lock file next to the checkpoint folder. The file contains the job's name, and shows that
-/// `run` may overwrite the folder with that job's checkpoints.
+/// Suffix of the lock file next to the checkpoint folder. The file contains the job's name. `run` overwrites
+/// a non-empty folder only if that name matches, so that it never deletes unrelated files.
 const OWNER_FILE: &str = ".checkpoint-job";
 /// Shell script that leads the process group of the user's command. The script kills the whole group when its
 /// standard input closes, which happens when `run` exits for any reason.
@@ -36,7 +36,8 @@ const WATCHDOG: &str = "trap '' HUP INT TERM; echo; read _; kill -s KILL 0";
 const MARKER_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a command may take to exit after SIGTERM.
 const STOP_GRACE: Duration = Duration::from_secs(10);
-/// Pause before the lease is claimed again, so that a standby can get it first.
+/// How long `run` waits after a failure before it requests the lease again, so that a standby host can get
+/// the lease first.
 const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
 
 const AFTER_HELP: &str = "\
@@ -51,10 +52,13 @@ finished, and is not started again.";
 pub(super) struct RunArgs {
     #[command(flatten)]
     job: JobArgs,
-    /// The folder in which the command keeps its checkpoint. It must be new or empty at first.
+    /// The folder in which the command keeps its checkpoint. It must be new or empty on first use.
+    ///
+    /// Each time the command starts, the folder's content is replaced with the job's newest checkpoint.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Stop the command if it stores no checkpoint for this long, so that a standby takes over [default: never].
+    /// Stop the command if it stores no checkpoint for this long, so that another host takes over [default:
+    /// never].
     #[arg(long, value_name = "SECONDS", value_parser = seconds)]
     progress_timeout: Option<Duration>,
     /// Give up after the command has failed or hung this many times in a row without a new checkpoint.
@@ -160,8 +164,9 @@ impl Runner {
         exists.then_some(()).ok_or_else(missing)
     }
 
-    /// Marks the folder as belonging to this job, and locks it until the result is dropped. The marker file
-    /// is outside the folder, because trainers replace their folder to save it atomically.
+    /// Marks the checkpoint folder as belonging to this job, and locks it until the returned file is dropped.
+    /// The lock file is outside the folder, because some training programs replace the whole folder in order
+    /// to save atomically.
     fn own_dir(&self) -> Result<File, BadInput> {
         let refuse =
             |wrong: &dyn std::fmt::Display| BadInput(format!("--dir {}: {wrong}", self.args.dir.display()));
@@ -251,7 +256,8 @@ impl Runner {
             loop {
                 match claim.next().await {
                     LeaseState::Lost { reason } => return reason,
-                    // The command has marked the job as finished itself, and may still have work to do.
+                    // The command itself has marked the job as finished. Let it keep running, because it may
+                    // still have work to do.
                     LeaseState::Finished => std::future::pending().await,
                     LeaseState::Waiting | LeaseState::Held { .. } => {}
                 }
@@ -368,7 +374,8 @@ impl Runner {
     }
 }
 
-/// The command, in a process group of its own.
+/// The user's running command. It has its own process group, so that its child processes can be stopped with
+/// it.
 struct Process {
     child: Child,
     group: Pid,

@@ -33,25 +33,29 @@ const IO_THREADS: usize = 2;
 /// Options of `cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ClusterArgs {
-    /// Each host's name or IP address, optionally with a port: node 1, node 2, and so on.
+    /// The name or IP address of each host, optionally with a port. Node ids are assigned in this order, from
+    /// 1.
     #[arg(value_name = "ADDRESS", required = true)]
     pub hosts: Vec<Address>,
-    /// How checkpoints are replicated. Only raft can change its hosts later [default: raft].
+    /// How checkpoints are replicated. Only raft can add and remove hosts later [default: raft].
     #[arg(long, value_parser = PossibleValuesParser::new(StoreOptions::backends()))]
     pub backend: Option<String>,
-    /// Also write trainer-1.toml to trainer-N.toml beside it, for machines that only train a Flower app.
+    /// Also write credentials for N machines that only train a Flower app.
+    ///
+    /// The files are named trainer-1.toml to trainer-N.toml, and are written next to the cluster file.
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=MAX_TRAINERS as i64))]
     pub trainers: u32,
-    /// The file to write. It must not exist.
+    /// The cluster file to write. It must not exist.
     #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE)]
     pub out: PathBuf,
 }
 
 impl ClusterArgs {
-    /// Writes the file, and prints the next steps, using `program` as the command name.
+    /// Writes the cluster file and any trainer credentials. Then prints the next steps for the user, with
+    /// `program` as the command name.
     ///
     /// # Errors
-    /// [`BadInput`].
+    /// Returns [`BadInput`] if the options are invalid, or if the cluster file cannot be written.
     pub fn run(&self, program: &str) -> anyhow::Result<()> {
         let mut file = ClusterFile::new(
             self.hosts.clone(),
@@ -88,13 +92,18 @@ impl ClusterArgs {
 /// Where a host keeps its files, and which node it is.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct HostArgs {
-    /// The cluster file, which the daemon keeps up to date [default: cluster.toml].
+    /// The file with the cluster's hosts and secret [default: cluster.toml].
+    ///
+    /// Create it with the `cluster` command. The daemon rewrites it when the hosts or the secret change.
     #[arg(long, value_name = "FILE")]
     cluster: Option<PathBuf>,
-    /// The folder of this host's checkpoints [default: store, beside the cluster file].
+    /// The folder for this host's checkpoints [default: "store", next to the cluster file].
     #[arg(long, value_name = "DIR")]
     store: Option<PathBuf>,
-    /// This host's node id [default: the id in the store, or the node with an address of this host].
+    /// This host's node id in the cluster file [default: detected].
+    ///
+    /// If the store folder already has data, the id is taken from there. Otherwise the cluster file is
+    /// searched for an address that belongs to this host.
     #[arg(long, value_name = "N")]
     node: Option<u64>,
 }
@@ -146,28 +155,36 @@ impl HostArgs {
 pub struct ServeArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// Where the jobs of this host reach the daemon: a loopback IP:PORT, open to all its users, or unix:PATH, for this user
-    /// only [default: 127.0.0.1:9465].
+    /// The address at which local programs reach the daemon: a loopback IP:PORT or unix:PATH [default:
+    /// 127.0.0.1:9465].
+    ///
+    /// Every user of this host can use a TCP port. Only the daemon's user and root can use a Unix socket.
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<Endpoint>,
     /// The port to use if --listen is not given.
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT, conflicts_with = "listen", hide = true)]
     http_port: u16,
-    /// Also serve the status page, /v1/status, /health and /metrics here, to anyone.
+    /// Also serve the status page, /v1/status, /health and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
-    /// The address to bind, if other hosts reach this one through NAT or a forwarded port.
+    /// The local address to bind, if other hosts reach this host through NAT or a forwarded port.
     #[arg(long, value_name = "IP[:PORT]")]
     bind: Option<Address>,
-    /// For a cluster of one host: change the address at which hosts added later will reach this host.
+    /// Set the address at which other hosts will reach this host. Only for a cluster of one host.
+    ///
+    /// A host that starts without a cluster file has a loopback address. Give it a reachable address with
+    /// this option before you run `member add`.
     #[arg(long, value_name = "ADDRESS")]
     advertise: Option<Address>,
-    /// Start a new cluster with a majority of its hosts instead of all. Pass this flag once, on one host, and
-    /// only if the missing hosts have no checkpoints.
+    /// Start a new cluster as soon as a majority of its hosts is running, instead of waiting for all.
+    ///
+    /// Pass this flag once, on one host, and only if the missing hosts have no checkpoints.
     #[arg(long)]
     bootstrap: bool,
-    /// Continue from the intact stores after too many disks were lost. Pass this flag once, on a host with an
-    /// intact store. Checkpoints that no intact store has are lost.
+    /// Rebuild the cluster from the remaining disks, after too many hosts have lost their data.
+    ///
+    /// Start the hosts that lost their data as usual. Then pass this flag once, on one host whose data is
+    /// intact. Checkpoints that were only on the lost disks are gone.
     #[arg(long, conflicts_with = "bootstrap")]
     recover: bool,
     #[command(flatten)]
@@ -179,8 +196,9 @@ impl ServeArgs {
     /// first.
     ///
     /// # Errors
-    /// [`BadInput`]; the node cannot start, its store fails or is fenced; the ServerApp has failed
-    /// permanently on this host.
+    /// Returns [`BadInput`] for invalid options or files. Also fails if the node cannot start, if its store
+    /// fails, if the cluster was recovered without this host, or if the Flower ServerApp keeps failing on
+    /// this host.
     pub fn run(&self, configure: impl FnOnce(&mut Daemon) -> anyhow::Result<()>) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
@@ -235,7 +253,8 @@ impl ServeArgs {
         Ok((daemon, is_new || moves))
     }
 
-    /// Applies `--advertise`. Returns whether that has changed the roster.
+    /// Sets this host's address in `roster` to the value of `--advertise`. Returns whether the address
+    /// changed.
     fn advertise(&self, roster: &mut Roster) -> Result<bool, BadInput> {
         let Some(address) = &self.advertise else { return Ok(false) };
         if roster.hosts.iter().any(|host| host.address == *address) {

@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A host name or an IP address, optionally with a port: `pi-1`, `10.0.0.1:7000`, `[fd00::1]:7000`. A host with port P uses
-/// the UDP ports P and P + 1.
+/// A host name or an IP address, optionally with a port: `pi-1`, `10.0.0.1:7000`, `[fd00::1]:7000`. A host
+/// needs two UDP ports, so an address with port P stands for the ports P and P + 1.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address {

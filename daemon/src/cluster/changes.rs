@@ -94,8 +94,9 @@ impl Cluster {
         Ok((jobs.node().clone(), epoch))
     }
 
-    /// Reads the roster from the replicated store and adopts it if it is newer: an earlier leader may have
-    /// committed it without notifying the hosts. Returns the highest roster version in use.
+    /// Reads the roster from the replicated store, and adopts it if it is newer than this host's copy. This
+    /// is needed because an earlier leader may have committed a roster without notifying the hosts. Returns
+    /// the highest roster version in use.
     async fn load_roster(&self, node: &Node) -> Result<u64, Error> {
         let Some(stored) = node.store.newest(Slot::named(ROSTER_SLOT)).await? else {
             return Ok(self.roster().version);
@@ -176,9 +177,12 @@ impl Cluster {
         self.commit_roster(&node, epoch, version, next).await.map(|()| true)
     }
 
-    /// Rotates the secret in steps. Every step reaches all hosts before the next starts, and hosts in
-    /// adjacent steps accept each other. A rotation may therefore be interrupted at any point; the first two
-    /// steps clean up after an interrupted one.
+    /// Replaces the cluster's secret in steps: the hosts first accept the new secret, then use it, and then
+    /// stop accepting the old one.
+    ///
+    /// Each step reaches all hosts before the next step starts, and hosts that are one step apart can still
+    /// authenticate each other. A rotation may therefore be interrupted at any point. Two initial steps clean
+    /// up after an earlier rotation that was interrupted.
     async fn rotate_secret(&self) -> Result<(), Error> {
         let current = self.file.borrow().secrets;
         let (old, new) =

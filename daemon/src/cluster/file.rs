@@ -14,7 +14,8 @@ use crate::BadInput;
 /// The name of the certificate authority. All clusters use the same name and differ only in their secrets.
 const AUTHORITY: &str = "cluster";
 
-/// 32 random bytes, written as 64 hexadecimal digits. Its `Debug` output is redacted.
+/// A cluster's shared secret, from which the hosts derive their certificates. It has 32 random bytes, written
+/// as 64 hexadecimal digits. Its `Debug` output is redacted.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Secret(pub [u8; 32]);
@@ -47,7 +48,7 @@ impl TryFrom<String> for Secret {
     }
 }
 
-/// The secrets of a host. Anyone who has one can act as any host.
+/// The cluster secrets that a host currently uses. Anyone who has one of them can impersonate any host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
     /// The secret with which this host authenticates itself.
@@ -71,11 +72,12 @@ impl Secrets {
 /// The content of the cluster file: the configuration that all hosts of a cluster share.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ClusterFile {
-    /// Tells the stores of different clusters apart. It never changes, and is not secret.
+    /// The cluster's id, which keeps a host from using the stored data of another cluster. It never changes,
+    /// and is not secret.
     pub id: String,
-    /// How the hosts authenticate each other.
+    /// The secrets with which the hosts authenticate each other.
     pub secrets: Secrets,
-    /// The hosts.
+    /// The list of the cluster's hosts.
     pub roster: Roster,
     /// The backend and its options.
     pub store: StoreOptions,
@@ -107,7 +109,7 @@ struct Written {
     nodes: Vec<Address>,
 }
 
-/// The id of a cluster whose first secret was `secret`.
+/// Derives a cluster's id from its initial secret.
 fn id_of(secret: Secret) -> String {
     Digest::of(&secret.0).to_string()
 }
@@ -128,7 +130,7 @@ impl ClusterFile {
     /// Reads the file at `path`.
     ///
     /// # Errors
-    /// The file is unreadable or invalid. No message contains the secret.
+    /// The file is unreadable or invalid. The error message never contains the secret.
     pub fn read(path: &Path) -> Result<Self, BadInput> {
         let text = std::fs::read_to_string(path).map_err(|error| {
             let remedy =
@@ -138,10 +140,10 @@ impl ClusterFile {
         Self::parse(&text).map_err(|wrong| BadInput(format!("{}: {wrong}", path.display())))
     }
 
-    /// Parses the text of a file.
+    /// Parses the TOML text of a cluster file.
     ///
     /// # Errors
-    /// The file is unreadable or invalid.
+    /// The text is not a valid cluster file.
     pub fn parse(text: &str) -> Result<Self, String> {
         let written: Written = parse_secret_toml(text)?;
         let Written { secret, version, recoveries, removed, trainers, store, .. } = written;
@@ -157,7 +159,7 @@ impl ClusterFile {
         Ok(Self { id: written.id.unwrap_or_else(|| id_of(secret)), secrets, roster, store })
     }
 
-    /// The file's text.
+    /// Returns the content of the cluster file as TOML, with explanatory comments.
     #[must_use]
     pub fn text(&self) -> String {
         let Self {
@@ -200,10 +202,11 @@ impl ClusterFile {
         text
     }
 
-    /// Writes the file durably and atomically, for its owner only. Blocks.
+    /// Writes the cluster file durably and atomically. Only its owner can read it, because it contains the
+    /// secret. This function blocks.
     ///
     /// # Errors
-    /// Its folder cannot be written, or the file exists and `replace` is false.
+    /// The folder of `path` is not writable, or the file exists and `replace` is false.
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
         write_secret(path, &self.text(), replace)
     }
@@ -221,7 +224,8 @@ pub(super) fn parse_secret_toml<T: serde::de::DeserializeOwned>(text: &str) -> R
     })
 }
 
-/// See [`ClusterFile::write`].
+/// Writes `text` to `path` durably and atomically, so that only the file's owner can read it. Overwrites an
+/// existing file only if `replace` is true.
 pub(super) fn write_secret(path: &Path, text: &str, replace: bool) -> io::Result<()> {
     // Resolve symlinks, so that the target is replaced and not the link.
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;

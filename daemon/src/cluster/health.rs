@@ -14,13 +14,13 @@ use super::Address;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// It orders the writes.
+    /// The host is the leader, which orders all writes.
     Leader,
-    /// It counts towards the quorum.
+    /// The host is a voter, and counts towards the quorum.
     Follower,
-    /// It was added, and does not vote yet.
+    /// The host was added to the cluster, but does not vote yet.
     Joining,
-    /// It stores nothing, until it replaces a failed voter.
+    /// The host is a spare, which stores nothing until it replaces a failed voter.
     Standby,
 }
 
@@ -35,75 +35,76 @@ impl fmt::Display for Role {
     }
 }
 
-/// The state of one host. What only that host knows is missing while it is unreachable.
+/// The status of one host. If the host is unreachable, the fields that it reports itself, such as its version
+/// and free disk space, are empty.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostStatus {
-    /// Its id.
+    /// The host's node id.
     #[schema(value_type = u64)]
     pub node: NodeId,
-    /// Its advertised address.
+    /// The address at which the other hosts reach this host.
     #[schema(value_type = String)]
     pub address: Address,
-    /// What it does.
+    /// The host's role in the cluster.
     pub role: Role,
-    /// Whether it answered.
+    /// Whether the host answered the status request.
     pub reachable: bool,
-    /// Why it is no working replica, with the remedy.
+    /// If the host is not working, the reason and how to fix it.
     pub problem: Option<String>,
-    /// What should be corrected although it works.
+    /// A misconfiguration that should be fixed, but does not stop the host from working.
     pub warning: Option<String>,
-    /// Smoothed round-trip time from the host that was asked, in microseconds.
+    /// The smoothed round-trip time between the queried host and this host, in microseconds.
     pub round_trip_us: Option<u64>,
-    /// The version of its daemon.
+    /// The version of the host's daemon.
     pub version: Option<String>,
-    /// For each job, the newest round whose bytes it has.
+    /// For each job, the newest round whose checkpoint data the host has.
     pub rounds: BTreeMap<String, u64>,
-    /// Size of the retained checkpoints that it is still fetching.
+    /// The total size of the retained checkpoints that the host has yet to fetch.
     pub missing_bytes: Option<u64>,
-    /// Free space on the disk of its store.
+    /// The free space on the disk that holds the host's checkpoints.
     pub free_disk_bytes: Option<u64>,
 }
 
-/// Whether a cluster works.
+/// The overall health of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// It accepts writes, and every host works.
+    /// The cluster accepts writes, and every host works.
     Healthy,
-    /// It accepts writes, but some host does not work.
+    /// The cluster accepts writes, but at least one host does not work.
     Degraded,
-    /// It accepts no writes from this host.
+    /// The cluster accepts no writes from the queried host.
     Unavailable,
 }
 
 /// The state of a cluster, as one host sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Status {
-    /// The host that was asked.
+    /// The node id of the queried host, whose view this status describes.
     #[schema(value_type = u64)]
     pub node: NodeId,
     /// The name of the backend.
     pub backend: String,
-    /// Whether the cluster works.
+    /// The overall health of the cluster.
     pub health: Health,
-    /// How many more hosts may fail without stopping writes or losing one.
+    /// How many more hosts can fail before writes stop or an acknowledged write is lost.
     pub tolerates: usize,
-    /// Both in a sentence, such as "healthy: tolerates 1 more failure".
+    /// A summary of `health` and `tolerates`, such as "healthy: tolerates 1 more failure".
     pub verdict: String,
-    /// All hosts, by id.
+    /// The status of every host, in order of node id.
     pub hosts: Vec<HostStatus>,
 }
 
 /// The quorum size and fault tolerance of the backend.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quorum {
-    /// Hosts that must acknowledge a write.
+    /// The number of hosts that must acknowledge a write.
     pub(super) needed: usize,
     pub(super) tolerated_losses: usize,
 }
 
 impl Status {
-    /// Returns the reason if the queried host cannot store checkpoints.
+    /// Returns why the queried host cannot store checkpoints, or `None` if it can.
     #[must_use]
     pub fn obstacle(&self) -> Option<&str> {
         let own =

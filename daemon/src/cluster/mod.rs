@@ -1,11 +1,11 @@
-//! The cluster of one daemon: its hosts, its secret and its health.
+//! A daemon's view of its cluster: the hosts, the shared secret and the cluster's health.
 //!
 //! ```text
-//!   file      the cluster file              roster, address, options   its parts (pure)
+//!   file      the cluster file              roster, address, options   the parts of that file
 //!   changes   adds and removes hosts, and rotates the secret, on the leader
-//!   survey    polls all hosts               health   the verdict (pure)
+//!   survey    polls all hosts               health   derives the cluster's health from a poll
 //!   network   resolves names, and configures the peers of the transports
-//!   trainer   the file of a machine that only trains
+//!   trainer   the credential file of a machine that only trains
 
 //! ```
 //!
@@ -46,10 +46,11 @@ use crate::Error;
 use crate::jobs::{self, Jobs, Readiness};
 use crate::rpc::{self, Reply, reply};
 
-/// The tag of the requests that [`Cluster`] answers itself, on the learning plane.
+/// The byte that marks a request between daemons as a cluster request, such as a status poll or a membership
+/// change. The receiver uses the tag to pick the handler.
 const REQUEST_TAG: u8 = 0x73;
 
-/// Receives lines for the operator. It must not block.
+/// A callback that receives log lines for the operator. It must not block.
 pub type Log = Arc<dyn Fn(String) + Send + Sync>;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -62,7 +63,7 @@ enum Request {
     Operate(Operation),
 }
 
-/// The local state of a daemon, available before the network is set up.
+/// The part of a daemon's configuration and state that concerns only its own host.
 pub(crate) struct Local {
     pub(crate) node: NodeId,
     pub(crate) settings: Settings,
@@ -87,7 +88,7 @@ pub(crate) struct Cluster {
     operating: tokio::sync::Mutex<()>,
     /// The last result of resolving each host name.
     resolved: Mutex<BTreeMap<String, Option<std::net::IpAddr>>>,
-    /// Handles the requests of an application that runs beside the daemon.
+    /// The request handler of the application, such as a Flower app, that runs alongside the daemon.
     pub(crate) application: OnceLock<Arc<dyn Handler>>,
 }
 
@@ -191,7 +192,8 @@ impl Handler for Cluster {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         let is_member = self.file.borrow().roster.host(from).is_some();
         match (request.tag, self.jobs(), self.application.get()) {
-            // Checked first: a trainer may neither change the roster nor use the store.
+            // Pass all requests from training-only machines to the application. This arm comes first, so that
+            // such a machine can neither change the roster nor use the store.
             (.., application) if Trainers::number(from).is_some() => match application {
                 Some(application) => application.handle(from, request).await,
                 None => Err(Refusal("this host runs no Flower app".into())),

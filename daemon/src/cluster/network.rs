@@ -1,4 +1,4 @@
-//! Derives the addresses that the transports use from the roster.
+//! Resolves the addresses in the roster (the list of hosts), and configures the QUIC transports with them.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -47,9 +47,9 @@ fn with_ports(ip: IpAddr, ports: Ports) -> Addresses {
     Addresses::new(ip, ports.learning, ports.replication)
 }
 
-/// Returns the addresses that `host` binds: `bind` if given, else its advertised address if that is an IP
-/// address of this machine, else all interfaces. Host names are not resolved for this, because Debian
-/// resolves a machine's own name to 127.0.1.1.
+/// Returns the local addresses that `host` binds. The first choice is `bind`, the second is the host's
+/// address in the roster if that is an IP address of this machine, and the fallback is all interfaces. A host
+/// name is not resolved here, because Debian resolves a machine's own name to the loopback address 127.0.1.1.
 pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address>) -> Addresses {
     let ports = host.address.ports(roster.ports);
     let one_family = |own: &IpAddr| {
@@ -62,7 +62,8 @@ pub(crate) fn bind_addresses(roster: &Roster, host: &Host, bind: Option<&Address
     )
 }
 
-/// Returns the other hosts that accept a connection from `node`. The daemon of `node` must be stopped.
+/// Returns the other hosts that are running, by connecting to each with the identity of `node`. The daemon of
+/// `node` itself must be stopped.
 pub(crate) async fn running_peers(file: &ClusterFile, node: NodeId) -> anyhow::Result<Vec<NodeId>> {
     let roster = &file.roster;
     let peer = |host: &Host| {

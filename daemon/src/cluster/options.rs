@@ -13,11 +13,13 @@ const NS_PER_MS: u64 = 1_000_000;
 pub struct StoreOptions {
     /// The name of the backend; `raft` by default.
     pub backend: Option<String>,
-    /// The range of the election timeout. By default it is 1 to 2 s, and grows with the measured round trips.
+    /// The minimum and maximum election timeout. By default the range is 1 to 2 s, and grows with the
+    /// measured round-trip times.
     pub election_timeout_ms: Option<[u64; 2]>,
     /// The interval between heartbeats, or between rounds of gossip.
     pub heartbeat_ms: Option<u64>,
-    /// When changed chunks are sent as compressed differences; `auto` by default.
+    /// Whether a changed chunk is sent as a compressed difference from its previous version. The default,
+    /// `auto`, does so on slow links only.
     pub compression: Option<Compression>,
     /// Whether hosts keep a TCP connection to the leader, to detect a leader crash before the election
     /// timeout.
@@ -52,10 +54,10 @@ impl StoreOptions {
         BACKENDS.iter().filter(|choice| choice.description.elects).map(|choice| choice.description.name)
     }
 
-    /// The settings of a cluster of `hosts` hosts.
+    /// Validates the options and fills in the defaults for a cluster of `hosts` hosts.
     ///
     /// # Errors
-    /// The first invalid option, with its remedy.
+    /// Returns a message that names the first invalid option and says how to fix it.
     pub fn settings(&self, hosts: usize) -> Result<Settings, String> {
         let name = self.backend.as_deref().unwrap_or("raft");
         let choice =

@@ -7,23 +7,25 @@ use utoipa::ToSchema;
 use super::{Address, Ports};
 use crate::Error;
 
-/// Limit on the hosts of a cluster.
+/// The maximum number of hosts in a cluster.
 pub const MAX_HOSTS: usize = 100;
 /// Number of recently removed hosts that may still connect to learn of their removal.
 const MAX_REMOVED: usize = 32;
 
-/// Limit on the trainers of a cluster.
+/// The maximum number of trainers (machines that only train) in a cluster.
 pub const MAX_TRAINERS: usize = 1000;
 /// Trainer node ids start after this value, which is above all host ids.
 const TRAINER_BASE: u64 = 10_000_000_000;
 
-/// The machines that only train. They may connect to the hosts on the learning plane, and are no part of the store.
+/// The cluster's trainers: machines that only train a Flower app. They exchange training messages with the
+/// hosts, but neither vote nor store checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Trainers {
-    /// Their numbers, in ascending order.
+    /// The numbers of the current trainers, in ascending order.
     pub numbers: Vec<u32>,
-    /// The highest number so far. None is used twice, so that the credential of a removed trainer stays useless.
+    /// The highest trainer number that was ever assigned. Numbers are never reused, so the credential of a
+    /// removed trainer cannot become valid again.
     pub last: u32,
 }
 
@@ -34,7 +36,7 @@ impl Trainers {
         NodeId(TRAINER_BASE + u64::from(number))
     }
 
-    /// The number of the trainer with the id `node`; `None` for the id of a host.
+    /// Returns the trainer number that corresponds to the node id `node`, or `None` if `node` is a host.
     #[must_use]
     pub fn number(node: NodeId) -> Option<u32> {
         node.0.checked_sub(TRAINER_BASE)?.try_into().ok()
@@ -49,22 +51,23 @@ impl Trainers {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Host {
-    /// Its node id, which is never used for another host.
+    /// The host's node id, which is never reused for another host.
     #[schema(value_type = u64)]
     pub node: NodeId,
-    /// Where the other hosts reach it.
+    /// The address at which the other hosts reach this host.
     #[schema(value_type = String)]
     pub address: Address,
-    /// Whether it was added, but does not vote yet.
+    /// Whether the host was added to the cluster but does not vote yet.
     #[serde(default)]
     pub joining: bool,
-    /// The host that is removed once this one votes.
+    /// The old host that this host replaces. The old host is removed once this host is a voter.
     #[serde(default)]
     #[schema(value_type = Option<u64>)]
     pub replaces: Option<NodeId>,
 }
 
-/// The hosts of a cluster. Of two rosters, the one with the greater [`position`](Self::position) is current.
+/// The versioned list of a cluster's hosts. When two copies differ, the one with the greater
+/// [`position`](Self::position) is the newer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     /// How many times the cluster has been rebuilt from a single surviving host with `recover`.
@@ -98,7 +101,8 @@ impl Roster {
         }
     }
 
-    /// Returns the key by which rosters are ordered.
+    /// Returns the key that shows which of two rosters is newer. Recoveries are compared first, so the roster
+    /// of a recovered cluster supersedes every roster of the old cluster.
     #[must_use]
     pub fn position(&self) -> (u32, u64) {
         (self.recoveries, self.version)
@@ -163,9 +167,11 @@ impl Roster {
         NodeId(highest.unwrap_or_default().0.saturating_add(1))
     }
 
-    /// Returns the non-members that may connect on the learning plane: trainers, removed hosts, and the next
-    /// unused host ids, which a newer roster may already contain. Removed hosts and unused ids may only
-    /// exchange rosters.
+    /// Returns the ids of the non-members that may connect on the learning plane.
+    ///
+    /// These are trainers, recently removed hosts and the next unused host ids. A removed host connects to
+    /// learn of its removal. An unused id may belong to a new host that this roster does not list yet. Both
+    /// may only exchange rosters.
     pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
         let later = (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId);
         self.removed.iter().copied().chain(later).chain(self.trainers.nodes())
@@ -252,7 +258,7 @@ impl Roster {
         Ok(next)
     }
 
-    /// The roster after a recovery from `survivor` alone.
+    /// Returns the roster after a disaster recovery, in which `survivor` is the only host.
     pub(crate) fn recovered(&self, survivor: NodeId) -> Self {
         let mut next =
             Self { recoveries: self.recoveries + 1, ..self.retaining(|host| host.node == survivor) };

@@ -18,12 +18,14 @@ use super::{Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roste
 use crate::jobs::Catalog;
 use crate::{lock, rpc};
 
-/// How long a connected host may take to answer. Long round trips extend it.
+/// How long a connected host may take to answer a status poll. The timeout is extended on links with long
+/// round-trip times.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between status polls of a healthy cluster. A lost connection or a leader change triggers a poll
 /// earlier.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(60);
-/// Pause between surveys right after a change. While the cluster is not healthy, it grows to [`UNHEALTHY_INTERVAL`].
+/// Pause between status polls just after a change. While the cluster stays unhealthy, the pause grows up to
+/// [`UNHEALTHY_INTERVAL`].
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a problem must last before it is logged. This hides the brief problems during start-up and
@@ -70,7 +72,7 @@ impl Cluster {
                 contents.filter(|content| !store.holds(content.digest)).map(|content| content.bytes).sum();
             rounds.extend(catalogs.into_iter().filter_map(held));
         }
-        // Some file systems report no sizes at all.
+        // Treat the free space as unknown if the file system reports a total size of zero, as some do.
         let space = rustix::fs::statvfs(&self.local.store_dir).ok().filter(|space| space.f_blocks > 0);
         let free_disk_bytes = space.map(|space| space.f_bavail.saturating_mul(space.f_frsize));
         let is_full = free_disk_bytes.is_some_and(|free| free < RESERVED_BYTES + MAX_CHUNK_BYTES as u64);
@@ -154,8 +156,9 @@ impl Cluster {
         let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
         let jobs = self.jobs().ok();
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
-        // For backends in which only a subset of the hosts vote, determine that subset. `candidates` lists
-        // only other hosts, so count this host as a voter if the list is short of the full number of voters.
+        // If only some hosts vote with this backend, find out which. `candidates` lists only the other
+        // voters. So if that list is shorter than the backend's number of voters, this host must be a voter
+        // too.
         let chosen =
             jobs.as_ref().filter(|_| self.local.settings.description().replaces_voters).map(|jobs| {
                 let mut voters = jobs.store().candidates();
@@ -229,8 +232,8 @@ impl Cluster {
         true
     }
 
-    /// Logs when this host is ready, when redundancy is lost or restored, and why a host does not work. Returns only if
-    /// this host has to stop, with the reason.
+    /// Polls the hosts in a loop, and logs when this host becomes ready, when redundancy is lost or restored,
+    /// and why a host does not work. Returns only if this host must shut down, with the reason.
     pub(crate) async fn monitor(&self) -> String {
         let (mut learning, mut replication) =
             (self.planes.learning.connected(), self.planes.replication.connected());
@@ -285,7 +288,7 @@ impl Cluster {
 #[derive(Default)]
 struct Journal {
     is_ready: bool,
-    /// The last verdict that was logged, with its health.
+    /// The cluster's health and its one-line summary, as last logged.
     verdict: Option<(Health, String)>,
     unhealthy_since: Option<Instant>,
     /// For each host with a problem: when the problem started, and the last message that was logged about it.
@@ -298,7 +301,7 @@ impl Journal {
         self.unhealthy_since.is_none_or(|since| now - since >= LOG_AFTER)
     }
 
-    /// The lines to log for `status`.
+    /// Records `status`, and returns log lines for whatever has changed since the last call.
     fn update(&mut self, status: &Status, now: Instant) -> Vec<String> {
         let mut lines = Vec::new();
         let peers = || status.hosts.iter().filter(|host| host.node != status.node);

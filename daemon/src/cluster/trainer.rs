@@ -12,15 +12,16 @@ use super::file::{parse_secret_toml, write_secret};
 use super::{Address, ClusterFile, Ports, Roster, Trainers};
 use crate::BadInput;
 
-/// Where a trainer finds the hosts.
+/// The addresses of the cluster's hosts, which a trainer needs in order to connect.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Directory {
-    /// The [position](Roster::position) of the roster from which it was made.
+    /// The [version](Roster::position) of the roster from which this list was copied. A trainer uses it to
+    /// recognise a newer list.
     pub position: (u32, u64),
     /// The default ports, for hosts whose address does not specify a port.
     pub ports: Ports,
-    /// The hosts.
+    /// The node id and address of each host.
     pub hosts: Vec<(NodeId, Address)>,
 }
 
@@ -36,7 +37,7 @@ impl From<&Roster> for Directory {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrainerFile {
-    /// The hosts. The trainer keeps this up to date.
+    /// The hosts' addresses. The trainer updates them in its file when the cluster's membership changes.
     pub directory: Directory,
     /// The trainer's certificate and private key. They are valid until the trainer is removed or the
     /// cluster's secret is rotated.
@@ -56,7 +57,7 @@ impl TrainerFile {
     /// Reads the file at `path`.
     ///
     /// # Errors
-    /// The file is unreadable or invalid. No message contains the key.
+    /// The file is unreadable or invalid. The error message never contains the private key.
     pub fn read(path: &Path) -> Result<Self, BadInput> {
         let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
         text.and_then(|text| Self::parse(&text)).map_err(|wrong| {
@@ -65,10 +66,10 @@ impl TrainerFile {
         })
     }
 
-    /// Parses the text of a file.
+    /// Parses the TOML text of a trainer's file.
     ///
     /// # Errors
-    /// The file is unreadable or invalid.
+    /// The text is not a valid trainer file.
     pub fn parse(text: &str) -> Result<Self, String> {
         let file: Self = parse_secret_toml(text)?;
         Trainers::number(file.identity.node()).map(|_| file).ok_or_else(|| "it is not a trainer file".into())
@@ -77,7 +78,7 @@ impl TrainerFile {
     /// Writes the file; see [`ClusterFile::write`].
     ///
     /// # Errors
-    /// Its folder cannot be written, or the file exists and `replace` is false.
+    /// The folder of `path` is not writable, or the file exists and `replace` is false.
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         let heading = "# A trainer of checkpoint-store. Keep this file secret: anyone who has it can train in its name.";

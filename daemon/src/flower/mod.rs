@@ -9,12 +9,12 @@
 //!
 //! ```text
 //!   server    stands by, holds the lease, restarts the ServerApp      session   one run of the ServerApp
-//!   worker    gives the ClientApp one message at a time               trainer   a machine that has only a worker
+//!   worker    gives the ClientApp one message at a time               trainer   a machine that only trains
 //!   process   a Python process and its socket                         protocol  the messages between them
 //! ```
 //!
-//! This module moves messages and checkpoints, and interprets neither. That is left to the Python package
-//! `checkpoint_store.flower`.
+//! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
+//! interprets them.
 
 mod process;
 pub mod protocol;
@@ -39,32 +39,34 @@ use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{JobName, Jobs};
 use crate::{BadInput, rpc};
 
-/// The file with the global model, in the folder that is a checkpoint of a Flower app.
+/// The name of the file that holds the global model, inside the checkpoint folder of a Flower app.
 pub const MODEL_FILE: &str = "model.safetensors";
 
 /// A Flower app, and how one host runs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct App {
-    /// The folder with its `pyproject.toml`.
+    /// The folder that contains the app's `pyproject.toml`.
     pub dir: PathBuf,
-    /// The Python that has flwr and checkpoint_store.
+    /// The Python interpreter, which must have the packages `flwr` and `checkpoint_store`.
     pub python: PathBuf,
     /// The job name under which the app's checkpoints are stored. Defaults to the project name.
     pub job: Option<JobName>,
-    /// Changes of the run config, as `flwr run --run-config` takes them.
+    /// Overrides of the app's run config, in the format of `flwr run --run-config`.
     pub run_config: Vec<String>,
     /// This host's node config, as `flower-supernode --node-config` takes it.
     pub node_config: Vec<String>,
     /// Whether this host runs the ClientApp.
     pub trains: bool,
-    /// The folder in which this host keeps the ClientApp's `Context.state`. It must exist when the first message arrives.
+    /// The folder in which this host keeps the ClientApp's `Context.state`. It must exist when the first
+    /// message arrives.
     pub state_dir: PathBuf,
 }
 
 /// The hosts and trainers that take part in a Flower app.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Participants {
-    /// The hosts, then the trainers, each in ascending order.
+    /// The node ids of the hosts, followed by those of the training-only machines. Each group is in ascending
+    /// order.
     pub nodes: Vec<NodeId>,
     /// The addresses of the hosts, which the server sends to trainers.
     pub directory: Directory,
@@ -94,7 +96,7 @@ fn name_of(node: NodeId) -> String {
     Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
 }
 
-/// An app whose Python processes have imported it and are idle.
+/// A Flower app that is ready to run: its Python processes have started and imported the app's code.
 #[derive(Debug)]
 pub struct Loaded {
     app: App,
@@ -103,10 +105,11 @@ pub struct Loaded {
 }
 
 impl App {
-    /// Starts the processes of a host, and waits until they have imported the app. Nothing is written.
+    /// Starts the Python processes for the ServerApp and the ClientApp, and waits until they have imported
+    /// the app. Writes nothing to disk.
     ///
     /// # Errors
-    /// Why the app cannot run, with the remedy.
+    /// The app cannot run on this host. The message says why, and how to fix it.
     pub async fn load(self) -> Result<Loaded, BadInput> {
         let client = async {
             if self.trains { Process::start(&self, Role::Client).await.map(Some) } else { Ok(None) }
@@ -133,8 +136,8 @@ impl std::fmt::Debug for Runtime {
 }
 
 impl Loaded {
-    /// Creates the runtime on the node of `jobs`, and the future that runs it. Dropping the future kills the
-    /// Python processes.
+    /// Creates the app's runtime on the node that `jobs` serves. Returns the runtime and a future that drives
+    /// it. Dropping the future kills the Python processes.
     pub fn start(
         self,
         jobs: Arc<Jobs>,
@@ -168,7 +171,7 @@ impl Loaded {
 }
 
 impl Runtime {
-    /// Returns the reason if this host has stopped restarting the ServerApp.
+    /// If this host has given up restarting the ServerApp, returns the reason.
     #[must_use]
     pub fn failure(&self) -> Option<&str> {
         self.server.failure.get().map(String::as_str)

@@ -1,8 +1,8 @@
-//! A Python process that has imported the app, and the socket to it.
+//! Starts the Python process of a ServerApp or ClientApp, and exchanges messages with it over a socket.
 //!
-//! A frame on the socket is a line of JSON, `[message, [[path, size], ...]]`, and then the bytes of those
-//! files. The socket is the process's standard input, so nothing else on the machine can reach it. Python
-//! exits when it is closed.
+//! Each frame on the socket is a line of JSON, `[message, [[path, size], ...]]`, followed by the bytes of the
+//! listed files. The socket is passed as the process's standard input, so no other program can connect to it.
+//! The Python process exits when the socket is closed.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -47,7 +47,7 @@ pub(super) enum Role {
     Client,
 }
 
-/// The process and its descendants. Dropping it kills them.
+/// The process group of a Python process and its descendants. Dropping this value kills them all.
 #[derive(Debug)]
 pub(super) struct Group {
     child: Child,

@@ -1,5 +1,5 @@
-//! The messages from a server to its workers, and between both and their Python processes. All messages are
-//! JSON; arrays are blobs.
+//! The messages of the Flower runtime: between the server's host and the workers, and between each daemon and
+//! its Python processes. Messages are JSON. Model arrays are transferred separately, as blobs.
 
 use replication::{BlobRef, NodeId};
 use serde::{Deserialize, Serialize};
@@ -11,10 +11,10 @@ use crate::jobs::JobName;
 /// connections for training traffic (the learning plane), and the receiver uses this tag to pick the handler.
 pub const REQUEST_TAG: u8 = 0x72;
 
-/// The version of the messages between the daemon and Python; `PROTOCOL` in `channel.py`.
+/// The version of the protocol between the daemon and Python. It must equal `PROTOCOL` in `channel.py`.
 pub(super) const VERSION: u32 = 1;
 
-/// Limit on the arrays of one message. Python holds them in memory.
+/// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
 
 /// Identifies a Flower app. A worker accepts a server's messages only if both have the same `Code`.
@@ -79,7 +79,7 @@ pub struct Letter {
     pub arrays: Option<BlobRef>,
 }
 
-/// A message of the ServerApp.
+/// A message that the ServerApp asks the daemon to deliver to one node.
 #[derive(Debug, Deserialize)]
 pub(super) struct Outgoing {
     pub(super) id: u64,
@@ -92,9 +92,9 @@ pub(super) struct Outgoing {
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum FromPython {
-    /// The app is imported.
+    /// The process has imported the app and is ready.
     Ready { protocol: u32, code: Code, run_config: String },
-    /// The app cannot be imported, or the ServerApp has raised. `details` is a traceback.
+    /// The app cannot be imported, or the ServerApp has raised an exception. `details` is the traceback.
     Failed { reason: String, details: String },
     /// The ServerApp had to abandon the current round for a reason other than an error in the app.
     Interrupted { reason: String },
@@ -103,7 +103,7 @@ pub(super) enum FromPython {
     /// Asks the daemon to send messages that all carry the same arrays. The arrays are the files that follow
     /// or, if `same_arrays` is true, the arrays that were sent last.
     Send { messages: Vec<Outgoing>, same_arrays: bool },
-    /// The replies to these messages are no longer awaited.
+    /// The ServerApp has stopped waiting for the replies to these messages.
     Cancel { ids: Vec<u64> },
     /// Asks the daemon to store the files that follow as the checkpoint of `round`.
     Save { round: u64 },
@@ -115,18 +115,19 @@ pub(super) enum FromPython {
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum ToPython {
-    /// Run the ServerApp, from the checkpoint in the files if there are any. `trainers` are the nodes that
-    /// train or are expected to, and `ready` those of them that take messages now. `failures` counts the
-    /// failures since that checkpoint.
+    /// Starts the ServerApp. If files follow, they are the checkpoint to resume from.
+    ///
+    /// `trainers` lists the nodes that run a ClientApp or are expected to. `ready` lists the subset that
+    /// accepts messages now. `failures` counts how often the ServerApp has failed since that checkpoint.
     Start { token: u64, failures: usize, trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// Updates the `trainers` and `ready` lists that were sent with `Start`.
     Nodes { trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// The reply to the message `id`.
     Reply { id: u64, header: String },
-    /// The message `id` gets no reply. `is_crash` is true if the ClientApp crashed.
+    /// No reply to the message `id` will arrive. `is_crash` is true if the cause is a crash of the ClientApp.
     NoReply { id: u64, reason: String, is_crash: bool },
     /// The store has committed the checkpoint of the last `Save`.
     Saved,
-    /// Give the ClientApp this message.
+    /// Runs the ClientApp on this message.
     Execute { header: String },
 }

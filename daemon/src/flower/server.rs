@@ -1,4 +1,5 @@
-//! Keeps a ServerApp imported and waiting, and runs it while this host holds the job's lease.
+//! Runs the ServerApp while this host holds the job's lease. At other times, keeps a Python process ready
+//! with the app imported, so that a failover is fast.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -16,14 +17,16 @@ use crate::cluster::Log;
 use crate::jobs::{JobName, Jobs, LeaseClaim, LeaseState};
 use crate::{BadInput, lock};
 
-/// How long after its start a host expects other machines to be starting too.
+/// How long a newly started host waits for absent machines before it runs the ServerApp without them. They
+/// are probably still starting too.
 const START_UP: Duration = Duration::from_secs(30);
-/// How long a follower waits without hearing from a running ServerApp before it claims the job's lease. The
-/// leader claims the lease without waiting. The leader is preferred because its checkpoints need no
-/// forwarding, and because then only one host has to renew a claim four times a second.
-const SERVERLESS: Duration = Duration::from_secs(5);
+/// How long a follower waits for a sign of a running ServerApp before it requests the job's lease itself.
+///
+/// The leader requests the lease at once, so the ServerApp normally runs on the leader. Its checkpoints then
+/// need no forwarding, and only one host has to renew a lease request four times a second.
+const FOLLOWER_CLAIM_DELAY: Duration = Duration::from_secs(5);
 /// Pause after this host could not run the ServerApp, so that another host can get the lease.
-const YIELD: Duration = Duration::from_secs(15);
+const UNFIT_PAUSE: Duration = Duration::from_secs(15);
 /// How often a finished job is checked for a rollback or a deletion.
 const FINISHED_INTERVAL: Duration = Duration::from_secs(2);
 /// How many times the ServerApp may fail with the same error, without a new checkpoint, before this host
@@ -38,7 +41,7 @@ pub(super) struct Server {
     app: App,
     host: Arc<Host>,
     started: Instant,
-    /// Why the ServerApp is not started again.
+    /// Set to the reason once this host has given up restarting the ServerApp.
     pub(super) failure: OnceLock<String>,
 }
 
@@ -78,7 +81,8 @@ impl Server {
     async fn keep_running(&self, mut process: Process) -> String {
         let (code, log) = (process.code.clone(), &self.host.log);
         let mut failures = Failures::default();
-        // Whether this host has seen the job run. Until then, absent machines are probably starting too.
+        // Whether this host has seen the ServerApp run anywhere. Until then, it waits longer for absent
+        // machines, because they are probably still starting.
         let mut has_run = false;
         loop {
             let (mut claim, token) = self.acquire(&code.job, &mut has_run).await;
@@ -106,7 +110,7 @@ impl Server {
                 }
                 Ending::Unfit(reason) => {
                     log(format!("this host leaves the ServerApp to another: {reason}"));
-                    pause = YIELD;
+                    pause = UNFIT_PAUSE;
                 }
                 Ending::Failed { reason, details } => match failures.record(&reason) {
                     (identical, all) if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
@@ -161,7 +165,7 @@ impl Server {
             loop {
                 *has_run |= !watchers.borrow().is_empty();
                 let _ = watchers.wait_for(Vec::is_empty).await;
-                let patience = if *has_run { SERVERLESS } else { START_UP };
+                let patience = if *has_run { FOLLOWER_CLAIM_DELAY } else { START_UP };
                 if timeout(patience, watchers.wait_for(|tokens| !tokens.is_empty())).await.is_err() {
                     return;
                 }

@@ -1,4 +1,5 @@
-//! One run of the ServerApp, under one lease: its checkpoints, the nodes that it sees, and its messages.
+//! A session is one run of the ServerApp under one lease. It stores the app's checkpoints, tracks which nodes
+//! are available and delivers the app's messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -22,12 +23,14 @@ use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{Fence, Jobs};
 use crate::{Error, lock, rpc};
 
-/// How long the start of the ServerApp waits for a connected node to answer. Long round trips extend it.
+/// How long a session waits for a connected node to answer before it starts the ServerApp. The timeout is
+/// extended on links with long round-trip times.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the start of the ServerApp waits for the host that ran the previous ServerApp. The wait is short
-/// because that host has probably failed.
+/// How long a session waits for the previous ServerApp's host before it starts the ServerApp. The wait is
+/// short because that host has probably failed.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
-/// Pause before an absent node is asked again, unless a connection changes first.
+/// Pause before a node that did not answer is polled again. The pause ends early if a connection opens or
+/// closes.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause before a request to the store is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,7 +39,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const QUEUED_REPLIES: usize = 64;
 /// Number of recent messages whose arrays a node may fetch: the current message, and the previous message,
 /// whose arrays are the base for delta compression.
-const READABLE: usize = 2;
+const KEPT_MESSAGES: usize = 2;
 
 /// The state that all runs of the ServerApp on this host share.
 pub(super) struct Host {
@@ -47,7 +50,8 @@ pub(super) struct Host {
     pub(super) log: Log,
     pub(super) observer: Observer,
     pub(super) trains: bool,
-    /// The arrays that each node was sent last, oldest first.
+    /// For each node, the digests of the arrays in its most recent messages, oldest first. A training-only
+    /// machine may fetch only these.
     pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
 }
 
@@ -98,7 +102,8 @@ impl Failures {
     }
 }
 
-/// The last answer of each node, or why it gave none. Nodes whose first request is still pending are missing.
+/// For each node, whether its ClientApp is ready, or the error if the node did not answer. A node has no
+/// entry until the first request to it completes.
 type Presences = BTreeMap<NodeId, Result<Presence, String>>;
 
 struct Session {
@@ -111,8 +116,8 @@ struct Session {
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
-/// Runs the ServerApp in `process` until the session ends. Delays its start while machines are absent, at
-/// most until `start_up`.
+/// Runs the ServerApp in `process` until the session ends. If `start_up` is given, first waits until that
+/// time at most for absent machines to connect.
 pub(super) async fn run(
     host: Arc<Host>,
     process: Process,
@@ -299,8 +304,8 @@ impl Session {
         }
     }
 
-    /// Retries a request to the store while its outcome is unknown or disks are full. Losing the lease
-    /// cancels it.
+    /// Retries a request to the store while the store is unavailable or a disk is full. There is no time
+    /// limit, because the whole session is cancelled if the lease is lost.
     async fn patiently<T, F: Future<Output = Result<T, Error>>>(
         &self,
         request: impl Fn() -> F,
@@ -403,7 +408,7 @@ impl Session {
             let digests = sent.entry(node).or_default();
             digests.retain(|other| *other != digest);
             digests.push_back(digest);
-            digests.drain(..digests.len().saturating_sub(READABLE));
+            digests.drain(..digests.len().saturating_sub(KEPT_MESSAGES));
         }
         let letter = Letter { header, arrays: arrays.as_ref().map(BlobRef::from) };
         let replied = async {
@@ -429,8 +434,8 @@ struct Outbox {
     /// For each node, a channel that closes when the latest message to that node is answered. The next
     /// message waits for this, so that each node receives its messages in order.
     last: BTreeMap<NodeId, oneshot::Receiver<Infallible>>,
-    /// The last arrays that were sent, oldest first. Nodes request deltas against the arrays that they
-    /// received before.
+    /// The most recently sent arrays, oldest first. They are kept because a node requests new arrays as a
+    /// difference from those that it received before.
     arrays: VecDeque<PinnedBlob>,
 }
 
@@ -440,7 +445,7 @@ impl Outbox {
             ended.ok().and_then(|id| self.pending.remove(&id));
         }
         self.arrays.extend(arrays.clone().filter(|arrays| self.arrays.back() != Some(arrays)));
-        self.arrays.drain(..self.arrays.len().saturating_sub(READABLE));
+        self.arrays.drain(..self.arrays.len().saturating_sub(KEPT_MESSAGES));
         // Only hosts relay the arrays to each other. Trainers have no connections to other trainers, and
         // hosts do not accept relayed chunks from trainers.
         let (own, ready) = (session.host.jobs.node().id(), session.nodes().1);

@@ -1,4 +1,5 @@
-//! A machine that only trains. It dials the hosts, so it needs no open port, and it has no replica of the store.
+//! Runs a trainer: a machine that runs only the ClientApp and stores no checkpoints. The trainer opens the
+//! connections to the hosts, so it needs no open port.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,7 +28,7 @@ use crate::{BadInput, rpc};
 
 /// How often the names of disconnected hosts are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
-/// Limit on a message without its arrays, as on the hosts.
+/// Maximum size of a message, not counting its arrays. The hosts have the same limit.
 const MAX_BODY_BYTES: u64 = 32 * 1024 * 1024;
 
 /// A trainer whose ClientApp is imported and idle.
@@ -97,8 +98,8 @@ impl Trainer {
     }
 }
 
-/// Keeps the addresses of the hosts current, in the transport and in the file, and logs the reason if no host
-/// is reachable.
+/// Keeps the hosts' addresses up to date, both in the transport and in the trainer's file. Logs the reason if
+/// no host is reachable.
 async fn dial(
     transport: &QuicTransport,
     mut file: TrainerFile,
@@ -125,7 +126,7 @@ async fn dial(
             let port = address.ports(current.ports).learning;
             let mut found = spawn_blocking(move || resolve(address.host())).await?;
             found.retain(|ip| is_dual_stack || ip.is_ipv4());
-            // The addresses of a name are tried in turn.
+            // If a name resolves to several addresses, try the next one on each attempt.
             let tried = peers.get(&node).map(SocketAddr::ip);
             let next = found.iter().find(|ip| Some(**ip) > tried).or(found.first());
             peers.extend(next.map(|ip| (node, SocketAddr::new(*ip, port))));

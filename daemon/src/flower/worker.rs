@@ -1,4 +1,4 @@
-//! Gives the ClientApp of this machine the server's messages, one at a time.
+//! Receives the ServerApp's messages, and passes them to this machine's ClientApp one at a time.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -18,12 +18,12 @@ use crate::cluster::Log;
 use crate::rpc::{Reply, reply};
 use crate::{BadInput, Error, lock};
 
-/// Capacity of the message queue. A server sends a node one message at a time, so any others come from
-/// previous servers.
+/// Capacity of the ClientApp's message queue. It can be small, because a server sends a node only one message
+/// at a time. Any further messages come from earlier servers.
 const QUEUED_MESSAGES: usize = 8;
 /// Pause before a ClientApp that cannot be imported is tried again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
-/// How many replies stay in the chunk store, for the server to fetch.
+/// Number of recent replies whose arrays are kept in the chunk store, so that the server can fetch them.
 const KEPT_REPLIES: usize = 2;
 
 /// A message for the ClientApp.
@@ -50,7 +50,7 @@ pub(super) struct Worker {
     pub(super) watchers: watch::Sender<Vec<u64>>,
     /// The last node that has run the ServerApp.
     pub(super) last_server: Mutex<Option<NodeId>>,
-    /// The last line that was logged about the server.
+    /// The last log line about which host runs the ServerApp, kept so that the line is not repeated.
     announced: Mutex<String>,
     /// The most recently received arrays. The next message often has the same arrays; otherwise these serve
     /// as the base for delta compression.
@@ -183,9 +183,9 @@ impl Worker {
             if task.trains {
                 (self.observer)(Event::Training);
             }
-            // Keep the ClientApp working even if the request is cancelled: after a failover, the new server
-            // may still want the result. Abort only when one server sends two messages in a row, which shows
-            // that it has stopped waiting for the first.
+            // Let the ClientApp finish its task even if the request is cancelled, because after a failover
+            // the new server may ask for the same result. Abort the task only if the same server sends two
+            // messages in a row, which shows that the server has stopped waiting for the first reply.
             let overdue = async {
                 reply.closed().await;
                 let mut token = task.token;

@@ -16,10 +16,11 @@ use crate::Error;
 
 const BLOCK_BYTES: u64 = 512;
 
-/// Limit on the headers of one entry, which the tar crate reads into memory, in bytes.
+/// Maximum size of the headers of one archive entry. The limit is needed because the tar crate reads the
+/// headers into memory.
 const MAX_HEADER_BYTES: u64 = 1024 * 1024;
 
-/// Maximum number of pieces of a request body that are queued for the thread that parses the archive.
+/// Maximum number of buffers from the request body that are queued for the thread that parses the archive.
 const QUEUED_PORTIONS: usize = 4;
 
 const COPY_BYTES: usize = 256 * 1024;
@@ -44,7 +45,7 @@ fn malformed(error: impl Display) -> Error {
 struct Portions<'a> {
     queue: mpsc::Receiver<Bytes>,
     current: Bytes,
-    /// How many bytes may still be read.
+    /// How many more bytes the parser may read for the current entry. This enforces `MAX_HEADER_BYTES`.
     budget: &'a Cell<u64>,
 }
 
@@ -67,7 +68,7 @@ pub(super) async fn read<E: Display>(
     upload: Upload,
 ) -> Result<PinnedBlob, Error> {
     let (portions, queue) = mpsc::channel(QUEUED_PORTIONS);
-    // The tar crate reads synchronously.
+    // Parse the archive on a separate thread, because the tar crate uses blocking reads.
     let unpacking = tokio::task::spawn_blocking(move || unpack(queue, upload));
     while let Some(bytes) = body.next().await {
         // Sending fails once the parser has stopped, at the archive's end marker or at an error. Keep reading

@@ -39,13 +39,14 @@ pub(super) fn changing_routes() -> OpenApiRouter<Arc<Cluster>> {
         .routes(routes!(rotate_secret))
 }
 
-/// The state of every host, and a verdict.
+/// Get the status of every host, and the overall health of the cluster.
 #[utoipa::path(get, path = "/v1/status", responses((status = 200, body = Status)))]
 async fn status(State(cluster): Shared) -> Json<Status> {
     Json(cluster.status().await)
 }
 
-/// Whether this host can store checkpoints now. The body says why not.
+/// Check whether this host can store checkpoints now. If it cannot, the status is 503 and the body gives the
+/// reason.
 #[utoipa::path(get, path = "/health", responses((status = 200, body = String), (status = 503, body = String)))]
 async fn health(State(cluster): Shared) -> (StatusCode, String) {
     let status = cluster.status().await;
@@ -55,7 +56,7 @@ async fn health(State(cluster): Shared) -> (StatusCode, String) {
     }
 }
 
-/// The hosts of the cluster.
+/// List the hosts of the cluster.
 #[utoipa::path(get, path = "/v1/members", responses((status = 200, body = [Host])))]
 async fn members(State(cluster): Shared) -> Json<Vec<Host>> {
     Json(cluster.roster().hosts)
@@ -66,11 +67,11 @@ async fn members(State(cluster): Shared) -> Json<Vec<Host>> {
 pub(crate) struct NewMember {
     #[schema(value_type = String)]
     pub(crate) address: Address,
-    /// The host that is removed once the new one votes.
+    /// The node id of an old host to remove once the new host is a voter.
     pub(crate) replaces: Option<u64>,
 }
 
-/// Add a host. It votes once it runs and has caught up.
+/// Add a host. It becomes a voter once it is running and has caught up.
 #[utoipa::path(post, path = "/v1/members", request_body = NewMember, responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
 async fn add_member(
     State(cluster): Shared,
@@ -79,19 +80,22 @@ async fn add_member(
     Ok(Json(cluster.operate(Operation::Add { address, replaces: replaces.map(NodeId) }).await?.hosts))
 }
 
-/// Remove a host, unless the others would have no quorum.
+/// Remove a host, unless the remaining hosts would have no quorum.
 #[utoipa::path(delete, path = "/v1/members/{node}", params(("node" = u64, Path)), responses((status = 200, body = [Host]), (status = "default", body = Problem)))]
 async fn remove_member(State(cluster): Shared, Path(node): Path<NodeId>) -> Result<Json<Vec<Host>>, Problem> {
     Ok(Json(cluster.operate(Operation::Remove(node)).await?.hosts))
 }
 
-/// The machines that only train.
+/// List the trainers: machines that only train a Flower app.
 #[utoipa::path(get, path = "/v1/trainers", responses((status = 200, body = Trainers)))]
 async fn trainers(State(cluster): Shared) -> Json<Trainers> {
     Json(cluster.roster().trainers)
 }
 
-/// Admit the trainer with the number after `last`. Its credential is made from the cluster file, by `checkpoint-store trainer`.
+/// Add a trainer: a machine that only trains a Flower app.
+///
+/// `number` must be one more than the field `last` of `GET /v1/trainers`. This route does not issue the
+/// trainer's credential. The command `checkpoint-store trainer` does that, from the cluster file.
 #[utoipa::path(put, path = "/v1/trainers/{number}", params(("number" = u32, Path)), responses((status = 200, body = Trainers), (status = "default", body = Problem)))]
 async fn add_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Result<Json<Trainers>, Problem> {
     Ok(Json(cluster.operate(Operation::AddTrainer(number)).await?.trainers))
@@ -103,7 +107,7 @@ async fn remove_trainer(State(cluster): Shared, Path(number): Path<u32>) -> Resu
     Ok(Json(cluster.operate(Operation::RemoveTrainer(number)).await?.trainers))
 }
 
-/// Replace the secret in the cluster files of all hosts, which must be reachable.
+/// Replace the cluster's secret on all hosts. Every host must be reachable.
 #[utoipa::path(post, path = "/v1/secret/rotate", request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusCode, Problem> {
     cluster.operate(Operation::RotateSecret).await?;

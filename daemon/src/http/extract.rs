@@ -1,4 +1,4 @@
-//! The JSON error type, and extractors that reject requests with it.
+//! The API's JSON error response, and axum extractors that report invalid requests in that format.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use super::{JSON, Readiness};
 use crate::Error;
 use crate::jobs::Jobs;
 
-/// The kind of an error. After `unavailable` the request may have taken effect, and may be repeated.
+/// A machine-readable error code. A request that failed with `unavailable` may still have taken effect, and
+/// is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Code {
@@ -35,13 +36,14 @@ pub(crate) enum Code {
     DiskFull,
 }
 
-/// Which node leads. `epoch` and `node` are null while none does.
+/// The cluster's current leader. `epoch` and `node` are null while there is no leader.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct LeaderInfo {
-    /// For example `2@3`: the second leadership, of node 3.
+    /// The leader's epoch (its term under Raft), as `counter@node`. For example, `2@3` is epoch 2, led by
+    /// node 3.
     epoch: Option<String>,
     node: Option<u64>,
-    /// Whether it is the node that was asked.
+    /// Whether the node that answers this request is the leader.
     here: bool,
 }
 
@@ -62,10 +64,10 @@ pub(crate) struct Problem {
     pub(crate) error: Code,
     /// What is wrong, and what to do about it.
     pub(crate) reason: String,
-    /// With `not_leader`.
+    /// The current leader. Present only if the error is `not_leader`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     leader: Option<LeaderInfo>,
-    /// With `old_round`: the job's newest round.
+    /// The job's newest round. Present only if the error is `old_round`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     newest: Option<u64>,
 }
@@ -170,7 +172,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// A JSON body. Requiring this content type forces browsers to send a CORS preflight for cross-site requests.
+/// A JSON request or response body. A request must have the JSON content type. A browser then has to send a
+/// CORS preflight first, which keeps other websites from making such requests.
 pub(super) struct Json<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {
@@ -198,7 +201,7 @@ impl<T: Serialize> IntoResponse for Json<T> {
     }
 }
 
-/// The body `{}`.
+/// An empty JSON object, `{}`, as the body of a request that has no parameters.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Empty {}

@@ -53,16 +53,17 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
 pub(crate) struct CheckpointInfo {
     pub(crate) job: JobName,
     pub(crate) round: u64,
-    /// The leader's epoch in which it was written.
+    /// The epoch (the leader's term) in which the checkpoint was written.
     pub(crate) epoch: String,
-    /// Up to 256 KiB, the BLAKE3 hash of the file. Otherwise the hash of the list of chunks.
+    /// Identifies the checkpoint's content. For a file of up to 256 KiB, this is the file's BLAKE3 hash. For
+    /// a larger file or a folder, it is the hash of the list of chunks.
     pub(crate) digest: String,
     /// Size of the file, or of all files of the folder.
     pub(crate) bytes: u64,
     pub(crate) folder: bool,
     pub(crate) metric: Option<f64>,
     pub(crate) pinned: bool,
-    /// In the response to a put, the nodes that are known to hold it.
+    /// The nodes that are known to store the checkpoint. Filled in only in the response to an upload.
     #[serde(rename = "holders")]
     pub(crate) replicas: Vec<u64>,
 }
@@ -97,12 +98,12 @@ fn json_lines<T: Serialize>(lines: impl Stream<Item = T> + Send + 'static) -> Re
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Follow {
-    /// Stream a line for every change, and at least every 5 s.
+    /// Keep the response open, and send a line whenever the leader changes and at least every 5 s.
     #[serde(default)]
     follow: bool,
 }
 
-/// Which node leads.
+/// Get the cluster's current leader.
 #[utoipa::path(get, path = "/v1/leader", params(Follow), responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
 async fn leader(Ready(jobs): Ready, Query(Follow { follow }): Query<Follow>) -> Response {
     if !follow {
@@ -132,11 +133,11 @@ async fn claim_leadership(Ready(jobs): Ready, _: Json<Empty>) -> Answer<LeaderIn
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct StepDown {
-    /// The successor. By default the backend chooses one.
+    /// The node that should become the leader. By default the backend chooses one.
     to: Option<u64>,
 }
 
-/// On the leader: transfer leadership.
+/// Transfer leadership to another node. Send this request to the current leader.
 #[utoipa::path(post, path = "/v1/leader/step-down", request_body = StepDown, responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
 async fn step_down(Ready(jobs): Ready, Json(StepDown { to }): Json<StepDown>) -> Answer<LeaderInfo> {
     let epoch = jobs.step_down(to.map(NodeId)).await.map_err(|error| Problem::of(&jobs, error))?;
@@ -148,13 +149,15 @@ struct TransferProgress {
     progress: u64,
 }
 
-/// A counter that changes while checkpoints move between this node and others.
+/// Get a counter that changes while this node sends or receives checkpoint data.
+///
+/// A client can poll it to tell a slow upload from a stuck one.
 #[utoipa::path(get, path = "/v1/progress", responses((status = 200, body = TransferProgress), (status = "default", body = Problem)))]
 async fn transfer_progress(Ready(jobs): Ready) -> Json<TransferProgress> {
     Json(TransferProgress { progress: jobs.store().progress() })
 }
 
-/// The newest checkpoint of every job.
+/// List the newest checkpoint of every job.
 #[utoipa::path(get, path = "/v1/jobs", responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
 async fn list(Ready(jobs): Ready) -> Answer<Vec<CheckpointInfo>> {
     let newest = |catalog: &Catalog| Some(CheckpointInfo::new(&catalog.job, catalog.newest()?));
@@ -177,13 +180,15 @@ async fn delete(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct LeaseRequest {
-    /// The lease ends after this many seconds without a put, a read or a progress report under it.
+    /// End the lease if its holder neither stores a checkpoint, reads one nor reports progress for this many
+    /// seconds.
     progress_timeout_s: Option<f64>,
 }
 
 /// Wait for a job's lease, and hold it while the connection stays open.
 ///
-/// The response has a line for every change, and at least every 5 s. It ends after `lost` or `finished`.
+/// The response is a stream of JSON lines with the lease's state: one for every change, and at least one
+/// every 5 s. The stream ends after the state `lost` or `finished`.
 #[utoipa::path(post, path = "/v1/jobs/{job}/lease", params(OfJob), request_body = LeaseRequest,
     responses((status = 200, body = LeaseState, content_type = "application/x-ndjson"), (status = "default", body = Problem)))]
 async fn lease(
@@ -210,11 +215,11 @@ async fn lease(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct LeaseQuery {
-    /// The token of the lease.
+    /// The fencing token that was returned when the lease was granted.
     lease: u64,
 }
 
-/// Report that the lease's holder makes progress.
+/// Report that the lease holder is making progress, which restarts the lease's progress timeout.
 #[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, LeaseQuery), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn progress(
     Ready(jobs): Ready,
@@ -238,13 +243,13 @@ async fn finish(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Which checkpoints a job retains.
+/// Get a job's retention policy, which selects the checkpoints to keep.
 #[utoipa::path(get, path = "/v1/jobs/{job}/retention", params(OfJob), responses((status = 200, body = Retention), (status = "default", body = Problem)))]
 async fn retention(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Answer<Retention> {
     Ok(Json(jobs.catalog(&job, None).await?.retention))
 }
 
-/// Set which checkpoints a job retains. Others are dropped at once.
+/// Set a job's retention policy. Checkpoints that the new policy does not keep are deleted at once.
 #[utoipa::path(put, path = "/v1/jobs/{job}/retention", params(OfJob), request_body = Retention, responses((status = 200, body = Retention), (status = "default", body = Problem)))]
 async fn set_retention(
     Ready(jobs): Ready,
@@ -257,7 +262,7 @@ async fn set_retention(
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Rollback {
-    /// The retained round that becomes the newest.
+    /// The round to roll back to. The job must still have its checkpoint.
     round: u64,
 }
 
@@ -276,11 +281,12 @@ async fn rollback(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Reader {
-    /// The token of the lease. Without it, the answer may be out of date while this node reaches no leader.
+    /// The fencing token of the job's lease. Without a token, the answer may be stale if this node cannot
+    /// reach the leader.
     lease: Option<u64>,
 }
 
-/// The retained checkpoints of a job, newest first.
+/// List the retained checkpoints of a job, newest first.
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints", params(OfJob, Reader), responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
 async fn history(
     Ready(jobs): Ready,
@@ -294,7 +300,8 @@ async fn history(
 #[into_params(parameter_in = Path)]
 struct OfRound {
     job: JobName,
-    /// A number; `latest` to read the newest checkpoint; `next` to write the one after it.
+    /// A round number. A read may instead use `latest` for the newest round, and a write may use `next` for
+    /// the round after the newest.
     round: String,
 }
 
@@ -319,7 +326,7 @@ struct OfNumber {
     round: u64,
 }
 
-/// Retain a checkpoint regardless of the job's retention.
+/// Pin a checkpoint, so that the job's retention policy does not delete it.
 #[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204), (status = "default", body = Problem)))]
 async fn pin(
     Ready(jobs): Ready,
@@ -329,7 +336,7 @@ async fn pin(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Remove a pin. The checkpoint is dropped unless the job's retention includes it.
+/// Unpin a checkpoint. It is deleted at once unless the job's retention policy keeps it.
 #[utoipa::path(delete, path = "/v1/jobs/{job}/checkpoints/{round}/pin", params(OfNumber), responses((status = 204), (status = "default", body = Problem)))]
 async fn unpin(
     Ready(jobs): Ready,
@@ -339,14 +346,14 @@ async fn unpin(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// A file of a folder.
+/// One file in a checkpoint that is a folder.
 #[derive(Serialize, ToSchema)]
 struct FileInfo {
     path: String,
     bytes: u64,
 }
 
-/// The files of a checkpoint that is a folder.
+/// List the files of a checkpoint that is a folder.
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files", params(OfRound, Reader), responses((status = 200, body = [FileInfo]), (status = "default", body = Problem)))]
 async fn files(
     Ready(jobs): Ready,
@@ -359,7 +366,7 @@ async fn files(
     Ok(Json(files.iter().map(|file| FileInfo { path: file.path.clone(), bytes: file.bytes }).collect()))
 }
 
-/// Read a checkpoint: a file with an optional `Range`, or a folder as a tar archive.
+/// Download a checkpoint. A folder is sent as a tar archive. For a file, the `Range` header is supported.
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Reader), responses(
     (status = 200, content(("application/octet-stream"), ("application/x-tar")),
         headers(("checkpoint-round" = u64), ("checkpoint-epoch" = String), ("checkpoint-digest" = String))),
@@ -382,7 +389,7 @@ async fn download(
     Ok(opened.respond(content))
 }
 
-/// Read one file of a folder, with an optional `Range`.
+/// Download one file from a checkpoint that is a folder. The `Range` header is supported.
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files/{*path}", params(OfRound, ("path" = String, Path), Reader), responses(
     (status = 200, content(("application/octet-stream"))), (status = 206, content(("application/octet-stream"))), (status = "default", body = Problem)))]
 async fn download_file(
@@ -469,11 +476,12 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Writer {
-    /// The token of the lease. Without it, the write is refused while a trainer holds the lease.
+    /// The fencing token of the job's lease. A write without a token is refused while any process holds the
+    /// lease.
     lease: Option<u64>,
-    /// Instead of a lease: write only if this node leads in this epoch.
+    /// An alternative to `lease`: the write is accepted only if this node is the leader of this epoch.
     epoch: Option<String>,
-    /// What the job's retention ranks the checkpoint by.
+    /// A score, such as the loss, by which the job's retention policy selects the best checkpoints.
     metric: Option<f64>,
 }
 
@@ -484,7 +492,8 @@ impl Writer {
             Some(Epoch { counter: counter.parse().ok()?, node: NodeId(node.parse().ok()?) })
         };
         match (self.lease, self.epoch.as_deref().map(parse)) {
-            // The request is forwarded to the leader as JSON, which would turn a non-finite metric into null.
+            // Reject NaN and infinity here, because the request is forwarded to the leader as JSON, which
+            // would turn them into null.
             _ if self.metric.is_some_and(|metric| !metric.is_finite()) => {
                 Err(Problem::bad("the metric must be a finite number; leave it out otherwise"))
             }
@@ -499,9 +508,12 @@ impl Writer {
     }
 }
 
-/// Store a file, or a folder as an uncompressed tar archive. Responds once it is replicated.
+/// Upload a checkpoint: a file, or a folder as an uncompressed tar archive.
 ///
-/// Rounds only grow. Repeating the newest put changes nothing.
+/// The response is sent once the checkpoint is replicated.
+///
+/// The round must be higher than the job's newest round. As an exception, the newest checkpoint may be
+/// uploaded again, which changes nothing, so a retry is safe.
 #[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Writer),
     request_body(content(("application/octet-stream"), ("application/x-tar"))),
     responses((status = 200, body = CheckpointInfo), (status = "default", body = Problem)))]

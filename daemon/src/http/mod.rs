@@ -1,12 +1,14 @@
 //! The daemon's HTTP interface. The routes and the OpenAPI document are generated from the same handlers.
 //!
 //! ```text
-//!   jobs      checkpoints, leases and leadership     cluster   status, members, metrics     page   the status page
-//!   extract   requests in, errors out                archive   folders as tar streams       server listeners
+//!   jobs      checkpoints, leases and leadership     cluster   status, members, metrics
+//!   extract   request parsing and error responses    archive   folders as tar streams
+//!   server    TCP and Unix socket listeners          page      the status page
 //! ```
 //!
-//! The interface is for processes of the same host. A web page in a browser there cannot use it: a request is refused if its
-//! `Host` is not local (DNS rebinding), or if it has the `Origin` of another site.
+//! The interface is meant for processes on the same host, and must not be usable by websites that are open in
+//! a local browser. A request is therefore refused if its `Origin` header names another site, or if its
+//! `Host` header is not local (which prevents DNS rebinding).
 
 mod archive;
 mod cluster;
@@ -40,11 +42,11 @@ pub use self::server::Endpoint;
 use crate::cluster::Cluster;
 use crate::jobs::Readiness;
 
-/// TCP port of the interface, unless another one is chosen.
+/// The default TCP port of the HTTP interface.
 pub const DEFAULT_PORT: u16 = 9465;
 pub(crate) const JSON: &str = "application/json";
 pub(crate) const TAR: &str = "application/x-tar";
-/// How long the body of a request may make no progress.
+/// How long the daemon waits for more data of a request body before it fails the request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The OpenAPI document of the whole interface.
@@ -62,7 +64,8 @@ pub fn openapi() -> serde_json::Value {
     let paths = std::mem::take(&mut document.paths.paths).into_iter();
     document.paths.paths = paths.map(|(path, item)| (path.replace("{*", "{"), item)).collect();
     let mut document = serde_json::json!(document);
-    // OpenAPI 3.1 requires a description of every response, and utoipa 6.0.0 leaves out those that are not given.
+    // Add a default description to each response that has none. OpenAPI 3.1 requires one, but utoipa 6.0.0
+    // does not supply it.
     for operation in members(&mut document["paths"]).flat_map(|(_, item)| members(item)) {
         for (status, response) in members(&mut operation.1["responses"]) {
             if response.get("description").is_none() {
@@ -130,7 +133,8 @@ async fn guard(request: Request, next: Next) -> Result<Response, Problem> {
     {
         return Err(Problem::new(Code::Forbidden, "not for web pages of other origins"));
     }
-    // A client that stops sending must not hold its connection for ever.
+    // Time out a stalled request body, so that a client that stops sending cannot hold its connection for
+    // ever.
     let next_chunk = |mut chunks: BodyDataStream| async {
         let chunk = timeout(BODY_TIMEOUT, chunks.next())
             .await

@@ -1,4 +1,4 @@
-//! The status page. It has no scripts, and loads nothing else.
+//! The HTML status page. It is self-contained, with no scripts and no external resources.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
@@ -20,7 +20,7 @@ th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px sol
 #verdict.unavailable { border-color: #d33; background: #d332 }
 ";
 
-/// A size in decimal units.
+/// Formats a size in decimal units, such as kB or MB.
 pub(crate) fn size(bytes: u64) -> String {
     indicatif::DecimalBytes(bytes).to_string()
 }

@@ -1,5 +1,5 @@
-//! Serves a router on a TCP port or a Unix socket. Slow clients time out, and connections are limited, because the store needs
-//! file descriptors too.
+//! Serves HTTP on a TCP port or a Unix socket. Slow clients time out and the number of connections is
+//! limited, so that clients cannot use up the file descriptors that the store needs.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -25,10 +25,11 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
-/// Timeout for the head of a request. It also applies between requests on one connection.
+/// How long a client may take to send a request's headers. An idle connection is also closed after this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for a small request, including its body. It is longer than the leaderboard's timeout for a
-/// vote.
+/// The time limit for a request, including its body, in services with only small requests, such as the
+/// leaderboard. It exceeds the leaderboard's own timeout for a vote, so that a slow vote gets the
+/// leaderboard's error response.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after `accept` fails, for example because the process has run out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -80,7 +81,7 @@ impl fmt::Display for Endpoint {
 }
 
 impl Endpoint {
-    /// Starts to listen. A socket file that an earlier process has left is replaced.
+    /// Starts to listen. Replaces a stale socket file that an earlier process has left behind.
     ///
     /// # Errors
     /// The address is in use, or not available.
@@ -125,7 +126,7 @@ fn without_delay(stream: TcpStream) -> TcpStream {
     stream
 }
 
-/// A bound [`Endpoint`].
+/// A socket that listens at an [`Endpoint`].
 #[derive(Debug)]
 pub enum Listener {
     /// On a TCP port.

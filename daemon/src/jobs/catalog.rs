@@ -1,9 +1,9 @@
 //! A job's catalog (the list of its retained checkpoints), and how each request changes it. This module does
 //! no I/O.
 //!
-//! Every change writes the whole catalog as the next record in the job's slot of the store. The record's data
-//! is the newest checkpoint, and its metadata lists the older checkpoints to retain. A put, a rollback or a
-//! deletion is therefore a single write, and is atomic with every backend.
+//! Every change writes the whole catalog to the job's slot in the store, as one new record. The record's data
+//! is the newest checkpoint, and its metadata lists the older checkpoints to retain. Storing a checkpoint,
+//! rolling back and deleting a job therefore each take a single write, which is atomic with every backend.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ const CATALOG_KEY: &str = "catalog";
 /// list of all retained checkpoints must fit into the metadata of one record.
 pub const MAX_RETAINED: usize = 50;
 
-/// The highest allowed round. Every JSON parser represents integers up to this value exactly.
+/// The highest allowed round. It is 2^53, because some JSON parsers round larger integers.
 pub const MAX_ROUND: u64 = 1 << 53;
 
 /// Whether a lower or a higher metric is better.
@@ -35,13 +35,14 @@ pub enum Mode {
     Max,
 }
 
-/// Which checkpoints of a job are retained, beside the pinned ones.
+/// A job's retention policy, which selects the checkpoints to keep. Pinned checkpoints are always kept in
+/// addition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Retention {
-    /// How many of the newest, from 1 to 50.
+    /// How many of the newest checkpoints to keep, from 1 to 50.
     pub last: usize,
-    /// How many of those with the best metric, from 0 to 50.
+    /// How many of the checkpoints with the best metric to keep, from 0 to 50.
     pub best: usize,
     /// Whether a lower or a higher metric is better.
     pub mode: Mode,
@@ -72,9 +73,9 @@ pub struct Content {
 /// A retained checkpoint.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Stored {
-    /// The round, from 1.
+    /// The checkpoint's round. Rounds count from 1.
     pub round: u64,
-    /// The epoch in which it was last written.
+    /// The epoch in which the checkpoint was last written.
     pub epoch: Epoch,
     /// The digest and size of the checkpoint's data.
     #[serde(flatten)]
@@ -82,7 +83,7 @@ pub struct Stored {
     /// The finite value, such as a loss, by which [`Retention::best`] ranks the checkpoint.
     #[serde(default, skip_serializing_if = "is_default")]
     pub metric: Option<f64>,
-    /// Whether it is retained regardless of the [`Retention`].
+    /// Whether the checkpoint is kept regardless of the job's [`Retention`] policy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pinned: bool,
     /// The nodes that were known to store the checkpoint when its put was acknowledged. Empty except in the
@@ -102,24 +103,24 @@ pub enum Change {
         /// The checkpoint's data. The requesting node must keep it pinned in its chunk store, so that the
         /// leader can fetch it.
         content: Content,
-        /// See [`Stored::metric`].
+        /// A score, such as the loss, by which the retention policy ranks the checkpoint.
         metric: Option<f64>,
     },
-    /// Sets [`Stored::pinned`].
+    /// Pins or unpins a checkpoint. The retention policy never deletes a pinned checkpoint.
     Pin {
         /// The checkpoint's round.
         round: u64,
-        /// The new value.
+        /// True to pin the checkpoint, false to unpin it.
         pinned: bool,
     },
-    /// Replaces the retention, and applies it at once.
+    /// Replaces the retention policy, and at once drops the checkpoints that the new policy does not keep.
     Retain(Retention),
     /// Drops all checkpoints after a round, and ends the lease.
     Rollback {
         /// The round that becomes the newest.
         round: u64,
     },
-    /// Drops all checkpoints and the retention, and ends the lease.
+    /// Drops all checkpoints, resets the retention policy and ends the job's lease.
     Delete,
 }
 
@@ -128,8 +129,9 @@ pub enum Change {
 pub struct Catalog {
     /// The job.
     pub job: JobName,
-    /// The version of this catalog, used as the round of its record in the store. It equals the round of the
-    /// newest checkpoint as long as all changes were puts.
+    /// The catalog's version. The store orders records by round, so the version serves as the round of the
+    /// catalog's record. It equals the newest checkpoint's round until a change other than a put, such as a
+    /// pin or a rollback, also increases it.
     pub version: u64,
     /// The rule that selects which checkpoints the job retains.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -178,7 +180,7 @@ impl Catalog {
         self.checkpoints.first()
     }
 
-    /// The id in the store of a record of this catalog that was written in `epoch`.
+    /// Returns the id under which the leader of `epoch` writes this version of the catalog to the store.
     #[must_use]
     pub fn id(&self, epoch: Epoch) -> CheckpointId {
         CheckpointId { slot: self.job.slot(), ..CheckpointId::of_round(self.version, epoch) }
@@ -191,7 +193,8 @@ impl Catalog {
             .ok_or_else(|| self.lacks(Some(round)))
     }
 
-    /// The error for a checkpoint that is not retained; `None` stands for the newest.
+    /// Returns the error for a request for `round` when the job has no such checkpoint. `None` stands for a
+    /// request for the newest checkpoint.
     pub(crate) fn lacks(&self, round: Option<u64>) -> Error {
         let rounds: Vec<String> = self.checkpoints.iter().map(|stored| stored.round.to_string()).collect();
         Error::NoCheckpoint(match round.filter(|_| !rounds.is_empty()) {
@@ -204,7 +207,7 @@ impl Catalog {
         })
     }
 
-    /// The catalog after `change`, which the leader of `epoch` writes.
+    /// Returns the catalog that results from `change`. `epoch` is the epoch of the leader that will write it.
     pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         match change {

@@ -1,4 +1,5 @@
-//! The leases that the trainers of this host hold or wait for.
+//! Tracks the claims of this host's training processes. A claim is a request for a job's lease, and lasts
+//! while the process waits for the lease or holds it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -11,9 +12,9 @@ use super::JobName;
 use super::lease::{Claim, Claims, LeaseState};
 use crate::{Error, lock};
 
-/// How long a training process keeps its lease without confirmation from a leader. The timeout only limits
-/// wasted training: fencing tokens already reject the writes of a replaced lease holder. It is long enough
-/// for several elections.
+/// How long a training process keeps its lease without confirmation from a leader. This is long enough for
+/// several elections. The timeout only limits wasted training. Safety does not depend on it, because the
+/// fencing token already blocks the writes of a replaced lease holder.
 const UNCONFIRMED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prefix of the reason given when a lease ends because of its progress timeout.
@@ -52,7 +53,8 @@ impl Entry {
 #[derive(Debug)]
 pub(super) struct LocalClaims {
     process: u64,
-    /// The last number that was used as an id or a sequence number, and the claims by id.
+    /// A counter, and the claims by id. The counter supplies both claim ids and the sequence numbers of
+    /// reports to the leader.
     state: Mutex<(u64, BTreeMap<u64, Entry>)>,
     /// Notified when a claim is added or dropped.
     pub(super) changed: Notify,
@@ -83,7 +85,7 @@ impl LocalClaims {
         Ok(Activity { claims: self.clone(), id: *id })
     }
 
-    /// Ends the leases that have expired, and lists the remaining claims.
+    /// Ends the leases that have expired, and returns the remaining claims as a report for the leader.
     pub(super) fn report(&self) -> Claims {
         let (counter, entries) = &mut *lock(&self.state);
         for entry in entries.values() {
@@ -98,7 +100,7 @@ impl LocalClaims {
         Claims { process: self.process, sequence: *counter, claims: claims.collect() }
     }
 
-    /// Applies the leader's answer to a report.
+    /// Updates the state of each claim, by id, from the leader's answer to a report.
     pub(super) fn update(&self, answers: BTreeMap<u64, LeaseState>) {
         let (_, entries) = &mut *lock(&self.state);
         for (id, state) in answers {
@@ -112,7 +114,8 @@ impl LocalClaims {
     }
 }
 
-/// A claim to a job's lease. Dropping it releases the lease.
+/// A request for a job's lease, either waiting or granted. Dropping it withdraws the request or releases the
+/// lease.
 #[derive(Debug)]
 pub struct LeaseClaim {
     claims: Arc<LocalClaims>,

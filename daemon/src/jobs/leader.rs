@@ -1,4 +1,5 @@
-//! The leader's handling of all jobs during one epoch.
+//! The leader's side of the job service: it grants leases and changes the jobs' lists of checkpoints. Its
+//! state lasts for one epoch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,8 +15,8 @@ use super::register::Register;
 use super::{JobName, Observer, Use, fetch};
 use crate::{Error, lock};
 
-/// How long the leader waits for a new lease to be committed before it answers a host's lease report. The
-/// wait is short because the same answer also renews that host's other leases.
+/// How long the leader waits for a new lease to be committed before it answers the requesting host anyway.
+/// The wait is short because that answer also renews the host's other leases, which must not be delayed.
 const GRANT_WAIT: Duration = Duration::from_millis(250);
 /// Minimum lease timeout, in round-trip times between the leader and the lease holder.
 const MIN_LEASE_ROUND_TRIPS: u32 = 6;
@@ -79,8 +80,8 @@ impl Leader {
         Ok(all)
     }
 
-    /// Returns the current catalog of a job. With the `token` of a lease, it includes every write of the
-    /// lease's earlier holders.
+    /// Returns the current catalog of a job. If the caller passes its lease `token`, waits for any write in
+    /// progress, so that the result includes all writes of earlier lease holders.
     pub(super) async fn catalog(
         &self,
         from: NodeId,
@@ -108,8 +109,8 @@ impl Leader {
         }
     }
 
-    /// Applies a change that `from` has requested. Returns the new catalog, with the replicas of its newest
-    /// checkpoint.
+    /// Applies a change that node `from` has requested, and returns the new catalog. In the result, the
+    /// newest checkpoint lists the nodes that store it.
     pub(super) async fn change(
         &self,
         from: NodeId,
@@ -206,7 +207,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether the trainer that was granted a lease still wants it.
+    /// Returns whether the process that was granted a lease should be considered alive, based on the latest
+    /// report from its host.
     fn is_alive(&self, holder: Holder) -> bool {
         let transport = &self.node.planes.learning;
         let round_trip = transport.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
@@ -218,9 +220,9 @@ impl Leader {
                 at.elapsed() < limit && report.claims.iter().any(|claim| claim.id == holder.claim)
             }
             // The holder's host has not reported to this leader yet. Hosts report as soon as they learn of a
-            // new leader, so wait for only part of the lease timeout. Do not wait at all if the host is
-            // disconnected: if its process has exited, the election's requests have already closed the
-            // connection.
+            // new leader, so wait for only part of the lease timeout. If the host is disconnected, do not
+            // wait at all. A crashed daemon shows as disconnected by now, because the election's requests to
+            // it have failed.
             None => {
                 let is_connected = holder.node == self.node.id()
                     || self.node.planes.replication.connected().borrow().contains(&holder.node);
@@ -232,7 +234,8 @@ impl Leader {
         }
     }
 
-    /// Renews or grants the leases that a host claims. Returns the state of each claim that is decided.
+    /// Renews or grants the leases that host `from` claims. Returns the state of each claim by id, omitting
+    /// claims whose outcome is not known yet.
     pub(super) async fn claims(self: Arc<Self>, from: NodeId, report: Claims) -> BTreeMap<u64, LeaseState> {
         {
             let mut hosts = lock(&self.hosts);

@@ -14,20 +14,21 @@ use super::register::Versioned;
 
 const LEASE_KEY: &str = "lease";
 
-/// What has become of a claim.
+/// The state of a training process's request for a job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum LeaseState {
-    /// Another trainer holds the lease, or there is no leader.
+    /// The request is waiting, because another process holds the lease or there is no leader.
     Waiting,
-    /// This trainer holds the lease.
+    /// The requesting process holds the lease.
     Held {
-        /// The fencing token. It is greater than that of every earlier lease of the job.
+        /// The fencing token, which the holder sends with its writes. It is greater than the token of every
+        /// earlier lease of the job.
         token: u64,
     },
     /// The lease has ended.
     Lost {
-        /// Why it has.
+        /// Why the lease ended.
         reason: String,
     },
     /// The job is finished.
@@ -35,27 +36,27 @@ pub enum LeaseState {
 }
 
 impl LeaseState {
-    /// Whether the state never changes again.
+    /// Returns whether this state is final, so that no further update will follow.
     #[must_use]
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Lost { .. } | Self::Finished)
     }
 }
 
-/// A trainer's request for a lease.
+/// A training process's request for a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
     /// The claim's id, which is unique on its host even across restarts of the daemon.
     pub(super) id: u64,
     pub(super) job: JobName,
-    /// The token, once the trainer has received it.
+    /// The fencing token, once the process has been told that it holds the lease.
     pub(super) token: Option<u64>,
 }
 
-/// All claims of one host.
+/// A host's periodic report to the leader, which lists all its current claims.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claims {
-    /// Identifies the daemon's process.
+    /// A random number that changes whenever the host's daemon restarts.
     pub(super) process: u64,
     /// Increases with each report of that process, so that the leader can ignore an outdated report.
     pub(super) sequence: u64,

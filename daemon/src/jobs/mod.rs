@@ -1,4 +1,6 @@
-//! Checkpoints and leases of training jobs, by name. A trainer may run on any host: its daemon forwards to the leader.
+//! Stores the checkpoints of named training jobs, and manages their leases. A job's lease is the exclusive
+//! right to write its checkpoints. A training process (*trainer*) may run on any host, because the local
+//! daemon forwards its requests to the leader.
 //!
 //! ```text
 //!   trainer -- HTTP --> Jobs -- request --> Jobs of the leader --> Leader --> Register --> CheckpointStore
@@ -6,9 +8,9 @@
 //! ```
 //!
 //! ```text
-//!   catalog   a job's retained checkpoints (pure)       lease      who may write them (pure)
-//!   leader    manages both, during one epoch            claims     the trainers of this host
-//!   register  one value in one slot of the store       readiness  whether the store is open yet
+//!   catalog   a job's retained checkpoints              lease      who may write them
+//!   leader    manages both, during one epoch            claims     this host's requests for leases
+//!   register  one value in one slot of the store        readiness  whether the store is open yet
 //! ```
 
 mod catalog;
@@ -49,37 +51,38 @@ use self::register::Versioned as _;
 use crate::rpc::{self, Reply, reply};
 use crate::{Error, lock};
 
-/// The tag of the requests that [`Jobs`] handles, on the learning plane.
+/// The byte that marks a request between daemons as one for [`Jobs`]. The receiver uses the tag to pick the
+/// handler.
 pub const REQUEST_TAG: u8 = 0x71;
-/// How long a node tries to become the leader.
+/// How long [`Jobs::lead`] tries to make this node the leader before it gives up.
 pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before this node asks the leader again to transfer leadership to it.
 const LEAD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a host reports its lease claims to the leader. A standby can take up to this much longer to get
-/// a free lease.
+/// How often a host reports its lease claims to the leader. A standby learns of a free lease only through
+/// such a report, so a takeover can be delayed by up to this interval.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a report may go unanswered before the next one is sent.
+/// How long a host waits for the leader to answer a report of lease claims before it sends the next report.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An event in a job's use of the store, reported to the [`Observer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Use {
-    /// A trainer on the leader read the newest checkpoint.
+    /// A training process on the leader's host read the job's newest checkpoint, as it does when it resumes.
     Resumed {
         /// The job.
         job: JobName,
-        /// The checkpoint; `None` if the job has none.
+        /// The id and digest of the checkpoint that was read, or `None` if the job has no checkpoint.
         from: Option<(CheckpointId, Digest)>,
     },
     /// This node, as the leader, acknowledged a checkpoint.
     Put {
         /// The job.
         job: JobName,
-        /// The store's receipt.
+        /// The store's acknowledgement, which lists the nodes that have the checkpoint.
         receipt: Receipt,
         /// Size of the checkpoint.
         bytes: u64,
-        /// From the request's arrival at the leader to the receipt.
+        /// The time from the request's arrival at the leader until the store acknowledged the write.
         put_ns: u64,
     },
 }
@@ -131,8 +134,8 @@ pub fn held(store: &dyn CheckpointStore) -> Option<HeldCheckpoint> {
     held.map(|record| HeldCheckpoint { id: record.id, digest: record.digest }).max_by_key(|held| held.id)
 }
 
-/// Returns the blob of a checkpoint of `job`. If it is not local, pulls it from `replicas`, or from any peer
-/// if that is empty.
+/// Returns the data of a checkpoint of `job`. If this node does not have the data, downloads it from
+/// `replicas`, or from any peer if `replicas` is empty.
 async fn fetch(
     node: &Node,
     job: &JobName,
@@ -152,8 +155,9 @@ async fn fetch(
     {
         return Ok(checkpoint.into_parts().1);
     }
-    // Build a placeholder record for the download. Its slot selects the base for delta compression. Its round
-    // is 0, so that the downloaded data is kept only until the job's next record is written.
+    // `Node::fetch` needs a record, so build a placeholder. It uses the job's slot, so that the job's
+    // previous checkpoint serves as the base for delta compression. It uses round 0, so that the downloaded
+    // data is kept only until the job's next record is written.
     let id = Catalog::empty(job.clone()).id(Epoch::default());
     let record = Record { id, digest, bytes, metadata: Default::default() };
     Ok(node.fetch(&record, if replicas.is_empty() { &peers } else { replicas }).await?)
@@ -167,7 +171,7 @@ pub struct Jobs {
     observer: Observer,
     claims: Arc<LocalClaims>,
     leader: Mutex<Option<Arc<Leader>>>,
-    /// The last other node that was seen to lead.
+    /// The most recent leader other than this node.
     followed: Mutex<Option<NodeId>>,
 }
 
@@ -237,10 +241,10 @@ impl Jobs {
         self.connected().borrow().iter().filter(|node| candidates.contains(node)).count() + 1 >= self.quorum()
     }
 
-    /// The epoch in which this node leads now, as far as its store knows.
+    /// Returns the current epoch if this node believes that it is the leader.
     ///
     /// # Errors
-    /// [`Error::NotLeader`]; [`Error::Unavailable`] while there is no leader.
+    /// [`Error::NotLeader`] if another node is the leader, and [`Error::Unavailable`] if there is no leader.
     pub fn own_epoch(&self) -> Result<Epoch, Error> {
         match *self.store().aggregator().borrow() {
             Some(epoch) if epoch.node == self.node.id() => Ok(epoch),
@@ -304,7 +308,8 @@ impl Jobs {
         }
     }
 
-    /// Claims the lease of `job`. With a `progress_timeout`, the lease ends after that long without an [`Activity`].
+    /// Requests the lease of `job`. The returned claim reports when the lease is granted. With a
+    /// `progress_timeout`, the lease ends if its holder makes no request (see [`Activity`]) for that long.
     #[must_use]
     pub fn claim(&self, job: JobName, progress_timeout: Option<Duration>) -> LeaseClaim {
         self.claims.add(job, progress_timeout)
@@ -324,7 +329,8 @@ impl Jobs {
         }
     }
 
-    /// Marks `job` as finished, and ends its lease. It cannot be claimed until it is rolled back or deleted.
+    /// Marks `job` as finished, and ends its lease. No new lease is granted until the job is rolled back or
+    /// deleted.
     ///
     /// # Errors
     /// [`Error::LeaseLost`] or [`Error::Unavailable`].
@@ -341,8 +347,9 @@ impl Jobs {
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
                 *lock(&self.followed) = Some(epoch.node);
             }
-            // If this node has become the leader, this starts its lease timer. If it has stepped down, this
-            // frees its pinned blobs.
+            // Called for its side effects. On a new leader, it starts the timeout for lease holders to
+            // report. On a former leader, it drops the leader's state, which frees the blobs that the state
+            // had pinned.
             let _ = self.as_leader();
             let report = self.claims.report();
             let mut is_idle = false;
@@ -361,7 +368,8 @@ impl Jobs {
         }
     }
 
-    /// Like [`commit`](Self::commit), for a file in memory.
+    /// Stores `bytes` as the checkpoint of `round`. Like [`commit`](Self::commit), but for data that is in
+    /// memory.
     ///
     /// # Errors
     /// See [`Error`].
@@ -372,8 +380,9 @@ impl Jobs {
         self.commit(job, Some(round), fence, &upload.finish().await?, None).await
     }
 
-    /// Stores a file or folder from this node's [chunk store](CheckpointStore::blobs); see [`Change::Put`]. Returns when the
-    /// store's guarantee holds.
+    /// Stores `blob` as the checkpoint of `round`, or of the next round if that is `None`. The blob is a file
+    /// or folder in this node's [chunk store](CheckpointStore::blobs). Returns once the checkpoint is as
+    /// durable as the backend guarantees.
     ///
     /// # Errors
     /// See [`Error`].
@@ -444,7 +453,8 @@ impl Jobs {
         Err(Error::Unavailable("this node has no checkpoint of the job, and reaches no leader".into()))
     }
 
-    /// The checkpoint of `round`, or the newest one, with its bytes; see [`catalog`](Self::catalog).
+    /// Returns the description and data of the checkpoint of `round`, or of the newest checkpoint if `round`
+    /// is `None`. Without a lease `token`, the result may be stale; see [`catalog`](Self::catalog).
     ///
     /// # Errors
     /// As [`catalog`](Self::catalog), and [`Error::NoCheckpoint`].
@@ -467,8 +477,8 @@ impl Jobs {
         found.cloned().zip(blob).ok_or_else(|| catalog.lacks(round))
     }
 
-    /// The catalog of every job that has a checkpoint, in the order of their names. They may be out of date if the leader does
-    /// not answer.
+    /// Returns the catalog of every job that has a checkpoint, sorted by job name. If the leader does not
+    /// answer, the result comes from this node's replica and may be stale.
     ///
     /// # Errors
     /// [`Error::Unavailable`].
@@ -481,7 +491,8 @@ impl Jobs {
         }
     }
 
-    /// Makes this node the leader. Returns the epoch once it is current.
+    /// Asks the leader to transfer leadership to this node, and waits until it has. Returns this node's
+    /// epoch.
     ///
     /// # Errors
     /// [`Error::Unavailable`] after [`LEAD_TIMEOUT`].
@@ -506,7 +517,8 @@ impl Jobs {
         timeout(LEAD_TIMEOUT, leading).await.map_err(late)
     }
 
-    /// Transfers leadership, to `to` or to a suitable node. Returns the new epoch.
+    /// Transfers leadership to node `to`, or to a node that the backend chooses if `to` is `None`. Returns
+    /// the new epoch.
     ///
     /// # Errors
     /// [`Error::NotLeader`] or [`Error::Unavailable`].

@@ -7,7 +7,7 @@ use replication::Slot;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Longest name of a job.
+/// The maximum length of a job's name.
 pub const MAX_NAME_BYTES: usize = 64;
 
 /// The name of a job: 1 to 64 letters, digits, `.`, `_` and `-`, with a letter or digit first.

@@ -1,4 +1,4 @@
-//! Whether a node serves jobs yet.
+//! Tracks whether a node has opened its store and can serve requests for jobs.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ impl Default for Readiness {
 }
 
 impl Readiness {
-    /// Serves `jobs` from now on.
+    /// Marks the node as ready, so that requests are passed to `jobs` from now on.
     pub fn open(&self, jobs: Arc<Jobs>) {
         self.0.send_modify(|state| *state = Ok(jobs));
     }

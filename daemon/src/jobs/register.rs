@@ -37,7 +37,7 @@ pub(super) struct Register<V> {
 struct Writes<V> {
     /// The last write, if its outcome is unknown.
     unsettled: Option<(V, PinnedBlob)>,
-    /// The receipt of the known value, if this leader wrote it.
+    /// The store's acknowledgement of the current value, if this leader wrote that value.
     receipt: Option<Receipt>,
 }
 
@@ -53,12 +53,13 @@ impl<V: Versioned> Register<V> {
         Self { store, slot, epoch, initial, known: Mutex::new(None), writer }
     }
 
-    /// The value, if it has been read or written before.
+    /// Returns the cached value, or `None` if the register has not been read or written yet.
     pub(super) fn known(&self) -> Option<V> {
         lock(&self.known).clone()
     }
 
-    /// The value, without waiting for a running write.
+    /// Returns the current value. While a write is running, returns the cached value, if there is one,
+    /// instead of waiting.
     pub(super) async fn read(&self) -> Result<V, StoreError> {
         match (self.try_writer(), self.known()) {
             (Some(mut writer), _) => writer.read().await,
@@ -104,7 +105,7 @@ impl<V: Versioned> Writer<'_, V> {
         self.writes.unsettled.as_ref().map(|(value, _)| value.clone())
     }
 
-    /// The receipt of the current value, if this leader wrote it.
+    /// Returns the store's acknowledgement of the current value, if this leader wrote that value.
     pub(super) fn receipt(&self) -> Option<&Receipt> {
         self.writes.receipt.as_ref()
     }

@@ -1,4 +1,5 @@
-//! Status, logs, addresses and refused changes.
+//! Tests a cluster as its operator sees it: status, log messages, host addresses and refused membership
+//! changes.
 
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -51,7 +52,7 @@ fn status_and_the_log_follow_a_host_that_fails_and_returns() {
 
 #[test]
 fn a_stopped_leader_transfers_leadership() {
-    // No election could happen within this test.
+    // The election timeout is set to ten minutes, so a new leader can only come from a leadership transfer.
     let mut hosts = Hosts::three("");
     for host in 1..=3 {
         hosts.ok(host, "sed -i '/^\\[store]/a election_timeout_ms = [600000, 700000]' cluster.toml");
@@ -151,7 +152,7 @@ fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
     hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store get --job a out && cmp out first");
 }
 
-/// Returns a free port whose successor is also free.
+/// Returns a UDP port P such that both P and P + 1 are free, as a host needs.
 fn free_ports() -> u16 {
     wait_for("two free ports", || {
         let first = UdpSocket::bind("[::]:0").ok()?;

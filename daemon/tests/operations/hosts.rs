@@ -46,7 +46,7 @@ impl Drop for Process {
 pub(crate) struct Hosts {
     pub(crate) daemons: BTreeMap<u8, Process>,
     root: tempfile::TempDir,
-    /// The addresses without their last part, such as `127.150.3.`.
+    /// The common prefix of the hosts' IP addresses, such as `127.150.3.`.
     pub(crate) network: String,
 }
 
@@ -58,7 +58,7 @@ impl Hosts {
         Self { daemons: BTreeMap::new(), root: tempfile::tempdir().unwrap(), network }
     }
 
-    /// Three hosts with the same cluster file. None is started.
+    /// Creates three hosts with the same cluster file, without starting their daemons.
     pub(crate) fn three(options: &str) -> Self {
         let hosts = Self::new();
         hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2 {0}3 {options}", hosts.network));
@@ -66,7 +66,7 @@ impl Hosts {
         hosts
     }
 
-    /// Three hosts that are healthy.
+    /// Starts three hosts, and waits until each reports a healthy cluster.
     pub(crate) fn running(options: &str) -> Self {
         let mut hosts = Self::three(options);
         (1..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
@@ -135,7 +135,7 @@ impl Hosts {
         assert!(daemon.wait().success());
     }
 
-    /// The exit code and all output of `script`.
+    /// Runs the shell `script` on `host`, and returns its exit code and output.
     pub(crate) fn run(&self, host: u8, script: &str) -> (i32, String) {
         let output = self.shell(host, script).output().unwrap();
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
@@ -159,7 +159,7 @@ impl Hosts {
         });
     }
 
-    /// The response to an HTTP request on the socket of `host`, with its head.
+    /// Sends an HTTP request to the daemon of `host`, and returns the raw response with its headers.
     pub(crate) fn http(&self, host: u8, method: &str, path: &str) -> String {
         use std::io::{Read as _, Write as _};
         let (mut socket, mut response) = (

@@ -1,4 +1,5 @@
-//! The built `checkpoint-store`, as operators and trainers use it. Every host is a folder with processes of its own.
+//! End-to-end tests of the `checkpoint-store` executable. Each simulated host is a folder on this machine
+//! with its own processes.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

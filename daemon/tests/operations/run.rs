@@ -6,8 +6,8 @@ use rustix::process::Signal;
 
 use crate::hosts::{Hosts, Process, wait_for};
 
-/// A trainer that counts to 6 and uses the ready marker. At round 3 it hangs on every host that has the file
-/// `hangs`.
+/// A training script that counts to 6, and asks `run` to store each round by creating `.checkpoint-ready`. It
+/// hangs at round 3 if its host has a file named `hangs`.
 const TRAINER: &str = r#"
 round=$(cat state/round 2> /dev/null || echo 0)
 echo "host $HOST from $round" >> ../starts

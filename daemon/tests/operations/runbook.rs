@@ -1,4 +1,5 @@
-//! Runs the commands of docs/OPERATIONS.md while a job writes, and checks that no acknowledged checkpoint is lost.
+//! Runs the commands of docs/OPERATIONS.md while a job writes, and checks that no acknowledged checkpoint is
+//! lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -7,8 +8,9 @@ use crate::hosts::{Hosts, Process, wait_for};
 
 const RUNBOOK: &str = include_str!("../../../docs/OPERATIONS.md");
 
-/// A trainer script. Each checkpoint that it writes lists all earlier rounds that the checkpoint builds on,
-/// each with the lease token under which it was written. The weights are large enough to span several chunks.
+/// A training script whose checkpoints record their own history, so that the test can detect a lost round.
+/// The file `lineage` lists every round so far, with the lease token under which it was written. The weights
+/// are large enough to span several chunks.
 const TRAINER: &str = r#"
 round=$CHECKPOINT_STORE_ROUND
 while :; do
@@ -24,7 +26,8 @@ done
 struct Site {
     trainers: BTreeMap<u8, Process>,
     hosts: Hosts,
-    /// The round that replaces the example round in the runbook.
+    /// The round that the test has pinned. It is substituted for the example round 41 in the runbook's
+    /// commands.
     pinned: u64,
     /// The token of the last lease before the rollback.
     rolled_back: u64,
@@ -83,7 +86,8 @@ impl Site {
         match event.split(' ').collect::<Vec<_>>()[..] {
             ["power", "off", ref names @ ..] => {
                 if names.len() > 1 {
-                    // Only the leader is certain to have every acknowledged checkpoint.
+                    // Make the surviving host 6 the leader first, because only the leader is certain to have
+                    // every acknowledged checkpoint.
                     self.hosts.lead(6);
                 }
                 for host in names.iter().map(|name| host(name)) {

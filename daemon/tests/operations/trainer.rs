@@ -47,7 +47,8 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
 
     let cluster = ClusterFile::read(&dir.join("cluster.toml")).unwrap();
     let trainer = TrainerFile::read(&dir.join("trainer-1.toml")).unwrap().identity;
-    // The same requests succeed with the identity of the third host, which is not running.
+    // As a control, check that the same requests succeed for a cluster member. Use the identity of host 3,
+    // which is not running.
     let member = Authority::shared("cluster", &cluster.secrets.own.0).unwrap().issue(NodeId(3)).unwrap();
     let code = json!({"job": "app", "digest": "0"});
     let directory = Directory::default();

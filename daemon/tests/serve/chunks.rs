@@ -1,4 +1,4 @@
-//! Network cost of checkpoints with many chunks, with every backend.
+//! Tests how much data each backend sends to replicate checkpoints that span many chunks.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ const SIZE: usize = 8_000_000;
 /// In bytes per second.
 const EIGHT_MBIT_PER_S: u64 = 1_000_000;
 
-/// Runs `test` on a running cluster of each backend that replicates chunks, and not whole log entries.
+/// Runs `test` on a running cluster of each backend. Skips `raft-inline`, which sends whole checkpoints in
+/// log entries instead of chunks.
 fn on_every_store(test: impl AsyncFn(Cluster)) {
     for store in STORES.into_iter().filter(|store| *store != "raft-inline") {
         simulate(1, async { test(Cluster::running(store).await).await });
@@ -30,7 +31,8 @@ async fn arrives(cluster: &Cluster, node: NodeId, stored: &Stored) {
     cluster.until(&format!("round {} on node {node}", stored.round), holds).await;
 }
 
-/// Stores `bytes`. Returns the bulk bytes that were sent for each replica.
+/// Stores `bytes` as the checkpoint of `round`. Returns the average number of bytes that were sent to each
+/// replica.
 async fn cost(cluster: &Cluster, round: u64, bytes: &Bytes) -> usize {
     let before = cluster.bulk_bytes();
     let stored = cluster.try_put(round, bytes.clone()).await.unwrap();

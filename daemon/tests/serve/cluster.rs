@@ -1,4 +1,5 @@
-//! Hosts that start like those of `checkpoint-store serve`, on a simulated network and simulated disks.
+//! A test cluster on a simulated network with simulated disks. Its hosts start the same way as in
+//! `checkpoint-store serve`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,10 +23,11 @@ use replication::{
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Every backend with replicas. `raft-inline` is `raft` with `--payload inline`.
+/// The backends that replicate checkpoints. `raft-inline` is `raft` with the checkpoint data inside the log
+/// entries (`--payload inline`).
 pub(crate) const STORES: [&str; 6] = ["raft", "raft-inline", "raft-subset", "gossip", "backup", "ledger"];
 
-/// How long anything may take once all faults are repaired.
+/// How long a test waits for an expected result, in simulated time, once all faults are repaired.
 pub(crate) const BOUND: Duration = Duration::from_secs(90);
 
 /// Pause before a failed request is retried. The Python client uses the same value.
@@ -40,9 +42,9 @@ pub(crate) struct Host {
     transport: Option<Arc<dyn Transport>>,
     /// Set while the host is ready for jobs.
     jobs: Option<Arc<Jobs>>,
-    /// Whether the host's store was lost and has not yet been refilled from the other hosts.
+    /// Whether the host's data was lost and has not yet been restored from the other hosts.
     pub(crate) lost: bool,
-    /// The admission states that the host has reported since it started.
+    /// The states that the host has reported since it started, while it waited to be admitted to the cluster.
     pub(crate) reported: Vec<AdmissionState>,
     pub(crate) failure: Option<String>,
     /// Makes the task that applies the next checkpoint panic.
@@ -136,7 +138,8 @@ impl Cluster {
         Self { settings, nodes, planes: [replication, learning], hosts, seed, begun: Instant::now() }
     }
 
-    /// The smallest cluster of `store`, with round 1 written.
+    /// Starts the smallest fault-tolerant cluster of the backend `store`, and stores round 1 on all its
+    /// hosts.
     pub(crate) async fn running(store: &str) -> Self {
         println!("with {store}");
         let cluster = Self::new(store, 3, 1);
@@ -146,7 +149,8 @@ impl Cluster {
         cluster
     }
 
-    /// Prints a line if `SIM_SEED` asks for the replay of a schedule.
+    /// Prints a line with the simulated time, but only if `SIM_SEED` is set to replay a single fault
+    /// schedule.
     pub(crate) fn log(&self, line: std::fmt::Arguments) {
         if std::env::var_os("SIM_SEED").is_some() {
             println!("{:9.3} {line}", self.begun.elapsed().as_secs_f64());
@@ -181,7 +185,7 @@ impl Cluster {
         });
     }
 
-    /// Bytes that all hosts have sent on the bulk lane since they started.
+    /// Returns how many bytes of bulk (checkpoint) data all hosts have sent since they started.
     pub(crate) fn bulk_bytes(&self) -> u64 {
         let transports = self.nodes.iter().filter_map(|node| self.host(*node).transport.clone());
         let frames = transports.flat_map(|transport| transport.traffic().frames);
@@ -304,7 +308,7 @@ impl Cluster {
         self.until("a leader", async || self.epoch()).await.node
     }
 
-    /// One attempt to write on the leader.
+    /// Makes one attempt to store a checkpoint on the current leader.
     pub(crate) async fn try_put(&self, round: u64, bytes: Bytes) -> Result<Stored, Error> {
         let epoch = self.epoch().ok_or(Error::NotLeader { current: None })?;
         self.jobs(epoch.node).unwrap().put(&job(), round, Fence::Epoch(epoch), bytes).await

@@ -1,4 +1,4 @@
-//! Empty, wiped and rolled-back stores.
+//! Tests hosts that start with an empty disk, a wiped disk or a disk restored from an old backup.
 
 use replication::AdmissionState::{Empty, NoQuorum, OtherCluster, Recovered, Refilling, RolledBack};
 use replication::conformance::simulate;

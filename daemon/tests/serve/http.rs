@@ -1,4 +1,4 @@
-//! The HTTP interface for jobs.
+//! Tests the HTTP interface for jobs.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::cluster::Cluster;
 const JSON: &str = "application/json";
 const TAR: &str = "application/x-tar";
 
-/// Three nodes, of which node 1 leads.
+/// Starts three nodes, and makes node 1 the leader.
 async fn nodes() -> [Arc<Jobs>; 3] {
     let cluster = Cluster::new("raft", 3, 1);
     cluster.start_all();
@@ -170,7 +170,7 @@ fn upload(jobs: &Jobs, round: u64, content_type: &str, body: Body) -> Request<Bo
     request.map(|_| body)
 }
 
-/// An archive with these entries. Their names are not checked.
+/// Builds a tar archive from `entries`. Names are not validated, so that tests can include unsafe paths.
 fn tar(entries: &[(&str, tar::EntryType, &[u8])]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for (name, kind, content) in entries {

@@ -1,4 +1,4 @@
-//! Rounds, retention and rollbacks, with every backend.
+//! Tests round numbering, retention and rollbacks with every backend.
 
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, MAX_NAME_BYTES, Mode, Retention};

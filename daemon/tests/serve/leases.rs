@@ -1,4 +1,4 @@
-//! Leases in virtual time, with every backend.
+//! Tests job leases with every backend, in simulated time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,8 +107,8 @@ fn a_standby_takes_over_within_three_seconds_from_a_dead_trainer_and_from_a_dead
         cluster.network(|plane| plane.isolate(two));
         third.token().await;
         println!("{:?}", died.elapsed());
-        // The time limit does not apply to `backup`, which must first replace the failed backup node after a
-        // separate timeout.
+        // The time limit does not apply to the `backup` backend. It must first replace the failed backup
+        // node, which has its own timeout.
         assert!(died.elapsed() < FAILOVER || cluster.settings.name() == "backup", "{:?}", died.elapsed());
     });
 }

@@ -10,7 +10,8 @@ use crate::cluster::{Cluster, STORES, value};
 /// In bytes per second.
 const QUARTER_MBIT_PER_S: u64 = 31_250;
 
-/// Time between two checkpoints: longer than any lease.
+/// Time between two checkpoints. It is longer than any lease, so a lease that is not renewed expires in
+/// between.
 const TRAINING: Duration = Duration::from_secs(40);
 
 /// Guards against a pitfall of openraft 0.10.0-alpha.37: heartbeat replies that take longer than

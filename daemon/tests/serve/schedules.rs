@@ -1,8 +1,9 @@
-//! Seeded schedules of faults against two jobs, each with a trainer on every host.
+//! Injects random, seeded sequences of faults (*schedules*) into a cluster that runs two jobs. Each job has a
+//! training process on every host. The tests check two properties:
 //!
 //! - **Safety:** every acknowledged checkpoint is an ancestor of the job's last one.
-//! - **Liveness:** after the last repair, each job stores a checkpoint within [`BOUND`](crate::cluster::BOUND), and
-//!   every host can read it.
+//! - **Liveness:** after the last repair, each job stores a checkpoint within
+//!   [`BOUND`](crate::cluster::BOUND), and every host can read it.
 //!
 //! `SIM_ALL=1` runs 2,000 schedules per backend. `SIM_SEED=N` replays one and prints its events.
 
@@ -30,7 +31,8 @@ const GATE_SEEDS: u64 = 100;
 const SOAK_SEEDS: u64 = 2000;
 const FAULTS: usize = 8;
 
-/// A checkpoint that a trainer tried to store. Its bytes begin with its index in the [`Lineage`].
+/// A checkpoint that a trainer tried to store. Its data starts with its index in the [`Lineage`], so that a
+/// test can tell which version it has read.
 #[derive(Debug)]
 struct Version {
     round: u64,
@@ -68,7 +70,8 @@ fn index_of(bytes: &Bytes) -> usize {
     usize::from_le_bytes(*bytes.first_chunk().unwrap())
 }
 
-/// Behaves like `python/examples/plain_loop.py`, or without a lease like a trainer that uses `Store.lead()`.
+/// A simulated training process. With `uses_lease`, it behaves like `python/examples/plain_loop.py`.
+/// Otherwise it writes only while its host is the leader, like a program that uses `Store.lead()`.
 struct Trainer {
     cluster: Cluster,
     node: NodeId,
@@ -152,7 +155,7 @@ enum Fault {
     Wipe,
     /// The disk is replaced by a copy that is some seconds old.
     RollBack,
-    /// A trainer asks for the leadership.
+    /// A random host asks to become the leader.
     Claim,
     /// All hosts but one lose power.
     CrashOthers,
@@ -167,7 +170,8 @@ enum Fault {
     Repair,
 }
 
-/// Single-host faults that cause no false suspicions. `backup` only promises to survive these, one at a time.
+/// Faults that affect one host and never make a running host look dead. The `backup` backend promises to
+/// survive only these, one at a time.
 const CRASH_FAULTS: [Fault; 6] =
     [Fault::Crash, Fault::Restart, Fault::PowerCut, Fault::Wipe, Fault::RollBack, Fault::Claim];
 const OTHER_FAULTS: [Fault; 8] = [
@@ -232,7 +236,8 @@ impl Nemesis {
             }
             Fault::Wipe => self.wipe(node),
             Fault::RollBack => {
-                // Only a peer that saw the later state can detect the rollback.
+                // Repair all other faults first, because only a peer that saw the host's later state can
+                // detect that its disk was rolled back.
                 self.repair().await;
                 let backup = cluster.host(node).disk.image();
                 self.wait_up_to(6000).await;
@@ -389,8 +394,9 @@ fn ledger() {
     check("ledger");
 }
 
-/// Replays schedules in which a restarted leader learns of the previous leader's epoch while its peers still
-/// follow the restarted leader's epoch.
+/// Regression test for gossip nodes that follow each other in a cycle, so that none leads. In these
+/// schedules, a restarted leader adopts the previous leader's epoch, while its peers still follow the
+/// restarted leader.
 #[test]
 fn gossip_nodes_do_not_follow_each_other_for_ever() {
     for seed in [115, 1915, 1926] {
@@ -398,13 +404,15 @@ fn gossip_nodes_do_not_follow_each_other_for_ever() {
     }
 }
 
-/// A member is wiped after it has voted for a block that is not decided yet.
+/// Replays a schedule in which a ledger member's disk is wiped after the member has voted for a block that is
+/// not decided yet.
 #[test]
 fn a_refilled_ledger_member_keeps_its_votes() {
     simulate(398, run("ledger", 398));
 }
 
-/// A put whose outcome was unknown is repeated while too few replicas are reachable.
+/// Replays schedules in which a write with an unknown outcome is retried while too few replicas are
+/// reachable.
 #[test]
 fn a_repeated_put_is_acknowledged_only_with_its_replicas() {
     for seed in [101, 130] {

@@ -1,4 +1,4 @@
-//! Repeated writes, leadership transfers and failed tasks.
+//! Tests retried writes, leadership transfers and panics in background tasks.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The findings at the top of a report: which store sends the least, which recovers fastest, what was lost,
-//! and what each store costs and tolerates. Pure: takes trials and returns sentences, a table and a figure.
+//! and what each store costs and tolerates. The findings consist of sentences, a table and a figure.
 //!
 //! Byte counts exclude start-up, during which every store has to establish connections.
 
@@ -18,19 +18,20 @@ use super::safety::Safety;
 use super::study::{Cell, Experiment, Trial};
 use super::table::Table;
 
-/// Minimum number of trials per store for a reliable comparison.
+/// With fewer trials than this for any store, the findings are marked as preliminary.
 const LEAST_TRIALS: usize = 5;
 
 #[derive(Debug)]
 pub(super) struct Answer {
-    /// The row in the overview: number of nodes, the store that sends the least and its bytes per round, the
-    /// store that recovers fastest and its recovery time. Unknown values are dashes.
+    /// This experiment's row in the overview table. The columns are the number of nodes, the store with the
+    /// least traffic, its bytes per round, the store with the fastest recovery, and its recovery time.
+    /// Unknown values are dashes.
     pub(super) brief: [String; 5],
     /// The findings, as independent sentences.
     pub(super) says: Vec<String>,
-    /// A row for each store.
+    /// A table with each store's traffic, recovery time and fault tolerance.
     pub(super) stores: Table,
-    /// Traffic versus recovery time, if both were measured.
+    /// A plot of each store's traffic against its recovery time, if both were measured.
     pub(super) figure: Option<Figure>,
 }
 
@@ -169,7 +170,7 @@ fn answer(
     Some(Answer { brief: [nodes, least, bytes, first, time], says, stores: table(&stores), figure })
 }
 
-/// Returns an overview table if there are several findings.
+/// Returns a table with one summary row per set of findings, or `None` unless there are several sets.
 pub(super) fn overview(answers: &[(String, Answer)]) -> Option<Table> {
     let row =
         |(name, answer): &(String, Answer)| [name.clone()].into_iter().chain(answer.brief.clone()).collect();
@@ -233,7 +234,8 @@ fn store<'a>(series: &'a Series<'_>, trials: &[&Trial]) -> Store<'a> {
     }
 }
 
-/// Describes the failures of the store of `series` in any of `trials`.
+/// Describes what went wrong for the store of `series` in `trials`: runs that did not finish, and
+/// acknowledged checkpoints that were lost. Returns `None` if nothing went wrong.
 fn failure(series: &Series<'_>, trials: &[&Trial]) -> Option<String> {
     let payload = if series.digest { "digest" } else { "inline" };
     let is_own = |trial: &&&Trial| {
@@ -280,8 +282,8 @@ fn plainly(words: &str) -> Option<String> {
     }
 }
 
-/// Describes the conditions of the findings: `With 10 nodes, Ethernet (lan), the paper's model and rounds of
-/// 180 ms, `.
+/// Returns the opening of a finding, which states the conditions of the measurement, such as "With 10 nodes,
+/// Ethernet (lan) and rounds of 180 ms, ".
 fn at(place: &Largest<'_>, trials: &[&Trial]) -> String {
     let here = place.series.iter().flat_map(|series| &series.trials);
     let sizes: std::collections::BTreeSet<u64> =
@@ -345,7 +347,8 @@ fn losses(trials: &[&Trial]) -> Option<String> {
     })
 }
 
-/// Compares the ledger's traffic with that of Raft and gossip.
+/// Returns a sentence on the cost of Byzantine fault tolerance: the traffic of the `ledger` backend as a
+/// multiple of that of Raft and gossip.
 fn byzantine_cost(stores: &[Store<'_>]) -> Option<String> {
     let of = |backend: &str| stores.iter().rfind(|store| store.backend == backend);
     let ledger = of("ledger")?;

@@ -1,4 +1,5 @@
-//! Represents trial settings as named factors, and groups trials by them for figures. Pure.
+//! Converts a trial's settings to a [`Cell`], a map from the name of each setting (a factor) to its value.
+//! Also groups trials by their factors into figures (facets) and into the lines of a figure (series).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +46,8 @@ pub fn of_trial(trial: &plan::Trial) -> Cell {
     of_options(trial.options().into_iter().map(|(name, value)| (name.to_owned(), value)))
 }
 
-/// Parses a cell from a `harness run` command line, which is all that older results folders record.
+/// Reads a trial's settings from its `harness run` command line. Older results folders record the settings
+/// only in this form.
 #[must_use]
 pub fn of_command(command: &str) -> Cell {
     let mut words = shell::words(command).unwrap_or_default().into_iter().peekable();
@@ -77,7 +79,8 @@ pub(crate) fn factor(name: &str) -> String {
     current_name(&name.replace('_', "-")).replace('-', "_")
 }
 
-/// Builds a cell from columns. Skips columns that are not factors and converts `nodes` to `workers`.
+/// Builds a trial's settings from pairs of column name and value. Skips columns that are not settings, such
+/// as `seed`, and records `nodes` as `workers` (one fewer).
 #[must_use]
 pub fn of_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a str)>) -> Cell {
     let mut cell = Cell::default();
@@ -107,7 +110,7 @@ pub fn of_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a str)>) -> Cell
     cell
 }
 
-/// Returns the cell of an election, with factors named after the options of `harness election`.
+/// Returns the settings of a recorded election, named after the options of `harness election`.
 #[must_use]
 pub fn of_election(row: &Election) -> Cell {
     let election_timeout = format!("{}-{}", exact_ms(row.window_lo_ns), exact_ms(row.window_hi_ns));
@@ -131,9 +134,10 @@ pub fn of_election(row: &Election) -> Cell {
 pub struct Series<'a> {
     /// The backend, which decides the colour.
     pub backend: String,
-    /// Whether the payload is `digest`, which is drawn hollow or dashed.
+    /// Whether the trials used `--payload digest`. Such a series is drawn with a dashed line and hollow dots.
     pub digest: bool,
-    /// Backend, payload and any other distinguishing settings.
+    /// The name in the legend: the backend, the payload mode and any other settings that distinguish this
+    /// series.
     pub label: String,
     pub trials: Vec<&'a Trial>,
 }
@@ -212,7 +216,8 @@ fn series<'a>(trials: Vec<&'a Trial>, own: &[&String]) -> Series<'a> {
     }
 }
 
-/// Returns the unit label of a link setting.
+/// Returns the words that follow the value of a `--link` key in a label, such as `Mbit/s` for
+/// `rate_mbit_per_s`.
 #[must_use]
 pub fn link_unit(setting: &str) -> &str {
     match setting {
@@ -223,7 +228,7 @@ pub fn link_unit(setting: &str) -> &str {
     }
 }
 
-/// Describes the factors `names` of a cell in words.
+/// Describes the settings `names` of `cell` in words, such as `10 workers, 5 rounds`.
 #[must_use]
 pub fn say(cell: &Cell, names: &[&String]) -> String {
     let numbered = names.iter().any(|name| *name == "link_value");
@@ -256,7 +261,7 @@ pub fn say(cell: &Cell, names: &[&String]) -> String {
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the display position of a backend.
+/// Returns a sort key that lists the backends in the same order in every table and legend.
 #[must_use]
 pub fn rank(backend: &str) -> u8 {
     BACKENDS.iter().position(|known| known.description.name == backend).unwrap_or(BACKENDS.len()) as u8
@@ -272,7 +277,8 @@ fn sortable(value: &str) -> String {
     value.parse::<f64>().map_or_else(|_| value.to_owned(), |number| format!("{number:020.6}"))
 }
 
-/// Returns the first of `candidates` that has more than one numeric value.
+/// Returns the first factor in `candidates` that takes more than one numeric value across `trials`, and so
+/// can serve as the axis of a figure.
 #[must_use]
 pub fn swept(trials: &[&Trial], candidates: &[&str]) -> Option<String> {
     let values = |name: &str| -> BTreeSet<String> {

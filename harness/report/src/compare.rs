@@ -16,9 +16,9 @@ use super::study::{Cell, Study, Trial};
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Difference {
     pub cell: String,
-    /// What is compared, with its unit.
+    /// Name of the measured quantity, including its unit, such as `round_ns`.
     pub quantity: &'static str,
-    /// Samples, lower median and 95 % interval of the first study.
+    /// Number of samples, lower median and 95 % interval of the first study.
     pub a: Side,
     /// Number of samples, lower median and 95 % interval of the second study.
     pub b: Side,
@@ -63,24 +63,25 @@ pub struct Across {
 pub struct Comparison {
     /// Family-wise error rate: the probability of at least one false positive.
     pub error_rate: f64,
-    /// Samples needed on each side to reach significance with this many comparisons.
+    /// Number of samples that each study needs before a difference can be significant. It grows with the
+    /// number of comparisons.
     pub min_samples: usize,
-    /// Factors ignored when matching cells, with each study's values. Several values within one study are
-    /// pooled.
+    /// The settings that were allowed to differ (`--across`), with their values in each study. If one study
+    /// has several values of such a setting, their samples are pooled.
     pub across: Vec<Across>,
     /// One comparison for each measured quantity of each cell that is in both studies.
     pub differences: Vec<Difference>,
-    /// Cells that only the first study has.
+    /// Combinations of settings that occur only in the first study, and so were not compared.
     pub only_a: Vec<String>,
-    /// Cells that only the second study has.
+    /// Combinations of settings that occur only in the second study, and so were not compared.
     pub only_b: Vec<String>,
 }
 
-/// Samples by quantity.
+/// The measured values of one combination of settings, by the name of the quantity.
 type Samples = BTreeMap<&'static str, Vec<u64>>;
 
-/// Compares the cells that agree in every factor except those in `across`. If `across` includes the backend,
-/// backend-specific options are ignored too.
+/// Compares the trials of `a` with the trials of `b` that have the same settings. The settings named in
+/// `across` may differ. If `across` includes the backend, backend-specific options may differ too.
 #[must_use]
 pub fn compare(a: &Study, b: &Study, across: &[String]) -> Comparison {
     let (a, b) = (samples(a), samples(b));
@@ -178,7 +179,8 @@ fn samples(study: &Study) -> Vec<(Cell, Vec<(&'static str, u64)>)> {
     of_trials.chain(of_elections).collect()
 }
 
-/// Groups samples by their cell's label, ignoring the factors in `across`.
+/// Groups samples by their settings, formatted as `name=value ...`. Samples that differ only in the settings
+/// in `across` end up in the same group.
 fn by_words(samples: Vec<(Cell, Vec<(&'static str, u64)>)>, across: &[String]) -> BTreeMap<String, Samples> {
     let mut cells: BTreeMap<String, Samples> = BTreeMap::new();
     for (cell, values) in samples {

@@ -1,7 +1,7 @@
 //! SVG primitives for figures: scales, axes, legends and marks. Independent of what is measured.
 //!
-//! Colours are classes in `figure.css`, so a figure follows the page's light or dark theme and is light as a
-//! standalone file.
+//! Colours are set through the CSS classes in `figure.css`. An embedded figure therefore follows the page's
+//! light or dark theme, while a standalone SVG file always uses the light colours.
 
 use maud::{Markup, html};
 
@@ -11,7 +11,7 @@ pub const WIDTH: f64 = 760.0;
 const MARGIN: f64 = 12.0;
 /// Height of a line of text.
 pub const LINE: f64 = 17.0;
-/// Average width of a character.
+/// Average width of a character, used to estimate the width of a label.
 const LETTER: f64 = 6.6;
 
 #[derive(Debug, Clone)]
@@ -21,7 +21,7 @@ pub struct Figure {
     pub title: String,
     /// The main result, as a sentence with numbers.
     pub says: String,
-    /// How it was measured and how it is drawn.
+    /// The caption, which explains how the data was measured and how to read the figure.
     pub how: String,
     /// The command that produced the data.
     pub command: String,

@@ -1,5 +1,5 @@
-//! Throughput and latency tables for key-value trials, one row per cell, compared with etcd if it was
-//! measured. Pure.
+//! Builds the throughput and latency table of key-value trials. It has one row per combination of settings,
+//! and compares each row with etcd if etcd was measured.
 
 use std::collections::BTreeMap;
 
@@ -45,9 +45,10 @@ pub(super) fn table(experiment: &Experiment) -> Table {
     let counted = all.iter().any(|trial| trial.figure(PORTS[1].1).is_some_and(|bytes| bytes > 0));
     let ports = if counted { &PORTS[..] } else { &[] };
     head.extend(ports.iter().map(|(name, _)| (*name).to_owned()));
-    // Show the impact on clients if faults were injected.
+    // If faults were injected, add columns for their impact on clients: the longest gap in service and the
+    // availability.
     let is_faulty = |trial: &&Trial| {
-        // Older versions used other names for this metric.
+        // Older results record the number of injected faults under the last two names.
         let injected = ["faults_injected", "faults_struck", "disturbances"]
             .into_iter()
             .filter_map(|name| trial.figure(name));
@@ -175,7 +176,8 @@ mod tests {
         faulty.figures.insert("longest_gap_ns".into(), "1234000000".into());
         faulty.figures.insert("availability_available_ppm".into(), "876500".into());
         let mut disturbed = faulty.clone();
-        // If all cells have the same faults, there is no fault column.
+        // Also test a trial without a `fault` setting, which is the case if all trials of an experiment have
+        // the same faults. The recorded number of faults must then be used.
         disturbed.cell.0.remove("fault");
         disturbed.figures.insert("disturbances".into(), "1".into());
         for trial in [faulty, disturbed] {

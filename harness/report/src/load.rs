@@ -23,7 +23,8 @@ use crate::map::{self, Map};
 
 /// Name of the experiment that groups single runs.
 pub const RUNS: &str = "runs";
-/// Search depth for results folders, enough for `results/fig3/<time>-<host>`.
+/// How many levels below a given folder to search for results folders. Two levels let `results` find
+/// `results/<experiment>/<time>-<host>`.
 const DEPTH: u32 = 2;
 
 /// What kind of results a folder holds, as its manifest says.
@@ -206,8 +207,8 @@ impl Folder {
         (!there).then(|| Lacking { wrong, remedy: remedy.into() })
     }
 
-    /// Returns whether a table has rows after its header. An unreadable table counts as having some, so that
-    /// reading it reports the error.
+    /// Returns whether a table has rows after its header. Also returns true for an unreadable table, so that
+    /// the caller goes on to read it and reports the real error.
     fn has_rows(&self, name: &str) -> bool {
         match files::table(&self.dir.join(name)) {
             Ok(text) => text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count() > 1,
@@ -358,8 +359,8 @@ impl Folder {
         Ok(Elections { provenance: self.provenance(), rows })
     }
 
-    /// Adds the rows of each file to their trials. `place` maps a trial number to an index; rows of other
-    /// trials are ignored.
+    /// Reads the folder's CSV tables and adds each row to the trial that it belongs to. `place` maps a trial
+    /// number to its index in `trials`; a row is ignored if `place` returns `None`.
     fn fill(&self, trials: &mut [Trial], place: impl Fn(u64) -> Option<usize>) -> anyhow::Result<()> {
         // Reject a folder that lacks these tables, because a missing table would be misread as an empty one.
         // The exception is an experiment in which no trial completed, which may never have written them.
@@ -397,7 +398,7 @@ impl Folder {
     }
 }
 
-/// A CSV file as text.
+/// A CSV file whose fields have been read as strings but not yet deserialized.
 struct Table {
     file: PathBuf,
     columns: Vec<String>,
@@ -484,7 +485,7 @@ fn plain(value: &Value) -> String {
     }
 }
 
-/// Describes which machine ran a part of merged results, and how many trials.
+/// Describes one part of a merged experiment: the machine that ran it, and its number of trials.
 fn ran(part: &Value) -> String {
     let text = |path: &str| part.pointer(path).and_then(Value::as_str).unwrap_or_default();
     let cores = part.pointer("/machine/cpu_cores").and_then(Value::as_u64).unwrap_or(0);

@@ -21,7 +21,7 @@ const DOCUMENT: &str = include_str!("../../../docs/RESULTS.md");
 /// The first column of tables that hold the rows of many trials.
 const TRIAL: &str = "trial";
 
-/// A file of a package.
+/// The entry for one file in datapackage.json.
 #[derive(Debug, Serialize)]
 struct Resource {
     name: String,
@@ -240,7 +240,8 @@ impl Kinds {
 
 /// Returns a table's column descriptions from docs/RESULTS.md, by column name.
 fn meanings(file: &str) -> BTreeMap<&'static str, &'static str> {
-    // A row of trials.csv ends with the fields of a run's summary.
+    // trials.csv also contains the fields of each run's summary, so its columns are described in three
+    // sections of the document.
     let trials = &["Experiments", "summary.json", "summary.json of key-value runs"][..];
     let sections: &[&str] = if file == "trials.csv" { trials } else { &[file] };
     let of = |section: &&str| {
@@ -257,7 +258,8 @@ fn meanings(file: &str) -> BTreeMap<&'static str, &'static str> {
     sections.iter().flat_map(of).collect()
 }
 
-/// Returns a column's description, falling back to its prefixes: `traffic_valid` uses that of `traffic`.
+/// Returns a column's description. If the column has none, uses the description of its longest documented
+/// prefix: `traffic_valid` falls back to `traffic`.
 fn meaning(meanings: &BTreeMap<&str, &str>, column: &str) -> Option<String> {
     let ends = column.rmatch_indices('_').map(|(end, _)| end);
     let names = std::iter::once(column.len()).chain(ends).map(|end| &column[..end]);
@@ -294,7 +296,7 @@ mod tests {
         let resources = package["resources"].as_array().unwrap();
         let names: Vec<&str> = resources.iter().map(|file| file["name"].as_str().unwrap()).collect();
         assert_eq!(names, ["a.txt", "a.txt-2"]);
-        // FIPS 180-2, appendix B.1.
+        // The SHA-256 of "abc", from FIPS 180-2, appendix B.1.
         let abc = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         assert_eq!((&resources[0]["hash"], &resources[0]["bytes"]), (&abc.into(), &3.into()));
         write(FILE, "{");

@@ -10,7 +10,8 @@ for (const key of document.querySelectorAll("svg .key")) {
     key.setAttribute("aria-pressed", !hides);
     for (const mark of marks) mark.classList.toggle("hidden", hides);
   };
-  // Screen readers skip the contents of an image.
+  // Screen readers skip the contents of an SVG with the role "img", so change the role to make the legend
+  // buttons reachable.
   key.ownerSVGElement.setAttribute("role", "group");
   key.setAttribute("role", "button");
   key.setAttribute("tabindex", "0");
@@ -22,8 +23,8 @@ for (const key of document.querySelectorAll("svg .key")) {
     toggle();
   });
 }
-// Saves a figure as shown, at twice its size. The image is rendered outside the page, so it needs a copy of
-// the styles.
+// The "Save as PNG" button downloads a figure as it is currently shown, at twice its size. The image is
+// rendered outside the page, so it needs its own copy of the page's styles.
 for (const button of document.querySelectorAll("button.save")) {
   button.addEventListener("click", async () => {
     const section = button.closest("section");

@@ -1,5 +1,6 @@
-//! Embedded measurements of the paper's published prototype. See the README in results/reference/ for the
-//! method.
+//! Our measurements of the prototype that Dautov and Husom (2024) published with their paper. They are
+//! embedded in the binary, so that reports can show them next to new results. See the README in
+//! results/reference/ for the method.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use serde::Deserialize;
 const TRAFFIC: &str = include_str!("../../../results/reference/raft_flower_traffic.csv");
 const ELECTION: &str = include_str!("../../../results/reference/raft_flower_election.csv");
 
-/// Size in bytes of the model parameters in the embedded measurements of the paper's prototype.
+/// Size in bytes of the model parameters in our measurements of the prototype by Dautov and Husom (2024).
 pub const PARAMETER_BYTES: u64 = 248_024;
 
-/// A row of raft_flower_traffic.csv: one round, bytes at IP level.
+/// A row of raft_flower_traffic.csv: the bytes sent in one round, counted at the IP level.
 #[derive(Debug, Clone, Deserialize)]
 struct TrafficRow {
     variant: String,
@@ -38,8 +39,8 @@ struct ElectionRow {
     resumed_s: Option<f64>,
 }
 
-/// The measured traffic of one variant of the paper's prototype: the learning bytes and replication bytes of
-/// one round.
+/// The measured traffic of one round for one reference system: plain Flower, or a version of the prototype by
+/// Dautov and Husom (2024).
 #[derive(Debug, Clone, Default)]
 pub struct Version {
     pub label: &'static str,
@@ -49,10 +50,10 @@ pub struct Version {
     pub bytes: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 
-/// The prototype's measurements.
+/// Our traffic and recovery measurements of the prototype by Dautov and Husom (2024).
 #[derive(Debug, Clone, Default)]
 pub struct Reference {
-    /// Plain Flower, and the prototype in two versions.
+    /// The traffic of plain Flower (without replication) and of two versions of the prototype.
     pub versions: Vec<Version>,
     /// The prototype's recovery times in ns after the aggregator is killed, by number of workers before the
     /// kill. Each run has three times: until all surviving nodes agree on a new aggregator, until that

@@ -27,7 +27,7 @@ impl Score {
         })
     }
 
-    /// Formats the score, using `show` for the sum.
+    /// Formats the sum with `show`, and notes how many trials have an unknown value.
     #[must_use]
     pub fn words(&self, show: impl Fn(u64) -> String) -> String {
         match (self.known, self.unknown) {
@@ -110,8 +110,9 @@ fn trained_twice(trial: &Trial) -> Option<u64> {
         epochs.entry(row.round).or_default().insert((row.epoch_counter, row.epoch_node));
     }
     for row in states(trial).filter(|row| row.phase == "aggregate_fit") {
-        // A write repeated after a failover has the same bytes; different bytes mean that the round was
-        // trained again.
+        // Count a checkpoint as a sign of training only if it is the first with its digest. A new aggregator
+        // that merely rewrites the round's checkpoint writes the same bytes, whereas training again gives
+        // different bytes.
         let same = |other: &&Checkpoint| other.position() == row.position() && other.digest == row.digest;
         if states(trial).find(same).is_some_and(|first| first == row) {
             epochs.entry(row.round).or_default().insert((row.epoch_counter, row.epoch_node));

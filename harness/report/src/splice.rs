@@ -1,5 +1,5 @@
 //! Replaces the generated section of a README. The section lies between two marker lines, the first of which
-//! names the source folders. Pure.
+//! names the results folders that the section was generated from.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ const BEGIN_ANSWERS: &str = "<!-- harness answers";
 const BEGIN_END: &str = " -->";
 const END: &str = "<!-- end of harness report -->";
 
-/// A document split at its markers.
+/// A Markdown document, split into the generated section and the text before and after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     before: String,
@@ -17,7 +17,7 @@ pub struct Document {
     pub answers_only: bool,
     /// The source folders named in the marker. Empty if the section is empty.
     pub dirs: Vec<PathBuf>,
-    /// What is between the markers.
+    /// The generated text between the two marker lines.
     pub section: String,
     after: String,
 }

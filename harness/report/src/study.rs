@@ -6,7 +6,8 @@ use schema::rows::{
     AsOf, CaptureTotal, Checkpoint, Direction, Election, Failover, Node, Round, Source, Traffic,
 };
 
-/// The settings of a trial, as factors by name: `backend`, `payload`, `workers`, ... Names are those of options, with `_`.
+/// The settings (factors) of a trial by name, such as `backend`, `payload` and `workers`. Most names are
+/// those of command-line options, with `_` in place of `-`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cell(pub BTreeMap<String, String>);
 
@@ -41,19 +42,19 @@ pub struct Trial {
     /// Whether the trial's traffic counts can be trusted: the packet capture dropped nothing, and its counts
     /// agree with the transports' counts.
     pub valid: bool,
-    /// Raw summary metrics, by name.
+    /// The values of the trial's summary as unparsed text, by name, such as `round_ns_median`.
     pub figures: BTreeMap<String, String>,
-    /// rounds.csv.
+    /// The trial's rows of rounds.csv, which records each round.
     pub rounds: Vec<Round>,
-    /// checkpoints.csv.
+    /// The trial's rows of checkpoints.csv, which records each write of a checkpoint.
     pub checkpoints: Vec<Checkpoint>,
-    /// failovers.csv.
+    /// The trial's rows of failovers.csv, which records the stages of each failover.
     pub failovers: Vec<Failover>,
-    /// traffic.csv.
+    /// The trial's rows of traffic.csv, which holds the nodes' own traffic counters.
     pub traffic: Vec<Traffic>,
-    /// capture_totals.csv.
+    /// The trial's rows of capture_totals.csv, which holds each node's total bytes per port.
     pub captures: Vec<CaptureTotal>,
-    /// nodes.csv.
+    /// The trial's rows of nodes.csv, which records each node's final state and resource usage.
     pub nodes: Vec<Node>,
 }
 
@@ -75,9 +76,9 @@ pub enum AtEnd {
 /// Bytes sent on each plane, at the IP level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlaneBytes {
-    /// On the learning port.
+    /// Bytes of training traffic.
     pub learning: u64,
-    /// On the replication port.
+    /// Bytes of election, log and checkpoint traffic.
     pub replication: u64,
     pub source: Source,
 }
@@ -116,7 +117,8 @@ impl Trial {
             // its peak memory was recorded, the node must have sent its final status.
             None if node.state == "exit code 0" && node.rss_peak_bytes > Some(0) => AtEnd::Told,
             None if node.state.starts_with("killed") => AtEnd::Gone,
-            // No node died unexpectedly, so this one was alive.
+            // The run recorded no unexpected deaths, so a node that was not killed must have been alive at
+            // the end.
             None if self.figure("unexpected_deaths") == Some(0) => AtEnd::Silent,
             None => AtEnd::Unknown,
         }
@@ -139,7 +141,7 @@ impl Trial {
         rounds.len() as u64
     }
 
-    /// Size of one global checkpoint's parameters.
+    /// Returns the size of the model parameters in bytes, if the trial recorded it.
     #[must_use]
     pub fn parameter_bytes(&self) -> Option<u64> {
         let of_rows = || {
@@ -192,13 +194,13 @@ const HEADER_BYTES: u64 = 28;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Provenance {
-    /// The folder, as it was named.
+    /// The last two components of the results folder's path.
     pub folder: String,
     pub command: String,
     pub started_utc: String,
     /// Version, revision and build of the program.
     pub program: String,
-    /// Host, kernel, processor.
+    /// Description of the machine that ran the trials, such as its processor and kernel.
     pub machine: String,
     /// Description of the placement and timers.
     pub setting: String,
@@ -206,7 +208,7 @@ pub struct Provenance {
     pub debug_build: bool,
 }
 
-/// Trials that were recorded together, and are drawn together.
+/// A set of trials that are reported together: those of one experiment, or several single runs.
 #[derive(Debug, Clone, Default)]
 pub struct Experiment {
     /// The experiment's name, which is also used in the file names of its figures.
@@ -218,14 +220,14 @@ pub struct Experiment {
     pub trials: Vec<Trial>,
 }
 
-/// Elections that were recorded together.
+/// The contents of one results folder of `harness election`.
 #[derive(Debug, Clone, Default)]
 pub struct Elections {
     pub provenance: Provenance,
     pub rows: Vec<Election>,
 }
 
-/// All data of a report.
+/// All results that were loaded for one report or for one side of a comparison.
 #[derive(Debug, Clone, Default)]
 pub struct Study {
     /// Skipped folders and the reason, such as `holds an unfinished run`.

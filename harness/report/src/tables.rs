@@ -1,4 +1,4 @@
-//! Summary tables for recovery, traffic, safety and elections, with one row per series. Pure.
+//! Builds the report's summary tables: recovery time, traffic, CPU time, safety and elections.
 
 use schema::rows::{Failover, Source};
 use schema::stats::{estimate, median, quantile};
@@ -12,7 +12,8 @@ use super::safety::Safety;
 use super::study::{Elections, Experiment, Study, Trial};
 use super::table::Table;
 
-/// The number of workers for which the tables include the measurements of the paper's prototype.
+/// Tables for this number of workers get extra rows with our measurements of the prototype by Dautov and
+/// Husom (2024).
 const REFERENCE_WORKERS: u64 = 10;
 /// The suffix of a table title for results with `REFERENCE_WORKERS` workers.
 const REFERENCE_AT: &str = ", 10 workers";
@@ -118,8 +119,8 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
             rows[place][facets.len() + 1] = median(&start_up).map_or("-".into(), show_bytes);
         }
     }
-    // Add the measurements of the paper's prototype, which cover one round. They go in the column of
-    // `--profile prototype` if the table has such a column, and otherwise in the first column.
+    // Add our measurements of the prototype by Dautov and Husom (2024), which cover one round. They go in the
+    // column of `--profile prototype` if the table has such a column, and otherwise in the first column.
     let place = facets.iter().position(|facet| facet.facet.contains("profile prototype")).unwrap_or(0);
     let mut prototype = "";
     if at == REFERENCE_AT
@@ -164,8 +165,8 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
     })
 }
 
-/// Returns the replication bytes outside the job: start-up and connection attempts, including those to dead
-/// nodes.
+/// Returns the replication bytes that are not attributed to the job's rounds. They come from start-up and
+/// from connection attempts, including attempts to reach dead nodes.
 fn start_up_bytes(trial: &Trial) -> Option<u64> {
     Some(trial.plane_bytes()?.replication.saturating_sub(trial.sent_bytes("job", "replication")?))
 }
@@ -211,7 +212,8 @@ fn acknowledged_per_round(trial: &Trial) -> u64 {
     Safety::of(&[trial]).acknowledged / trial.rounds_finished().max(1)
 }
 
-/// Returns whether the trials ran one round of the paper's model.
+/// Returns whether the trials can be compared with the prototype's measurements: one round, with a model of
+/// the same size.
 fn is_like_the_reference(series: &Series<'_>) -> bool {
     series.trials.iter().all(|trial| {
         trial.cell.get("rounds_planned") == "1" && trial.parameter_bytes() == Some(PARAMETER_BYTES)

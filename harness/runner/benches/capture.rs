@@ -16,7 +16,8 @@ use runner::capture::sniff::{BUFFER_BYTES, Sniffer};
 use runner::capture::{CaptureError, Settings, filter};
 use schema::stats::histogram;
 
-/// Packets sent before the ring is read. The ring holds 32,768.
+/// Number of packets that are sent before the ring buffer is read. The buffer holds 32,768, so none is
+/// dropped.
 const BURST: u32 = 20_000;
 
 fn in_memory(c: &mut Criterion) {
@@ -49,7 +50,7 @@ impl Sender {
 
     fn burst(&self) {
         for _ in 0..BURST {
-            // A packet is captured even if the receiver's buffer is full.
+            // Ignore errors, because a packet is captured even if the receiver's buffer is full.
             let _ = self.from.send(&[0; 100]);
         }
     }

@@ -46,9 +46,10 @@ pub const SILENCE: Duration = Duration::from_secs(20);
 const GRACE: Duration = Duration::from_secs(4);
 /// How long the agent waits for its last messages to be written to the controller before it exits.
 const FLUSH: Duration = Duration::from_secs(2);
-/// Interval between readings of the hardware status.
+/// How often the agent reads the host's hardware status, such as temperature and throttling.
 const LOOK: Duration = Duration::from_secs(5);
-/// Capacity of the queue to the controller, in lines. When it is full, the node blocks.
+/// Capacity of the queue to the controller, in lines. While it is full, the agent stops reading the node's
+/// output, which blocks the node.
 const WAITING_LINES: usize = 1024;
 /// Capacity of the queue to the node. When it is full, commands are dropped.
 const WAITING_ORDERS: usize = 64;
@@ -81,7 +82,8 @@ pub async fn run(program: &Path, stdin: Stdin) -> anyhow::Result<u8> {
     };
     let mut reader = LineReader::secret(BufReader::new(stdin));
     let status = supervisor.follow(&mut child, &mut reader).await;
-    // Only complete lines are forwarded from a killed node.
+    // Forward the node's remaining output. If the node was killed in the middle of a line, that line is
+    // dropped.
     let _ = tokio::time::timeout(FLUSH, relay).await;
     supervisor.last_words().await;
     let mut store = supervisor.store.take();
@@ -121,8 +123,8 @@ fn start(program: &Path) -> anyhow::Result<(Child, ChildStdin, ChildStdout)> {
     let mut command = Command::new(program);
     command.arg("node").stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
     let parent = getpid();
-    // SAFETY: between fork and exec only async-signal-safe calls are allowed; prctl and getppid are system calls, and
-    // making an error from a number does not allocate.
+    // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl and getppid are plain
+    // system calls, and making an error from a number does not allocate.
     unsafe {
         command.pre_exec(move || {
             set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
@@ -148,7 +150,8 @@ struct Supervisor {
     capture: Option<Capture>,
     store: Option<StoreFolder>,
     watch: Watch,
-    /// The final message to send if the node was killed on request.
+    /// The report that the node was killed at the controller's request. It is sent as the agent's last
+    /// message.
     killed: Option<FromNode>,
     /// When the last message from the controller arrived.
     heard: Instant,
@@ -164,7 +167,7 @@ impl Supervisor {
         reader: &mut LineReader<BufReader<Stdin>>,
     ) -> Option<ExitStatus> {
         let mut look = tokio::time::interval(LOOK);
-        // Runs in a separate task, because the programs that read the hardware status can hang.
+        // The hardware status is read in a separate task, because the programs that report it can hang.
         let mut looking: Option<JoinHandle<Board>> = None;
         let mut killed_at = None;
         loop {
@@ -245,7 +248,8 @@ impl Supervisor {
     }
 
     fn signal(&mut self, signal: Signal, child: &mut Child) {
-        // The pid cannot have been reused: the child is only reaped in `follow`.
+        // The pid cannot belong to another process yet, because the child keeps it until `follow` reaps the
+        // child.
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let Some(pid) = pid else { return };
         let number = match signal {
@@ -253,8 +257,8 @@ impl Supervisor {
             Signal::Stop => rustix::process::Signal::STOP,
             Signal::Continue => rustix::process::Signal::CONT,
         };
-        // Sample before signalling: a killed process has no usage to read, and the timestamp must precede the
-        // signal's effects.
+        // Read the resource usage and the time before sending the signal. A killed process has no usage to
+        // read, and the timestamp must precede the signal's effects.
         let usage = child.id().and_then(usage_of);
         let at_ns = clock::monotonic_ns();
         if kill_process(pid, number).is_err() {
@@ -271,10 +275,11 @@ impl Supervisor {
         }
     }
 
-    /// Creates the store folder and starts the capture before the node starts.
+    /// Creates the store folder and starts the packet capture. Called before the start command is forwarded
+    /// to the node.
     fn prepare(&mut self, start: &mut Start) -> anyhow::Result<()> {
         if let Some(disk) = &mut start.plan.disk {
-            // One folder per node, in case hosts share a file system.
+            // Add the node id to the folder name, in case several hosts share a file system.
             disk.dir.as_mut_os_string().push(format!("-{}", start.node));
             self.store = Some(StoreFolder::make(disk)?);
         }
@@ -298,7 +303,8 @@ impl Supervisor {
         self.say(&FromNode::Board { board: Box::new(board), throttled });
     }
 
-    /// Sends the final messages after the node has exited.
+    /// Called after the node has exited. Sends the controller the last packet counts, the hardware status
+    /// and, if the node was killed on request, the report of the kill.
     async fn last_words(&mut self) {
         if let Some(capture) = self.capture.take() {
             let finish = tokio::task::spawn_blocking(move || capture.finish());
@@ -329,7 +335,7 @@ fn line_of(message: &FromNode) -> Vec<u8> {
     line
 }
 
-/// Waits for the pending hardware reading. Call only while one is pending.
+/// Waits for the task that reads the hardware status. Call this only while such a task exists.
 async fn looked(looking: &mut Option<JoinHandle<Board>>) -> Option<Board> {
     looking.as_mut()?.await.ok()
 }
@@ -341,7 +347,8 @@ async fn until(moment: Option<Instant>) {
     }
 }
 
-/// Captures on the interface that has the address `own`.
+/// Starts a packet capture on the interface that has the node's address `own`. The counts are sent to
+/// `lines`.
 fn capture(own: Ipv4Addr, ports: &[u16], lines: mpsc::Sender<Vec<u8>>) -> anyhow::Result<Capture> {
     let interfaces = interfaces();
     let has = |interface: &&pnet_datalink::NetworkInterface| {
@@ -356,13 +363,14 @@ fn capture(own: Ipv4Addr, ports: &[u16], lines: mpsc::Sender<Vec<u8>>) -> anyhow
     }
     let capture = Capture::start(&settings, move |interval| {
         let captured = Captured { interface: name.clone(), loopback, interval };
-        // The receiver is only dropped at shutdown.
+        // Ignore a send error, because it can only happen at shutdown.
         let _ = lines.blocking_send(line_of(&FromNode::Capture(Box::new(captured))));
     })?;
     Ok(capture)
 }
 
-/// Forwards commands to the node. Runs as its own task, because a stopped node does not read.
+/// Forwards commands to the node. This is a separate task because a suspended node (SIGSTOP) does not read,
+/// so a write can block.
 async fn pass_orders(mut orders: mpsc::Receiver<ToNode>, node: ChildStdin) {
     let mut writer = LineWriter::new(node);
     while let Some(order) = orders.recv().await {
@@ -372,8 +380,8 @@ async fn pass_orders(mut orders: mpsc::Receiver<ToNode>, node: ChildStdin) {
     }
 }
 
-/// Forwards complete lines from the node. Keeps reading after the receiver is gone, so that the node can
-/// exit.
+/// Forwards each complete line of the node's output to `lines`. Keeps reading even if `lines` is closed,
+/// because a node that is blocked on a full pipe could not exit.
 async fn relay(node: ChildStdout, lines: mpsc::Sender<Vec<u8>>) {
     let mut node = BufReader::new(node);
     loop {
@@ -396,7 +404,8 @@ async fn write(
     let mut broken = false;
     while let Some(line) = lines.recv().await {
         if !broken {
-            // If the network link to the controller is cut, a write blocks instead of failing.
+            // Use a timeout, because a write blocks instead of failing if the network link to the controller
+            // is cut.
             let written = async {
                 out.write_all(&line).await?;
                 out.flush().await
@@ -425,7 +434,7 @@ impl StoreFolder {
         Ok(Self { dir: disk.dir.clone(), made_here })
     }
 
-    /// Leaves the removal to the agent that created the folder.
+    /// Drops this handle without removing the folder. The agent that created the folder removes it later.
     fn leave(self) {
         std::mem::forget(self);
     }

@@ -44,7 +44,8 @@ pub struct Wifi {
     pub sent_bits_per_s: Option<u64>,
 }
 
-/// Where remote hosts keep stores during a run. Unlike /tmp, it is on disk.
+/// The folder in which remote hosts keep the nodes' stores during a run. It is used instead of /tmp, which
+/// may be in memory.
 pub const STORES: &str = "/var/tmp";
 
 /// Timeout and polling interval for the programs that report hardware status.
@@ -53,8 +54,8 @@ const SAYS_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum number of bytes read from the output of a program that reports hardware status.
 const MOST_SAID_BYTES: u64 = 64 * 1024;
 
-/// Bits of `throttled_bits` for the current state: under-voltage, frequency capped, throttled, temperature
-/// limit.
+/// The bits of `throttled_bits` that describe the current state: under-voltage, capped frequency, throttling
+/// and temperature limit.
 const THROTTLED_NOW: u64 = 0xf;
 
 impl Board {
@@ -108,7 +109,8 @@ fn said(programs: &[&str], arguments: &[&str]) -> Option<String> {
     };
     let mut child = programs.iter().find_map(start)?;
     let deadline = Instant::now() + SAYS_WITHIN;
-    // The output fits into the pipe, so the program can exit before it is read.
+    // Wait for the exit first and read the output afterwards. This cannot deadlock, because the output fits
+    // into the pipe's buffer.
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
@@ -130,7 +132,8 @@ fn wireless(table: &str) -> Option<Wifi> {
     let line = table.lines().find(|line| line.contains(':') && !line.contains('|'))?;
     let (interface, rest) = line.split_once(':')?;
     let level = rest.split_whitespace().nth(2).map(|level| level.trim_end_matches('.'));
-    // Some drivers report a positive quality value instead of a signal strength.
+    // Accept only negative values, because some drivers report a positive quality value instead of a signal
+    // strength in dBm.
     let signal_dbm = level.and_then(|level| level.parse().ok()).filter(|level| *level < 0);
     Some(Wifi { interface: interface.trim().into(), signal_dbm, sent_bits_per_s: None })
 }
@@ -142,13 +145,13 @@ fn sent_bits_per_s(words: &str) -> Option<u64> {
     (mbit_per_s >= 0.0).then_some((mbit_per_s * 1e6) as u64)
 }
 
-/// Bits of `throttled_bits` for events since boot.
+/// The bits of `throttled_bits` that are set if throttling has occurred at any time since boot.
 const THROTTLED_SINCE: u64 = 0xf_0000;
 
 /// Tracks whether the board has throttled since the first reading.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// The firmware's since-boot flags at the first reading.
+    /// The firmware's "throttled since boot" flags at the first reading. Only flags that are set later count.
     before: Option<u64>,
     throttled: bool,
 }

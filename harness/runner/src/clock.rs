@@ -1,4 +1,5 @@
-//! The two clocks: CLOCK_MONOTONIC for every measurement, UTC for names and the manifest.
+//! Access to the clocks. All measurements use CLOCK_MONOTONIC. UTC is used for folder names and for the
+//! timestamps in a run's manifest.json.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -55,7 +56,7 @@ pub fn utc_ns() -> u64 {
     nanoseconds(ClockId::Realtime)
 }
 
-/// A clock probe and its response.
+/// The timestamps of one clock probe: a request for another host's time, and the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockSample {
     /// When the probe was sent, on the local clock.
@@ -75,7 +76,8 @@ pub struct Offset {
     pub uncertainty_ns: u64,
 }
 
-/// Estimates the offset from the exchange with the shortest round trip, which bounds the error best.
+/// Estimates the offset of a remote clock. Uses the sample with the shortest round trip, because half of the
+/// round trip is the maximum error.
 #[must_use]
 pub fn offset(samples: &[ClockSample]) -> Option<Offset> {
     let span = |sample: &&ClockSample| sample.answered_ns.saturating_sub(sample.asked_ns);

@@ -17,7 +17,7 @@ use crate::meter::Usage;
 pub enum Life {
     /// Started, but not ready.
     Starting,
-    /// Has loaded its data and engine.
+    /// Has loaded its training data and its training engine, or has begun to serve clients.
     Ready,
     /// Killed, and waiting to be restarted.
     Returning,
@@ -29,7 +29,7 @@ pub enum Life {
     },
 }
 
-/// The controller's view of one incarnation of a node.
+/// The controller's view of one incarnation of a node, that is, of one process from its start to its exit.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeView {
     /// Incarnation number. Starts at 1 and grows with each restart.
@@ -38,7 +38,8 @@ pub struct NodeView {
     /// A description of the node's last event.
     pub last: String,
     pub status: Option<Status>,
-    /// Resource usage observed from outside, for members of an external system, which report no status.
+    /// Memory and CPU usage as read from `/proc`. Used for members of an external system such as etcd,
+    /// because they report no status.
     pub seen: Option<Usage>,
     /// The id of the newest status request that the node has answered.
     pub answered: u64,
@@ -103,7 +104,8 @@ pub struct FinishedRound {
     pub round_ns: u64,
 }
 
-/// An acknowledged write of a global checkpoint, including its parts if the profile writes them separately.
+/// An acknowledged write of a global checkpoint. If the checkpoint was written in several parts (see
+/// `--profile`), the size and the duration cover all parts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AcknowledgedPut {
     pub held: HeldCheckpoint,
@@ -119,11 +121,11 @@ pub struct Incidents {
     /// Cases in which two nodes acted as aggregator at the same time. Each pair holds the epoch of the
     /// aggregator that stayed and the epoch of the aggregator that stepped down.
     pub rivals: BTreeSet<(Epoch, Epoch)>,
-    /// Responses whose bytes did not match their digest.
+    /// Number of times that a node received blob data that did not match its digest.
     pub corrupt_blobs: u64,
     /// How often a node claimed to store a blob that it did not have.
     pub false_claims: u64,
-    /// Events that nodes dropped, because this process did not read them in time.
+    /// Number of events that nodes dropped, because the controller did not read them in time.
     pub events_lost: u64,
 }
 
@@ -137,9 +139,9 @@ pub struct Cluster {
     departed: BTreeSet<NodeId>,
     /// The number of initial members.
     initial_members: usize,
-    /// The newest epoch, and thus aggregator, that any node has reported.
+    /// The newest epoch that any node has reported. An epoch also identifies its aggregator.
     pub aggregator: Option<Epoch>,
-    /// All aggregators that any node reported.
+    /// All epochs that any node has reported.
     pub epochs: BTreeSet<Epoch>,
     /// The newest round that was started.
     pub round: u64,
@@ -150,10 +152,11 @@ pub struct Cluster {
     pub rounds_before: u64,
     /// Acknowledged writes of global checkpoints, in the order reported.
     pub puts: Vec<AcknowledgedPut>,
-    /// Acknowledged parts of an incomplete global checkpoint, as (checkpoint, bytes, `put_ns`).
+    /// The parts written so far of a global checkpoint that is written in several parts. Each entry holds the
+    /// checkpoint's id, the part's size in bytes and the duration of its write in ns.
     parts: Vec<(CheckpointId, u64, u64)>,
     pub completed: bool,
-    /// The final checkpoint, if the job keeps any.
+    /// The checkpoint with which the job completed. `None` until then, or if the job writes no checkpoints.
     pub last: Option<HeldCheckpoint>,
     /// Whether any node uses the synthetic dataset.
     pub synthetic: bool,
@@ -303,8 +306,8 @@ impl Cluster {
         self.puts.iter().max_by_key(|put| (put.held.id.round, put.held.id.phase, put.held.id.epoch)).copied()
     }
 
-    /// Returns the live nodes that are `expected` to hold the final checkpoint but have not reported it, and
-    /// any that report a different digest for it.
+    /// Returns the live nodes that the run still has to wait for. These are the `expected` replicas that have
+    /// not reported the final checkpoint, and any node that reports a different digest for it.
     #[must_use]
     pub fn lagging(&self, expected: &Replicas) -> Vec<NodeId> {
         let alive = self.alive();
@@ -358,7 +361,7 @@ impl Cluster {
         }
     }
 
-    /// Records a node's resource usage as observed from outside.
+    /// Records the memory and CPU usage of a node that cannot report them itself, such as an etcd member.
     pub fn uses(&mut self, node: NodeId, usage: Usage) {
         if let Some(view) = self.nodes.get_mut(&node) {
             view.seen = Some(usage);
@@ -439,7 +442,7 @@ impl Cluster {
                 self.incidents.voters_replaced += u64::from(lost.is_some() && joined.is_some());
             }
             StoreEvent::RivalAggregators { stays, yields } => {
-                // Several nodes may report the same pair.
+                // Several nodes may report the same two aggregators, so a set removes the duplicates.
                 self.incidents.rivals.insert((*stays, *yields));
             }
             StoreEvent::CorruptBlob { .. } => self.incidents.corrupt_blobs += 1,

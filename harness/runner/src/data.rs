@@ -33,8 +33,9 @@ pub fn status(path: &Path) -> Result<Status, Usage> {
     federated::status(path).map_err(|error| Usage(format!("{error}; name a folder or archive with CIFAR-10")))
 }
 
-/// Checks that a run can use the data at `path`: every file is complete and every label is valid. If the data
-/// is a single shard, it must match each of `pieces`. Reads only the labels.
+/// Checks that a run can use the data at `path`: every file is complete and every label is valid. If `path`
+/// holds only one node's shard of the dataset, every entry of `pieces` must name that shard. Reads only the
+/// labels.
 ///
 /// # Errors
 /// One line that names the first problem and a remedy.
@@ -149,7 +150,8 @@ fn free_target(dir: &Path) -> Result<PathBuf, Usage> {
     }
 }
 
-/// Lets `fill` write into a temporary folder, and renames that to `target` on success.
+/// Creates the folder `target` atomically: `fill` writes the files into a temporary folder, which is renamed
+/// if `fill` succeeds.
 fn install(dir: &Path, target: &Path, fill: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let writing = || format!("cannot write to {}", dir.display());
     fs::create_dir_all(dir).with_context(writing)?;
@@ -265,7 +267,7 @@ mod tests {
         Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Answers one request with `head` and `body`; returns the address.
+    /// Starts an HTTP server that answers one request with `head` and `body`. Returns its URL.
     fn serve_once(head: String, body: Vec<u8>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/archive.tar.gz", listener.local_addr().unwrap());

@@ -25,7 +25,7 @@ pub const CLUSTER_FILE: &str = "cluster.json";
 pub const STORE: &str = "store";
 /// Version of the folder layout.
 const LAYOUT: u32 = 1;
-/// The remedy for most folder errors.
+/// The advice with which most error messages about the store folder end.
 const OTHER_FOLDER: &str = "name another folder";
 
 /// Contents of `cluster.json`.
@@ -74,7 +74,7 @@ impl Label {
     /// Reads `cluster.json` in `dir`. Returns `None` if the file does not exist.
     ///
     /// # Errors
-    /// If the label cannot be read or has another layout version.
+    /// If the file cannot be read or has another layout version.
     pub fn read(dir: &Path) -> Result<Option<Self>, Usage> {
         let refuse = |wrong: String| Usage::option("--store", dir.display(), wrong, OTHER_FOLDER);
         let text = match files::bytes(&dir.join(CLUSTER_FILE)) {
@@ -84,7 +84,7 @@ impl Label {
         };
         let mut label: Self = serde_json::from_slice(&text)
             .map_err(|error| refuse(format!("{CLUSTER_FILE} is invalid ({error})")))?;
-        // Older labels spell the backend with underscores.
+        // Older versions wrote the backend's name with underscores.
         label.backend = label.backend.replace('_', "-");
         if label.layout != LAYOUT {
             return Err(refuse(format!("{CLUSTER_FILE} has layout {}, not {LAYOUT}", label.layout)));
@@ -165,8 +165,9 @@ impl Folder {
         Ok(())
     }
 
-    /// Returns the store location to write into the manifest in `results`. Stores in or next to the results
-    /// get a relative path, so that a copy of the results uses its own stores.
+    /// Returns the location of the stores, for the manifest.json in the results folder `results`. The path is
+    /// relative if the stores are inside or next to that folder, so that a copy of the results refers to the
+    /// copied stores.
     #[must_use]
     pub fn seen_from(&self, results: &Path) -> DiskStore {
         let results = fs::canonicalize(results).unwrap_or_else(|_| results.to_owned());
@@ -197,7 +198,8 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
         return Ok(None);
     }
     if trial.plan.placement.is_remote() {
-        // Each host creates the folder and removes it at the end.
+        // Only choose a name here. Each remote host creates the folder itself and removes it at the end of
+        // the run.
         let cluster = Label::new(trial.plan.backend.name(), trial.plan.initial_members).cluster;
         let dir = Path::new(board::STORES).join(format!("harness-{cluster}"));
         trial.plan.disk = Some(DiskStore { dir, cluster });
@@ -205,13 +207,14 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
     }
     let dir = dir.clone().unwrap_or_else(|| results.join(STORE));
     if trial.plan.peer().is_some() {
-        // The external system manages the folder's contents.
+        // An external system such as etcd creates its own files, so create only an empty folder for each
+        // member.
         judge(&dir, &trial.plan, false)?;
         let failed = || format!("cannot create the store folder {}", dir.display());
         let made = fs::create_dir_all(&dir).and_then(|()| fs::canonicalize(&dir));
         let disk = DiskStore { dir: made.with_context(failed)?, cluster: String::new() };
         for node in trial.plan.initial_members() {
-            // Fails if another run has created it meanwhile.
+            // This fails if another run has created the folder since the check above.
             fs::DirBuilder::new().mode(0o700).create(disk.folder(node)).with_context(failed)?;
         }
         trial.plan.disk = Some(disk);
@@ -222,7 +225,7 @@ pub fn open_stores(trial: &mut Trial, results: &Path) -> anyhow::Result<Option<F
     Ok(Some(folder))
 }
 
-/// Locks the folder `dir` against other controllers, until the file is dropped.
+/// Locks the folder `dir` against other controllers. The lock is held until the returned file is dropped.
 ///
 /// # Errors
 /// If another controller holds the lock, or the folder does not exist.
@@ -253,8 +256,8 @@ pub fn check(dir: &Path, plan: &Plan, members_change: bool) -> Result<(), Usage>
     }
 }
 
-/// Checks that a run of `plan` can resume from the stores in `dir`, and returns their label. Returns `None`
-/// if there are no stores.
+/// Checks that a run of `plan` can resume from the stores in `dir`, and returns the contents of their
+/// `cluster.json`. Returns `None` if there are no stores.
 fn judge(dir: &Path, plan: &Plan, members_change: bool) -> Result<Option<Label>, Usage> {
     let refuse = |wrong: String, remedy: &str| Err(Usage::option("--store", dir.display(), wrong, remedy));
     let nodes = plan.initial_members();

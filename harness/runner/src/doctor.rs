@@ -1,6 +1,7 @@
 //! Checks hosts before a run, and reports problems with their remedies.
 //!
-//! All hosts are probed concurrently. [`findings`] derives the problems from the responses alone.
+//! [`check_all`] runs `harness probe` on all hosts concurrently. [`findings`] then derives the problems from
+//! the responses, without any I/O.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -22,7 +23,7 @@ use crate::reach::{Reach, Trouble};
 
 /// Timeout for all checks of one host.
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// Timeout for the probe command to exit afterwards.
+/// How long `harness probe` may take to exit after the checks.
 const END_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of clock probes per host. The clock offset is computed from the probe with the shortest round trip.
 const EXCHANGES: usize = 8;
@@ -32,7 +33,7 @@ const MIN_DISK_BYTES: u64 = 64 * 1024 * 1024;
 /// Largest accepted difference between a host's wall clock and this machine's. A larger offset makes the logs
 /// of different hosts hard to compare.
 const MAX_UTC_OFFSET_NS: u64 = 1_000_000_000;
-/// Digits of a digest that are shown.
+/// Number of hexadecimal digits of a binary's digest that error messages show.
 const SHOWN_DIGITS: usize = 12;
 /// Maximum number of stderr bytes kept per host.
 const MAX_SAID_BYTES: u64 = 64 * 1024;
@@ -50,7 +51,7 @@ pub struct Checked {
 /// A problem with a host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Whether a run would fail. Otherwise the problem may only distort measurements.
+    /// Whether the problem would make a run fail. If not, it may still distort the measurements.
     pub fatal: bool,
     pub trouble: Trouble,
 }
@@ -58,14 +59,14 @@ pub struct Finding {
 /// What a run requires of every host.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Wanted {
-    /// UDP ports.
+    /// UDP ports that must be free.
     pub ports: Vec<u16>,
     pub tcp_ports: Vec<u16>,
     /// Path of the dataset, if one is needed.
     pub data: Option<PathBuf>,
-    /// How the run shards the dataset, if known.
+    /// How the run divides the dataset among the nodes, if that is known.
     pub cut: Option<ShardPlan>,
-    /// Whether the engine is libtorch.
+    /// Whether the run trains with libtorch, so that the host's binary must include it.
     pub torch: bool,
     /// The external system, such as etcd, that runs instead of the harness's own nodes, if any.
     pub peer: Option<Peer>,
@@ -148,11 +149,13 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Troub
     let mut child = spawned.map_err(|error| reach.missing(program, &error))?;
     match tokio::time::timeout(TIMEOUT, ask(&mut child, needs)).await {
         Ok(Some(checked)) => {
-            // The probe exits when its stdin closes. Killing the launcher could leave it running.
+            // Wait for `harness probe` to exit, which it does when its stdin closes. Killing the local
+            // launcher command instead could leave the probe running on the host.
             let _ = tokio::time::timeout(END_TIMEOUT, child.wait()).await;
             return Ok(checked);
         }
-        // The command exited by itself, and its exit code gives the reason.
+        // The command ended without answering. Its exit code and stderr, which are read below, give the
+        // reason.
         Ok(None) => {}
         Err(_) => {
             let _ = child.start_kill();
@@ -169,7 +172,8 @@ async fn doctor(host: Host, reach: Reach, needs: Needs) -> Result<Checked, Troub
     Err(reach.trouble(&host, code, &said))
 }
 
-/// Sends all probes. Returns `None` if the stream ends early.
+/// Asks the `harness probe` process `child` for its clocks and its host information. Returns `None` if its
+/// output ends early.
 async fn ask(child: &mut Child, needs: Needs) -> Option<Checked> {
     let mut stdin = child.stdin.take()?;
     let mut lines = LineReader::new(BufReader::new(child.stdout.take()?));

@@ -30,7 +30,7 @@ pub struct Needs {
     /// The shard of the dataset that the node needs.
     #[serde(default)]
     pub piece: Option<ShardId>,
-    /// The external system whose program the node starts.
+    /// The external system, such as etcd, that runs in place of the node. Its program must be installed.
     #[serde(default)]
     pub peer: Option<Peer>,
 }
@@ -68,11 +68,11 @@ pub struct HostInfo {
     pub has_peer: bool,
     #[serde(default)]
     pub data_refused: Option<String>,
-    /// Capabilities that a capture needs and the program lacks.
+    /// The Linux capabilities that the program lacks for capturing packets. `None` if it has them all.
     pub missing_capabilities: Option<String>,
 }
 
-/// This program's own file.
+/// Path of this program's executable.
 const PROGRAM: &str = "/proc/self/exe";
 
 /// Returns the names of the offloads enabled on `interface`.
@@ -81,7 +81,8 @@ fn offloads(interface: &str) -> Vec<String> {
     state.into_iter().filter(|(_, on)| *on).map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Returns the `ports` that cannot be bound at `address`, each with the OS error. Empty without an address.
+/// Returns the `ports` that cannot be bound at `address`, each with the OS error. Returns no ports if
+/// `address` is `None`.
 fn refused<T>(
     address: Option<Ipv4Addr>,
     ports: &[u16],
@@ -100,7 +101,7 @@ impl HostInfo {
             interface.ips.iter().any(|network| network.ip() == IpAddr::from(needs.address))
         };
         let own = interfaces.iter().find(has);
-        // Offloads do not matter on loopback, where captures are never exact.
+        // Ignore the offloads of loopback. A capture there sees merged packets whether they are on or off.
         let on_wire = own.filter(|interface| !interface.is_loopback());
         let offloads = on_wire.map(|interface| offloads(&interface.name)).unwrap_or_default();
         let interface = own.map(|interface| interface.name.clone());

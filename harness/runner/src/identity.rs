@@ -28,17 +28,17 @@ impl Identity {
     /// # Errors
     /// If they were not created by [`issue`].
     pub fn decode(&self) -> anyhow::Result<transport::Identity> {
-        // The value holds the private key: an error must not show it.
+        // Discard the parse error, because it could quote the private key.
         serde_json::from_value(self.0.clone())
             .map_err(|_| anyhow::anyhow!("the node was given no usable credentials"))
     }
 }
 
-/// Creates the credentials of a run: one identity per node, from a certificate authority that is then
-/// discarded.
+/// A function that creates the credentials of a run: one identity per node, signed by a certificate authority
+/// that is then discarded.
 pub type Issue = fn(&[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>>;
 
-/// Issues the identities of a run.
+/// Creates a new certificate authority and uses it to issue an identity for each of `nodes`.
 ///
 /// # Errors
 /// If a certificate cannot be created.
@@ -52,7 +52,8 @@ pub fn issue(nodes: &[NodeId]) -> anyhow::Result<BTreeMap<NodeId, Identity>> {
     nodes.iter().map(encode).collect()
 }
 
-/// Returns empty identities, for simulated nodes, which are unreachable from outside.
+/// Returns empty identities. Simulated nodes need no credentials, because they cannot be reached from outside
+/// the process.
 ///
 /// # Errors
 /// Never fails.

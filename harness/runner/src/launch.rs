@@ -1,4 +1,4 @@
-//! Sets up the placement and the controller for a trial.
+//! Prepares a run: sets up the placement (where the nodes run) and creates the controller.
 
 use anyhow::{Context as _, bail};
 use schema::exit::Usage;
@@ -38,7 +38,8 @@ pub(crate) async fn prepare(
     Controller::prepare(setup, placement, progress, stops)
 }
 
-/// Checks the hosts of a trial, reports all their problems, and returns them as a placement.
+/// Checks the remote hosts of `trial` and reports all their problems. If no problem is fatal, returns a
+/// placement that runs the nodes on these hosts.
 async fn hosts(trial: &Trial, progress: &Progress) -> anyhow::Result<Hosts> {
     let inventory = trial.inventory.as_ref().context("the trial has no hosts")?;
     let plan = &trial.plan;

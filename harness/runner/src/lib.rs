@@ -10,7 +10,8 @@
 //!   control                      JSON lines between controller and node, over stdin and stdout
 //! ```
 //!
-//! The runner only sees events. It does not know how a checkpoint is replicated or what a round computes.
+//! This crate learns about a run only from the events that the nodes report. It does not know how a
+//! checkpoint is replicated or what a round computes.
 
 pub mod agent;
 

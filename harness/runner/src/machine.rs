@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::meter::field_bytes;
 
-/// The host of the controller.
+/// The name, kernel and hardware of a machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     pub host: String,
@@ -55,7 +55,7 @@ fn cpu_model(cpuinfo: &str) -> String {
     value("model name").or_else(|| value("Model")).or_else(|| value("Hardware")).unwrap_or_default()
 }
 
-/// This program, and the source it comes from.
+/// The version and build of this program, and the git commit that it comes from.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Program {
     pub version: String,

@@ -33,16 +33,17 @@ pub fn usage(before: WorkTime) -> Usage {
     Usage { cpu_ns, work: since(before, work::spent()), ..memory("self") }
 }
 
-/// Returns the usage of another process, without the work breakdown, or `None` if it has exited.
+/// Returns the memory and CPU usage of another process, or `None` if it has exited. The time for hashing,
+/// encoding and decoding is not known from outside, and is left at 0.
 #[must_use]
 pub(crate) fn usage_of(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let usage = Usage { cpu_ns: spent_ns(&stat)?, ..memory(&pid.to_string()) };
-    // A zombie process is still in `/proc`, but has no memory.
+    // A process that has exited stays in `/proc` until it is reaped, so recognise it by its lack of memory.
     Some(usage).filter(|usage| usage.rss_bytes > 0)
 }
 
-/// Reads the memory usage of a process, given its name in `/proc`.
+/// Reads the memory usage of `process`, which is a pid or `self`.
 fn memory(process: &str) -> Usage {
     let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
     let (rss_bytes, rss_peak_bytes) = (field_bytes(&status, "VmRSS:"), field_bytes(&status, "VmHWM:"));
@@ -51,7 +52,8 @@ fn memory(process: &str) -> Usage {
 
 /// Parses the CPU time of all threads from `/proc/PID/stat`: fields 14 (user mode) and 15 (kernel mode).
 fn spent_ns(stat: &str) -> Option<u64> {
-    // The second field is the program name in parentheses, which may contain any character.
+    // Split after the last parenthesis, because the second field is the program name in parentheses, which
+    // may contain spaces.
     let (_, from_third) = stat.rsplit_once(") ")?;
     let mut ticks = from_third.split(' ').skip(11).map_while(|field| field.parse::<u64>().ok());
     Some((ticks.next()? + ticks.next()?) * TICK_NS)

@@ -1,5 +1,6 @@
-//! Segmentation offloads, MTU and link-layer header size of an interface. With offloads on, a capture sees
-//! one 64 KB packet where the wire carries 45, and so misses 44 headers.
+//! Reads an interface's MTU and link-layer header size, and reads or switches its segmentation offloads.
+//! Offloads distort packet captures: a capture sees one 64 KB packet where the wire carries 45 packets, so it
+//! misses 44 headers.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -48,7 +49,7 @@ pub fn switch(interface: &str, on: bool) -> io::Result<()> {
 pub fn mtu_bytes(interface: &str) -> io::Result<u64> {
     let mut request = request(interface)?;
     ask(libc::SIOCGIFMTU, &mut request)?;
-    // SAFETY: the kernel has answered with an MTU in this field.
+    // SAFETY: the ioctl has stored the MTU in this union field.
     let mtu = unsafe { request.ifr_ifru.ifru_mtu };
     Ok(u64::try_from(mtu).unwrap_or(0))
 }
@@ -61,7 +62,8 @@ pub fn mtu_bytes(interface: &str) -> io::Result<u64> {
 pub fn header_bytes(interface: &str) -> io::Result<u64> {
     let mut request = request(interface)?;
     ask(libc::SIOCGIFHWADDR, &mut request)?;
-    // SAFETY: the kernel has answered with an address in this field, whose family is the interface's kind.
+    // SAFETY: the ioctl has stored the hardware address in this union field. Its address family is the
+    // interface's link type.
     let kind = unsafe { request.ifr_ifru.ifru_hwaddr.sa_family };
     Ok(if kind == libc::ARPHRD_ETHER { 14 } else { 0 })
 }

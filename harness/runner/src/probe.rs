@@ -15,8 +15,8 @@ const MAX_LINE_BYTES: u64 = 64 * 1024;
 pub enum Question {
     /// Requests the current clock values.
     Clocks,
-    /// Requests a check of these requirements. Keeps its old wire name, so that older binaries can report
-    /// their version.
+    /// Asks whether the host meets these requirements. The serialized name is still `facts`, so that an
+    /// outdated binary understands the question and can report its version.
     #[serde(rename = "facts")]
     HostInfo(Needs),
 }

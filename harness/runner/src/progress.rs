@@ -20,7 +20,7 @@ use crate::record::{AnySummary, Outcome, RunSummary, Summary, pretty};
 
 /// Default terminal width, in columns.
 const LINE: usize = 80;
-/// Width of the summary's name column.
+/// Width of the summary's left column, which holds the name of each figure.
 const NAMES: usize = 23;
 
 /// Prints the progress of a run.
@@ -50,7 +50,7 @@ impl Progress {
         }
     }
 
-    /// Creates an output that prints only warnings.
+    /// Creates a `Progress` that prints only warnings.
     #[must_use]
     pub fn silent() -> Self {
         Self { quiet: true, details: false, bar: None, rounds: 0, refused: Mutex::default() }
@@ -99,7 +99,8 @@ impl Progress {
             self.note(&format!("aggregator: node {} (epoch {epoch})", epoch.node));
         }
         match event {
-            // A new aggregator took over after averaging, so the workers only evaluated the round.
+            // No worker trained: a failover happened after the round's updates were averaged, so the new
+            // aggregator only evaluated the result.
             NodeEvent::Federated(Event::RoundFinished { round, loss, accuracy, fit_workers: 0, .. }) => {
                 let (loss, accuracy) = (show_loss(*loss), show_share(*accuracy));
                 self.note(&format!(
@@ -161,7 +162,7 @@ impl Progress {
             |put| format!("{} in {}", show_bytes(put.bytes), show_ns(put.put_ns)),
         );
         bar.set_position(cluster.rounds_before + cluster.own_rounds().len() as u64);
-        // Two lines, so that nothing is cut off at 80 columns.
+        // The status is split over two lines, so that nothing is cut off at 80 columns.
         bar.set_message(format!(
             "loss {}, accuracy {}, checkpoint {checkpoint}",
             show_loss(last.and_then(|round| round.loss)),

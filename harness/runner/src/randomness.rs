@@ -2,8 +2,8 @@
 //!
 //! Some libraries use generators that cannot be seeded from outside. For example, chitchat 0.11.2 shuffles
 //! what it sends. These generators ultimately call the C library's `getrandom`, which this module overrides.
-//! Other threads still get randomness from the kernel. So does ring, which generates keys and makes the
-//! system call itself.
+//! Other threads still get randomness from the kernel. Cryptographic keys also stay unpredictable, because
+//! the `ring` crate that generates them bypasses the C library.
 
 use std::cell::RefCell;
 use std::ffi::{c_uint, c_void};
@@ -24,7 +24,8 @@ impl Seeded {
     /// # Errors
     /// If this thread's generator cannot be reseeded.
     pub(crate) fn new(seed: u64) -> anyhow::Result<Self> {
-        // Do this first, because initializing the generator consumes randomness.
+        // Initialise the thread's generator before installing the seed. Otherwise its initialisation would
+        // consume some of the seeded bytes.
         let mut of_thread = rand::rng();
         SEEDED.set(Some(ChaCha8Rng::seed_from_u64(seed)));
         let seeded = Self(());
@@ -41,14 +42,16 @@ impl Drop for Seeded {
     }
 }
 
-/// getrandom(2).
+/// Replaces the C library's getrandom(2). Returns seeded bytes on a thread that runs a simulation, and the
+/// kernel's randomness on all other threads.
 ///
 /// # Safety
 /// `buffer` has room for `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint) -> libc::ssize_t {
     let fill = |rng: &mut ChaCha8Rng| {
-        // SAFETY: the caller says that there is room, and zeros are written first, because it may be uninitialised.
+        // SAFETY: the caller guarantees that `buffer` has room for `length` bytes. The buffer may be
+        // uninitialised, so it is zeroed before the slice is created.
         let bytes = unsafe {
             buffer.write_bytes(0, length);
             slice::from_raw_parts_mut(buffer.cast::<u8>(), length)
@@ -56,9 +59,9 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, length: usize, flags: c_uint
         rng.fill_bytes(bytes);
         length as libc::ssize_t
     };
-    // The thread-local is unavailable while the thread exits.
+    // Use `try_with`, because the thread-local is unavailable while the thread exits.
     let seeded = SEEDED.try_with(|rng| rng.borrow_mut().as_mut().map(fill)).ok().flatten();
-    // SAFETY: the caller's promise is what the system call asks for.
+    // SAFETY: the system call needs room for `length` bytes in `buffer`, which the caller guarantees.
     seeded.unwrap_or_else(|| unsafe {
         libc::syscall(libc::SYS_getrandom, buffer, length, flags) as libc::ssize_t
     })

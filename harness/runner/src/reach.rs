@@ -1,9 +1,8 @@
 //! Builds the command that starts a program on a remote host, and interprets its failures.
 //!
-//! The command is either ssh or a user-supplied launcher. Launcher arguments do not pass through a shell. ssh
-//! joins the remote command's arguments into one line for the remote shell, so they are quoted here. Keys,
-//! agents, jump hosts and known hosts come from the user's ssh configuration. ssh never prompts for a
-//! password.
+//! The command is either ssh or a user-supplied launcher. A launcher gets its arguments unchanged, without a
+//! shell. For ssh they are quoted, because ssh joins them into one line for the remote shell. Keys, agents,
+//! jump hosts and known hosts come from the user's ssh configuration. ssh never prompts for a password.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +10,7 @@ use std::path::{Path, PathBuf};
 use schema::inventory::{Host, Inventory, Launcher};
 use schema::shell;
 
-/// Exit code of ssh itself.
+/// The exit code with which ssh reports its own failure, as opposed to a failure of the remote command.
 pub(crate) const SSH_FAILED: i32 = 255;
 /// Exit codes of a remote shell if the program is not executable or not found.
 const CANNOT_EXECUTE: i32 = 126;
@@ -155,7 +154,8 @@ fn ssh_trouble(host: &Host, code: Option<i32>, said: &str) -> Trouble {
         Some(CANNOT_EXECUTE) if said.contains("Permission denied") => {
             means(&format!("{program} cannot be executed"), format!("chmod a+x {program}"))
         }
-        // A shell runs a binary of an unknown format as a script.
+        // A syntax error also indicates the wrong architecture, because a shell tries to run a binary of an
+        // unknown format as a script.
         Some(code) if code == CANNOT_EXECUTE || said.contains("Syntax error") => means(
             &format!("{program} is for another architecture"),
             "build for it (scripts/cross-build) and copy that binary".into(),

@@ -10,14 +10,15 @@ use replication::suitability::Resources;
 use crate::clock;
 use crate::meter;
 
-/// Bandwidth of a link whose speed is not known, loopback included: 1 Gbit/s.
+/// The bandwidth that is assumed for loopback and for any other link of unknown speed: 1 Gbit/s.
 pub const DEFAULT_BANDWIDTH_BITS_PER_S: u64 = 1_000_000_000;
-/// Bytes that are hashed at a time.
+/// The CPU speed is measured by repeatedly hashing a buffer of this size.
 const HASHED_BYTES: usize = 1 << 20;
-/// Processor time spent hashing.
+/// How much CPU time the measurement of the CPU speed takes.
 const HASHING_NS: u64 = 20_000_000;
 
-/// Measures this machine, as seen from the node's address. Takes about 20 ms of processor time.
+/// Measures this machine's CPU speed, memory and power source, and the bandwidth of the interface that has
+/// `address`. Takes about 20 ms of CPU time.
 #[must_use]
 pub fn measure(address: Ipv4Addr) -> Resources {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
@@ -50,7 +51,7 @@ fn hashing_mb_per_s() -> u64 {
 /// noise.
 fn rounded(mb_per_s: u64) -> u64 {
     let below = 1_u64 << mb_per_s.max(1).ilog2();
-    // Nearest by ratio, so the boundary is at the square root of two.
+    // Round on a logarithmic scale: round up if the speed is at least `below` times the square root of two.
     if u128::from(mb_per_s).pow(2) >= 2 * u128::from(below).pow(2) { below.saturating_mul(2) } else { below }
 }
 
@@ -85,7 +86,7 @@ pub(crate) fn mains_power(supplies: &Path) -> bool {
     let (mut battery, mut plugged) = (false, false);
     for supply in found.flatten() {
         let read = |name: &str| fs::read_to_string(supply.path().join(name)).unwrap_or_default();
-        // A mouse's battery has the scope "Device".
+        // Ignore batteries with the scope "Device". They power a peripheral such as a mouse, not the machine.
         match (read("type").trim(), read("scope").trim()) {
             ("Battery", scope) => battery |= scope != "Device",
             ("Mains" | "USB", _) => plugged |= read("online").trim() == "1",

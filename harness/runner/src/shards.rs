@@ -1,9 +1,10 @@
 //! Splits CIFAR-10 into one archive per node, so that each host receives only the images of its own shard.
 //!
-//! Each archive has the official layout and all labels, because the labels determine the shard assignment.
-//! The pixels of other nodes' samples are zeros, which compress well. A node reads the same samples from its
-//! archive as from the full dataset. The assignment depends on the seed, the partition and the counts. The
-//! archive records these, so that no other node or run mistakes the zeros for images.
+//! Each archive has the official layout and contains all labels, because a node needs them to compute which
+//! samples belong to its shard. The pixels of other nodes' samples are replaced by zeros, which compress
+//! well. So a node reads the same samples from its archive as from the full dataset. The shards depend on the
+//! seed, the partitioning scheme and the numbers of nodes and samples. The archive records these settings, so
+//! that a node with other settings rejects it instead of training on zeros.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -48,7 +49,7 @@ pub fn write(from: &Path, cut: &ShardPlan, hosts: &[Host], dir: &Path) -> anyhow
     let (train, test) = (train.map_err(|error| refuse(&error))?, test.map_err(|error| refuse(&error))?);
     let nodes = usize::try_from(cut.nodes)?;
     let assign = |partition, pool, per_node| shard::assign(partition, pool, nodes, per_node, cut.seed);
-    // The same assignment that a node computes when it reads its shard.
+    // Assign the samples to the nodes in the same way as a node does when it reads its shard.
     let own_train = assign(cut.partition, Pool::Labels(&train), cut.examples_per_node);
     let own_test = assign(Partition::Iid, Pool::Len(Split::Test.examples()), cut.test_examples_per_node);
     let (own_train, own_test) =

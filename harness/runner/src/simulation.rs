@@ -1,7 +1,6 @@
 //! Runs all nodes of a run in this process, over a simulated network, in virtual time.
 //!
 //! ```text
-//! ```text
 //!   block_on          a seeded single-threaded runtime whose clock jumps to the next timer
 //!   node::simulated   the network between the nodes, and its faults
 //!   place::simulated  nodes as tasks, each with its control streams
@@ -51,7 +50,8 @@ mod tests {
     use crate::record::Outcome;
     use crate::run::Setup;
 
-    /// Panics once, in the first of openraft's heartbeat tasks that logs after the given time. Only a leader has these.
+    /// A `tracing` subscriber that causes a panic inside openraft. It panics once, when one of the leader's
+    /// heartbeat tasks first logs after the given time.
     struct Saboteur(Instant, AtomicBool);
 
     impl Subscriber for Saboteur {

@@ -46,7 +46,8 @@ impl From<Exit> for ExitCode {
 pub struct Usage(pub String);
 
 impl Usage {
-    /// Formats an error as `OPTION VALUE: WRONG; REMEDY`. `value` is empty for a flag.
+    /// Creates an error about a command-line option, such as `--rounds 0: out of range; use 1 to 1000000`.
+    /// `wrong` states the problem and `remedy` the fix. Pass an empty `value` for a flag.
     #[must_use]
     pub fn option(
         option: &str,

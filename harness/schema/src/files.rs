@@ -12,17 +12,17 @@ use flate2::write::GzEncoder;
 
 use crate::units::show_bytes;
 
-/// Size limit for settings files: definitions, inventories, manifests, documents.
-const MOST_BYTES: u64 = 16_000_000;
+/// Size limit for every file other than a table, such as an experiment definition or a manifest.
+const MAX_FILE_BYTES: u64 = 16_000_000;
 /// Size limit for tables. A table of a thousand trials with a hundred nodes is well below it.
-const MOST_TABLE_BYTES: u64 = 1_000_000_000;
+const MAX_TABLE_BYTES: u64 = 1_000_000_000;
 
 /// Reads a settings file.
 ///
 /// # Errors
 /// If the file cannot be read or exceeds the size limit.
 pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
-    read(File::open(path)?, MOST_BYTES)
+    read(File::open(path)?, MAX_FILE_BYTES)
 }
 
 /// Reads a settings file as text.
@@ -34,16 +34,17 @@ pub fn text(path: &Path) -> io::Result<String> {
     String::from_utf8(bytes(path)?).map_err(|error| invalid(error.utf8_error()))
 }
 
-/// Reads a table. If `path` does not exist, reads its compressed form (`path` with `.gz` appended).
+/// Reads a CSV table of a results folder. If `path` does not exist, reads its compressed form (`path` with
+/// `.gz` appended).
 ///
 /// # Errors
 /// If the file cannot be read or exceeds the size limit.
 pub fn table(path: &Path) -> io::Result<Vec<u8>> {
     match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            read(MultiGzDecoder::new(File::open(compressed(path))?), MOST_TABLE_BYTES)
+            read(MultiGzDecoder::new(File::open(compressed(path))?), MAX_TABLE_BYTES)
         }
-        file => read(file?, MOST_TABLE_BYTES),
+        file => read(file?, MAX_TABLE_BYTES),
     }
 }
 
@@ -60,7 +61,7 @@ fn compressed(path: &Path) -> PathBuf {
 /// Replaces the table `name` in `dir` with `name.gz`. The same table always gives the same bytes.
 ///
 /// # Errors
-/// If the table cannot be read or replaced. It stays readable.
+/// If the table cannot be read or replaced. After an error, the table is still intact.
 pub fn compress_table(dir: &Path, name: &str) -> anyhow::Result<()> {
     let path = dir.join(name);
     let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
@@ -68,10 +69,11 @@ pub fn compress_table(dir: &Path, name: &str) -> anyhow::Result<()> {
     replace(&path, &compressed(&path), &encoder.finish()?)
 }
 
-/// Reverses [`compress_table`], so that rows can be appended. Does nothing if the table is plain or missing.
+/// Reverses [`compress_table`], so that rows can be appended. Does nothing if the table is uncompressed or
+/// missing.
 ///
 /// # Errors
-/// If the table cannot be read or replaced. It stays readable.
+/// If the table cannot be read or replaced. After an error, the table is still intact.
 pub fn decompress_table(dir: &Path, name: &str) -> anyhow::Result<()> {
     let path = dir.join(name);
     if path.exists() || !compressed(&path).exists() {

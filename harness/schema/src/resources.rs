@@ -1,4 +1,5 @@
-//! Overrides for the resources that a node measures.
+//! The `--suitability` option. Each node measures its own hardware, and better-equipped nodes are preferred
+//! as aggregator or voter. This option replaces the measurements with given values.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
     pub node: NodeId,
-    /// Processing speed in MB of BLAKE3 per second.
+    /// Processor speed, in MB hashed with BLAKE3 per second.
     pub cpu_mb_per_s: Option<u64>,
     pub memory_bytes: Option<u64>,
     pub bandwidth_bits_per_s: Option<u64>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 pub use replication::settings::exact_ms;
 
-/// The unit of a bare number.
+/// The unit to assume when a duration is written without one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bare {
     /// `90` means 90 s.

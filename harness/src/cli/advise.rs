@@ -5,37 +5,50 @@ use workloads::federated::model::PARAMETERS;
 
 use super::values::{Size, Span, seconds};
 
-/// `harness advise`.
+/// Options of `harness advise`: the user's job and network, and the failures that the job must survive.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct AdviseArgs {
-    /// Number of nodes [default: 10, or those of --topology or --availability].
+    /// Number of nodes [default: 10, or the number of machines in --topology or --availability].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(3..=schema::plan::MAX_SIMULATED_NODES))]
     pub nodes: Option<u64>,
-    /// Model size, such as 12MB [default: 248024, the paper's model].
+    /// Size of your model's parameters, such as 12MB [default: 248024 bytes, a small CIFAR-10 CNN].
     #[arg(long, value_name = "SIZE", default_value_t = Size(4 * PARAMETERS as u64), hide_default_value = true)]
     pub parameters: Size,
-    /// Training time per round (seconds unless a unit is given).
+    /// Time that a worker needs to train one round (seconds unless a unit is given).
     #[arg(long, value_name = "DURATION", value_parser = seconds, default_value = "1m")]
     pub round_every: Span,
-    /// Fraction of the workers that trains in each round.
+    /// Fraction of the workers that trains in each round, above 0 and at most 1.
     #[arg(long, value_name = "SHARE", default_value_t = 1.0)]
     pub fraction_train: f64,
-    /// Make the store send its own copy of the model, even to workers that already receive it for training.
+    /// Send the model separately for training and for replication.
+    ///
+    /// By default, a worker that receives the model for training also keeps it as its copy of the checkpoint,
+    /// which saves one transfer.
     #[arg(long)]
     pub no_reuse: bool,
-    /// Links between nodes: lan, wifi-pi3, cellular, a trace, a .toml file or KEY=VALUE,... [default: lan,
-    /// unless there is a --topology].
+    /// Network links to simulate: lan, wifi-pi3, cellular, a file or KEY=VALUE,... [default: lan, unless
+    /// --topology is given].
+    ///
+    /// lan is 1 Gbit/s Ethernet, wifi-pi3 is 20 Mbit/s shared by all nodes, and cellular is a mobile network
+    /// with outages. For another link, give settings such as delay_ms=25,loss=0.01, a .toml file with such
+    /// settings, or a bandwidth trace in Mahimahi format. See docs/NETWORKS.md.
     #[arg(long, value_name = "LINK")]
     pub link: Option<String>,
-    /// Network layout: the path of a radio mesh or of a matrix of round-trip times, or the name of a built-in
-    /// example (mesh or regions).
+    /// Network layout to simulate: mesh, regions, or the path of your own layout.
+    ///
+    /// The built-in examples are mesh (a multi-hop radio network) and regions (ten cloud regions). Your own
+    /// layout describes either a radio mesh or the round-trip times between all nodes. See docs/NETWORKS.md.
     #[arg(long, value_name = "PATH")]
     pub topology: Option<String>,
-    /// Kill this many nodes at once, including the aggregator.
+    /// Number of simultaneous node failures that the job must survive.
+    ///
+    /// The simulation kills this many nodes at once, including the aggregator.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=schema::plan::MAX_SIMULATED_NODES))]
     pub survive: u64,
-    /// Replay this trace of departures and outages instead of killing nodes. The name spot selects a built-in
-    /// example.
+    /// Instead of killing nodes, replay this record of when machines joined and failed.
+    ///
+    /// Give spot instead of a file for a built-in example, in which a cloud provider reclaims spot instances
+    /// every few minutes. See docs/NETWORKS.md for the file format.
     #[arg(long, value_name = "FILE")]
     pub availability: Option<String>,
     /// Replay the --availability trace this many times as fast as it was recorded.
@@ -44,7 +57,7 @@ pub struct AdviseArgs {
     /// Rounds to simulate [default: 3, or 10 with --availability].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(2..))]
     pub rounds: Option<u64>,
-    /// Runs per store [default: as many as fit into 15 s, from 1 to 5].
+    /// Simulations per store, each with a different seed [default: as many as fit into 15 s, from 1 to 5].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub seeds: Option<u64>,
 }

@@ -19,7 +19,8 @@ use workloads::federated::Policy;
 use super::convert::word;
 use super::values::{self, DurationRange, PolicyArg, Span, Thousandths};
 
-/// Default number of node failures that every store must tolerate, so that comparisons are fair.
+/// Default of `--survive`. It is the same for all backends, so that they are compared at equal fault
+/// tolerance.
 const USUAL_LOSSES: u64 = 1;
 
 #[derive(Debug, Clone, Copy)]
@@ -57,9 +58,9 @@ pub(super) fn backends(wanted: fn(&Description) -> bool) -> impl TypedValueParse
 /// How checkpoint bytes are replicated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum PayloadArg {
-    /// Inside the replicated log.
+    /// Put the checkpoint's bytes into the entries of the replicated log.
     Inline,
-    /// Separately from the log, which holds only their hash.
+    /// Put only the checkpoint's hash into the log, and transfer the bytes separately.
     Digest,
 }
 
@@ -68,18 +69,19 @@ pub enum PayloadArg {
 pub enum ExchangeArg {
     /// The aggregator sends the parameters to each node and receives all updates.
     Star,
-    /// Nodes forward pieces of the parameters to each other, and each averages one part of the updates.
+    /// Nodes forward chunks of the parameters to each other, and each node averages one slice of the updates.
+    /// This reduces the aggregator's traffic.
     Swarm,
 }
 
 /// Whether chunks are sent as compressed deltas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum CompressionArg {
-    /// Never.
+    /// Never compress.
     Off,
-    /// On links that are measured to be slower than 200 Mbit/s.
+    /// Compress only on links that are measured to be slower than 200 Mbit/s.
     Auto,
-    /// On all links.
+    /// Compress on all links.
     On,
 }
 
@@ -87,45 +89,55 @@ pub enum CompressionArg {
 /// another backend can be detected and rejected.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct BackendArgs {
-    /// Replication backend.
+    /// How the nodes replicate checkpoints and elect the aggregator.
     #[arg(long, value_parser = backends(|_| true), default_value = "raft", help_heading = "Replication")]
     pub backend: BackendArg,
     /// Use the store only to elect the aggregator. No checkpoints are written, so a new aggregator starts the
-    /// job from the beginning. The paper calls this self-recovery level 2.
+    /// job from the beginning. Dautov and Husom (2024) call this self-recovery level 2; see docs/RECOVERY.md.
     #[arg(long, help_heading = "Replication")]
     pub stateless: bool,
-    /// How checkpoint bytes are replicated [default: digest; with the workloads kv and leaderboard, inline
-    /// for raft and raft-subset].
+    /// Whether checkpoint bytes travel inside the replicated log or separately [default: digest; with the
+    /// workloads kv and leaderboard, inline for raft and raft-subset].
     #[arg(long, value_enum, help_heading = "Replication")]
     pub payload: Option<PayloadArg>,
     /// How the nodes distribute a large model's parameters and average its updates [default: swarm; star if
-    /// all nodes share one medium]. Nodes share a medium if they use one radio channel, as with Wi-Fi. Models
-    /// below 512 kB always use star. So do log entries with --payload inline, and training traffic with
-    /// --resend.
+    /// all nodes share one radio channel, as with Wi-Fi].
+    ///
+    /// Three cases always use star: models below 512 kB, log entries with --payload inline, and training
+    /// traffic with --resend.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub exchange: Option<ExchangeArg>,
-    /// For checkpoints above 256 KiB, send each changed chunk as a losslessly compressed delta from its
-    /// previous version. Unchanged chunks are never sent [default: auto with serve, otherwise off].
+    /// Whether to compress checkpoints for transfer [default: auto with `harness serve`, otherwise off].
+    ///
+    /// Applies to checkpoints above 256 KiB, which are sent in chunks. Each changed chunk is then sent as a
+    /// losslessly compressed difference from its previous version. Unchanged chunks are never sent, with or
+    /// without compression.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub compression: Option<CompressionArg>,
-    /// Number of simultaneous node failures to tolerate without losing acknowledged data or availability.
-    /// Sets the defaults of --voters and --backups; a backend without these options is rejected if it
-    /// tolerates fewer failures [default: 1].
+    /// Number of simultaneous node failures to tolerate without losing acknowledged data or availability
+    /// [default: 1].
+    ///
+    /// The defaults of --voters (raft-subset) and --backups (backup) are chosen to meet this number. If the
+    /// backend cannot tolerate this many failures, the command exits with an error.
     #[arg(long, value_name = "N", help_heading = "Replication", value_parser = clap::value_parser!(u64).range(1..=schema::plan::MAX_SIMULATED_NODES))]
     pub survive: Option<u64>,
-    /// Election timeout range: a node suspects the aggregator after this long without contact (milliseconds
-    /// unless a unit is given). With gossip, the midpoint sets --suspicion. With backup, the range applies to
-    /// the node that is first in line to take over [default: 1000-2000ms, longer above 100 nodes and with a
-    /// slow --link].
+    /// Election timeout range: a node suspects that the aggregator has failed after this long without contact
+    /// (milliseconds unless a unit is given) [default: 1000-2000ms, longer above 100 nodes and with a slow
+    /// --link].
+    ///
+    /// With --backend gossip, the middle of the range is the default time for detecting a failure (see
+    /// --suspicion). With --backend backup, the range applies to the node that is first in line to take over.
     #[arg(long, alias = "window", value_name = "LO-HI", help_heading = "Replication")]
     pub election_timeout: Option<DurationRange>,
-    /// Extend the election timeout while its lower bound is below five measured round trips [default: on,
-    /// unless --election-timeout or --suspicion is given].
+    /// Lengthen the election timeout to at least five measured round-trip times, so that a slow network does
+    /// not cause needless elections [default: on, unless --election-timeout or --suspicion is given].
     #[arg(long, alias = "adaptive-window", help_heading = "Replication")]
     pub adaptive_timeout: bool,
-    /// Heartbeat interval of the aggregator, which must be less than half of the minimum election timeout;
-    /// with gossip, each node's gossip interval (milliseconds unless a unit is given) [default: 100ms, 250ms
+    /// Time between the aggregator's heartbeats (milliseconds unless a unit is given) [default: 100ms, 250ms
     /// with gossip; longer above 100 nodes, unless --election-timeout is given, and with a slow --link].
+    ///
+    /// It must be less than half of the minimum election timeout. With --backend gossip, this option sets how
+    /// often each node gossips.
     #[arg(long, value_name = "DURATION", value_parser = values::milliseconds, help_heading = "Replication")]
     pub heartbeat: Option<Span>,
     /// Keep a TCP liveness connection from every node to the aggregator, so that a crash is detected as soon
@@ -133,15 +145,22 @@ pub struct BackendArgs {
     /// (--election-timeout).
     #[arg(long, help_heading = "Replication")]
     pub fast_failover: bool,
-    /// How the aggregator is chosen: first (the elected node stays), latency (lowest mean round-trip time to
-    /// its peers), suitability (highest score for CPU speed, memory, bandwidth and mains power) or
-    /// rotate:SECONDS (each node in turn). Leadership is transferred between rounds; a failure still triggers
-    /// an election. With raft-subset, only voters can aggregate.
+    /// Which node should be the aggregator while no node fails.
+    ///
+    /// With first, the elected node stays the aggregator. With latency, the node with the lowest mean
+    /// round-trip time to its peers takes over. With suitability, the node with the best hardware takes over
+    /// (CPU speed, memory, bandwidth and mains power). With rotate:SECONDS, the nodes take turns.
+    ///
+    /// Leadership is transferred between rounds; a failure still triggers an election. With raft-subset, only
+    /// voters can become the aggregator.
     #[arg(long, value_name = "first|latency|suitability|rotate:SECONDS", default_value = "first")]
     #[arg(help_heading = "Replication")]
     pub policy: PolicyArg,
-    /// Override a node's measured resources: any of cpu, memory, bandwidth and mains. Repeatable, once per
-    /// node. Used by raft-subset, gossip and --policy suitability to rank nodes.
+    /// Override the measured hardware of a node, for example 2:cpu=5,mains=no. Repeatable, once per node.
+    ///
+    /// Give any of cpu (speed), memory, bandwidth and mains (whether the node is on mains power). The
+    /// backends raft-subset and gossip, and --policy suitability, use these values to prefer well-equipped
+    /// nodes as voters or as the aggregator.
     #[arg(long, value_name = "NODE:cpu=MB/s,memory=BYTES,bandwidth=BITS,mains=yes|no")]
     #[arg(help_heading = "Replication")]
     pub suitability: Vec<Override>,
@@ -160,7 +179,8 @@ fn own_settings() -> impl Iterator<Item = (&'static Description, &'static Settin
     descriptions.flat_map(|backend| backend.options.iter().map(move |setting| (backend, setting)))
 }
 
-/// Parses an option value into the integer form that backends take.
+/// Parses the value of a backend-specific option. Backends take every value as a `u64`: a count, a duration
+/// in nanoseconds, a decimal in thousandths, or the index of a word among the allowed words.
 fn read(kind: Kind, text: &str) -> Result<u64, String> {
     match kind {
         Kind::Count => text.parse::<u32>().map(u64::from).map_err(|error| error.to_string()),
@@ -282,7 +302,8 @@ impl BackendArgs {
         ))
     }
 
-    /// Rejects an option that the chosen backend does not support. `uses` selects the backends that do.
+    /// Returns the error for an option that the chosen backend does not support. The message suggests the
+    /// backends for which `uses` returns true.
     fn refuse(
         &self,
         option: &str,

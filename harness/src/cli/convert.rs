@@ -31,7 +31,7 @@ impl RunArgs {
         Ok(trial)
     }
 
-    /// Builds the trial without validating it as a whole.
+    /// Builds the trial, but leaves the final call of [`Trial::validate`] to the caller.
     pub(super) fn unchecked(&self, random_seed: u64) -> Result<Trial, Usage> {
         let placement = self.placement;
         plan::validate_nodes(self.nodes(), placement)?;
@@ -118,7 +118,8 @@ impl RunArgs {
         self.nodes.unwrap_or(DEFAULT_NODES)
     }
 
-    /// Reads the files that set the default number of nodes, and turns an availability trace into faults and joins.
+    /// Fills in the options that depend on input files. The inventory or the topology sets the default number
+    /// of nodes, and an `--availability` trace is converted into faults and joining nodes.
     ///
     /// # Errors
     /// If the inventory, the topology or the trace is invalid.
@@ -193,7 +194,8 @@ impl RunArgs {
 
     fn newcomers(&self) -> u64 {
         let joining = self.member.iter().filter(|change| change.leaver().is_none()).count() as u64;
-        // `harness kv add-node` works only on this machine, where a new node needs no extra host.
+        // Reserve addresses for `harness kv add-node` only if the nodes run on this machine. With remote
+        // hosts, each added node would need a host of its own.
         let adds = self.store.backend.description().name == replication::raft::EVERYONE.name
             && !self.placement.is_remote();
         let addable = if adds && self.workload.kv.cluster_file.is_some() { ADDABLE } else { 0 };
@@ -276,7 +278,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Parses the repeat command of `trial` back into a trial.
+    /// Formats `trial` as the command line that repeats it, and parses that command line back into a trial.
     pub(in crate::cli) fn repeated(trial: &Trial) -> Trial {
         let words = shell::words(&trial.command()).unwrap();
         match Cli::try_parse_from(&words).unwrap().command {

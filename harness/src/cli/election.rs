@@ -13,30 +13,32 @@ use super::{BackendArgs, HostArgs, RunArgs};
 
 const DEFAULT_NODES: u64 = 5;
 
-/// `harness election`.
+/// Options of `harness election`.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct ElectionArgs {
     /// Number of nodes, 3 to 244 [default: 5; on remote hosts, one per host].
     #[arg(long, value_name = "N", help_heading = "Elections")]
     pub nodes: Option<u64>,
-    /// Number of elections.
+    /// Number of elections to measure. Each is triggered by one fault of the aggregator.
     #[arg(long, value_name = "N", default_value_t = 100, help_heading = "Elections")]
     pub trials: u64,
-    /// Fault to inject into the aggregator.
+    /// How to make the aggregator fail before each election.
     #[arg(long, value_enum, default_value_t = ElectionFault::Kill, help_heading = "Elections")]
     pub fault: ElectionFault,
-    /// Whether all surviving nodes have the failed aggregator's last log entry; raft and raft-subset only.
+    /// Whether all surviving nodes have the failed aggregator's last log entry. Nodes without that entry
+    /// cannot win the election. Only for raft and raft-subset.
     #[arg(long, value_enum, default_value_t = Logs::Equal, help_heading = "Elections")]
     pub logs: Logs,
-    /// Seed for the timers and the fault times; printed and recorded [default: random].
+    /// Random seed for the election timeouts and the times of the faults. The seed is printed and saved with
+    /// the results [default: random].
     #[arg(long, value_name = "N", help_heading = "Elections")]
     pub seed: Option<u64>,
 
     /// Store options.
     #[command(flatten)]
     pub store: BackendArgs,
-    /// Folder for the stores, which must survive node restarts [default: a temporary folder in /dev/shm; on
-    /// remote hosts, in /var/tmp].
+    /// Folder in which the nodes keep their state, so that a killed node can restart [default: a temporary
+    /// folder in /dev/shm; on remote hosts, in /var/tmp].
     #[arg(long = "store", value_name = "DIR", help_heading = "Replication")]
     pub store_dir: Option<PathBuf>,
 
@@ -50,20 +52,22 @@ pub struct ElectionArgs {
     /// 10.0.0.0 with --placement netns].
     #[arg(long, value_name = "A.B.C.0", help_heading = "Placement")]
     pub network: Option<Ipv4Addr>,
-    /// Emulate network links between nodes, as in `harness run` [default: no emulation].
+    /// Emulate network links between nodes, such as lan, wifi-pi3 or delay_ms=25,loss=0.01. See
+    /// docs/NETWORKS.md [default: no emulation].
     #[arg(long, value_name = "LINK", help_heading = "Placement")]
     pub link: Option<String>,
-    /// Whether to capture packets. Capturing slows the elections down.
+    /// Whether to measure traffic by capturing packets. Capturing slows the elections down.
     #[arg(long, value_enum, default_value_t = CaptureMode::Off, help_heading = "Placement")]
     pub capture: CaptureMode,
     /// UDP port for replication traffic (elections and checkpoints) on every node.
     #[arg(long, value_name = "PORT", default_value_t = 5000, help_heading = "Placement")]
     pub replication_port: u16,
 
-    /// Serve Prometheus metrics on every node, as in `harness run`.
+    /// Serve Prometheus metrics at /metrics on every node, for example on port 9464. See `harness run --help`
+    /// for the form IP:PORT.
     #[arg(long, value_name = "PORT|IP:PORT", help_heading = "Output")]
     pub metrics: Option<MetricsAt>,
-    /// Parent folder of the results folder, which is named after the time and host.
+    /// Where to write results. Each run creates a subfolder that is named after its start time and host.
     #[arg(long, value_name = "DIR", default_value = "results/election", help_heading = "Output")]
     pub out: PathBuf,
     /// Print the summary as JSON on standard output; progress goes to standard error.

@@ -7,16 +7,16 @@ use schema::exit::Usage;
 
 use super::{Cli, Command, Part, RunArgs};
 
-/// `harness experiment`.
+/// The subcommands of `harness experiment`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
 pub enum ExperimentCommand {
     /// Run or resume an experiment.
     ///
-    /// Trials run sequentially, one repetition of all cells (combinations of settings) at a time. Each trial
-    /// is recorded when it finishes. To resume after an interruption, run this command with the results
-    /// folder.
+    /// An experiment runs several combinations of settings and repeats each of them; each of these runs is a
+    /// trial. Trials run one after another, and every combination runs once before any is repeated. Results
+    /// are saved after each trial. To resume after an interruption, run this command with the results folder.
     Run(ExperimentRunArgs),
-    /// Merge the results of `run --part` from several machines.
+    /// Merge the results of an experiment that was split across machines with `run --part`.
     ///
     /// All parts must come from the same experiment and the same build. The report of the merged folder shows
     /// which machine ran which part. Missing trials can be run afterwards.
@@ -27,23 +27,23 @@ pub enum ExperimentCommand {
     Show(ExperimentShowArgs),
 }
 
-/// `harness experiment run`.
+/// Options of `harness experiment run`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExperimentRunArgs {
     /// The experiment to run.
     #[command(flatten)]
     pub which: ExperimentShowArgs,
-    /// Run the missing trials in this results folder.
+    /// Resume the interrupted experiment in this results folder by running its missing trials.
     #[arg(long, value_name = "DIR", conflicts_with = "out")]
     pub resume: Option<PathBuf>,
     /// Write the results to DIR/EXPERIMENT/TIME-HOST.
     #[arg(long, value_name = "DIR", default_value = "results")]
     pub out: PathBuf,
-    /// Run only part K of N of the repetitions, for example 3/8. Run the other parts on other machines and
-    /// combine them with `harness experiment merge`.
+    /// Split the repetitions into N parts and run only part K, for example 3/8. Run the other parts on other
+    /// machines and combine them with `harness experiment merge`.
     #[arg(long, value_name = "K/N", conflicts_with = "resume")]
     pub part: Option<Part>,
-    /// Run the experiment even if it has very many trials or will take very long.
+    /// Run the experiment even if it has more than 500 trials or is estimated to take more than four hours.
     #[arg(long)]
     pub yes: bool,
     /// Hide progress; still print warnings.
@@ -51,10 +51,10 @@ pub struct ExperimentRunArgs {
     pub quiet: bool,
 }
 
-/// `harness experiment merge`.
+/// Options of `harness experiment merge`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExperimentMergeArgs {
-    /// Results folders of the parts.
+    /// Results folders to merge, one from each `harness experiment run --part`.
     #[arg(value_name = "DIR", required = true, num_args = 2..)]
     pub dirs: Vec<PathBuf>,
     /// Write the merged results to DIR/EXPERIMENT/TIME-HOST.
@@ -65,11 +65,12 @@ pub struct ExperimentMergeArgs {
 /// Selects an experiment and overrides its settings.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExperimentShowArgs {
-    /// Name of an experiment (see `harness experiment list`), a TOML file, or the results folder of one.
+    /// A built-in experiment (see `harness experiment list`), a TOML file that defines an experiment, or the
+    /// results folder of an experiment that was already started.
     #[arg(value_name = "NAME|FILE.toml|DIR")]
     pub source: String,
-    /// Override a `harness run` option for all trials. With several values, as in nodes=5,10, each one is
-    /// run. Repeatable.
+    /// Override a `harness run` option in all trials, for example rounds=3. With several values, as in
+    /// nodes=5,10, the experiment is run with each value. Repeatable.
     #[arg(long, value_name = "OPTION=VALUE[,VALUE]")]
     pub set: Vec<String>,
     /// Override the number of repetitions of each combination of settings.
@@ -94,8 +95,8 @@ pub struct Known {
     /// The option's long name, without the leading dashes.
     pub name: String,
     pub arity: Arity,
-    /// Whether the option configures the store, the placement or the network. Cells that differ only in such
-    /// options share a seed.
+    /// Whether the option configures the store, the placement or the network. Trials that differ only in such
+    /// options get the same seed, so that they are compared on the same data and faults.
     pub of_store_or_network: bool,
 }
 

@@ -9,24 +9,26 @@ use schema::inventory::{DEFAULT_PROGRAM, Inventory, Launcher, Source};
 /// Hosts that nodes run on.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct HostArgs {
-    /// Ansible inventory, INI or YAML. Node i runs on the i-th host. See docs/BOARDS.md.
+    /// Ansible inventory (INI or YAML) that lists the remote hosts. Node i runs on the i-th host. See
+    /// docs/BOARDS.md.
     #[arg(long, value_name = "FILE")]
     pub inventory: Option<PathBuf>,
     /// Use only the hosts in this inventory group [default: all].
     #[arg(long, value_name = "NAME", requires = "inventory", conflicts_with = "hosts")]
     pub group: Option<String>,
-    /// Host names, separated by commas or white space, instead of an inventory. Add =A.B.C.D if the node's
-    /// address differs from the one that the name resolves to.
+    /// Names of the remote hosts, separated by commas or white space, instead of --inventory. Write
+    /// NAME=A.B.C.D if a node should use a different IP address than the one that NAME resolves to.
     #[arg(long, value_name = "NAME[=A.B.C.D],...", conflicts_with = "inventory")]
     pub hosts: Option<String>,
-    /// Path of this program on each of --hosts.
+    /// Path of the harness binary on the remote hosts that --hosts lists.
     #[arg(long, value_name = "PATH", requires = "hosts", conflicts_with = "inventory", default_value = DEFAULT_PROGRAM)]
     pub host_program: String,
-    /// ssh configuration file [default: ssh's default].
+    /// ssh configuration file for connecting to the remote hosts [default: ssh's default].
     #[arg(long, value_name = "FILE", conflicts_with = "launcher")]
     pub ssh_config: Option<PathBuf>,
-    /// Command to use instead of ssh. It must start a program on {host} and forward its standard streams, for
-    /// example 'srun --overlap -N1 -n1 -w {host}'. It is not run through a shell.
+    /// Command that starts a program on a remote host, used instead of ssh, for example 'srun --overlap -N1
+    /// -n1 -w {host}'. {host} is replaced by the host's name. The command must forward the program's standard
+    /// streams, and is not run through a shell.
     #[arg(long, value_name = "COMMAND")]
     pub launcher: Option<Launcher>,
 }

@@ -1,4 +1,5 @@
-//! Command-line types, and their conversion to a validated plan (in `convert`). This module starts nothing.
+//! Defines the command line, and converts its options to a validated plan of a run (see `convert`). The
+//! commands themselves are carried out in the module `cmd`.
 
 mod advise;
 mod backend;
@@ -65,11 +66,15 @@ pub enum Command {
     Run(Box<RunArgs>),
     /// Run a federated job on a simulated network (up to 2000 nodes).
     ///
-    /// Uses the same stores, job, faults and results folder as `harness run`, but in virtual time. The same
-    /// seed gives the same results. There is no training (--engine none): updates have the size of
-    /// --parameter-bytes and take --fit-time. Computation takes no virtual time, so measured times reflect
-    /// only the network and timeouts. To simulate an experiment, pass --set placement=simulated --set
-    /// engine=none.
+    /// Runs the same code and writes the same results as `harness run`, but in virtual time, so the same seed
+    /// always gives the same results.
+    ///
+    /// No model is trained. Instead, each worker waits for --fit-time and then sends a random update of
+    /// --parameter-bytes. Computation takes no virtual time, so measured times reflect only the network and
+    /// timeouts.
+    ///
+    /// To simulate an experiment, pass --set placement=simulated --set engine=none to `harness experiment
+    /// run`.
     #[command(mut_arg("placement", |argument| argument.default_value("simulated").hide(true)))]
     #[command(mut_arg("engine", |argument| argument.default_value("none").hide(true)))]
     #[command(mut_args(|argument| short_help::SIMULATE.apply(argument)))]
@@ -84,33 +89,38 @@ pub enum Command {
     },
     /// Recommend a store for your job, by simulating the job with each store.
     ///
-    /// Kills the aggregator, or replays a trace of outages, and ranks the stores: first by finishing the job,
-    /// then by losing no work, then by time, then by traffic. Usually takes about 15 s for ten nodes.
+    /// Each simulation kills the aggregator or replays a trace of outages. The stores are ranked first by
+    /// whether the job finishes, then by whether checkpoints can be lost, then by the job's duration, and
+    /// last by traffic. Usually takes about 15 s for ten nodes.
     Advise(AdviseArgs),
-    /// Compare all stores in nine settings: the table in the README.
+    /// Compare all stores in nine scenarios, as in the README's table.
     ///
-    /// Simulates each store in each setting with 20 seeds, and checks the simulator against real processes in
-    /// network namespaces. Takes about half an hour on two cores.
+    /// A scenario (also called a setting) is a network and its faults, such as Wi-Fi with a crash of the
+    /// aggregator. Each store is simulated in each scenario with 20 seeds. Some scenarios also run on real
+    /// processes in network namespaces, to check the simulator's accuracy. Takes about half an hour on two
+    /// cores.
     Map(MapArgs),
     /// Measure election times by failing the aggregator repeatedly.
     ///
-    /// The nodes run only the store, without a workload. A killed node is restarted, and the next trial
-    /// starts once the cluster is complete again. Writes one row of results per trial; Ctrl-C keeps partial
-    /// results.
+    /// The nodes only elect an aggregator and do not train. Each trial makes the aggregator fail and measures
+    /// the time until the other nodes agree on a new one. A killed node is then restarted, and the next trial
+    /// starts once all nodes are back. Writes one row of results per trial; Ctrl-C keeps the results so far.
     #[command(mut_args(|argument| short_help::ELECTION.apply(argument)))]
     #[command(after_help = short_help::ELECTION.footer())]
     #[command(after_long_help = short_help::ELECTION.examples())]
     Election(Box<ElectionArgs>),
     /// Rebuild a cluster from a surviving store after losing the majority.
     ///
-    /// Shows the contents of the store. With --accept-loss, writes the stores of a new cluster that starts
-    /// from this state; continue with `harness run --resume RESULTS_DIR --store DIR`. Writes that were
-    /// acknowledged without the surviving node are lost.
+    /// Use this when too few nodes are left to elect an aggregator. By default, the command only shows what
+    /// the surviving node's store contains. With --accept-loss and --to DIR, it creates the stores of a new
+    /// cluster from that state; continue with `harness run --resume RESULTS_DIR --store DIR`. Acknowledged
+    /// writes that never reached the surviving node are lost.
     Recover(RecoverArgs),
     /// Export the latest checkpoint as .npz or .safetensors.
     ///
-    /// Reads from a run with stores on disk (--durability disk), or from a job on `harness serve`. Load the
-    /// file with PyTorch or NumPy, or start from it with `harness run --initial FILE`.
+    /// Reads the model from the results folder of a run, from a node's store on disk, or from a running
+    /// `harness serve` node. Load the exported file with PyTorch or NumPy, or continue training from it with
+    /// `harness run --initial FILE`.
     Export(ExportArgs),
     /// Start a node on this host and relay between it and the controller over ssh.
     #[command(hide = true)]
@@ -138,16 +148,18 @@ pub enum Command {
     /// Generate a report with figures and tables from recorded results.
     ///
     /// Writes a self-contained HTML page (index.html), each figure as SVG, and a Markdown version
-    /// (report.md). Single runs are reported together as one experiment; experiments and elections can be
-    /// combined. The same input gives a byte-identical report.
+    /// (report.md). Give either folders from `harness run`, which are reported together as one experiment, or
+    /// any mix of folders from `harness experiment` and `harness election`. The same input gives a
+    /// byte-identical report.
     Report(ReportArgs),
-    /// Compare two results folders of the same kind.
+    /// Compare the measurements in two results folders.
     ///
-    /// For each combination of settings, prints the medians, their ratio with a bootstrap interval, and
-    /// whether the difference is significant (rank-sum test, family-wise error rate of 5 %). Differences with
-    /// too few samples are marked.
+    /// Both folders must hold runs or experiments, or both must hold elections. For each combination of
+    /// settings that occurs in both, prints the medians, their ratio with a bootstrap confidence interval,
+    /// and whether the difference is significant (rank-sum test, with a 5 % chance of any false positive).
+    /// Differences with too few samples to decide are marked.
     Compare(CompareArgs),
-    /// Write a data package that describes recorded results.
+    /// Write a machine-readable index of recorded results, for archiving.
     ///
     /// Writes DIR/datapackage.json (datapackage.org), which lists each file with its checksum and each table
     /// with its columns. Fields that you add, such as a title or licences, are kept when the file is
@@ -155,13 +167,15 @@ pub enum Command {
     Describe(DescribeArgs),
     /// Compress the tables of finished results (.csv to .csv.gz).
     ///
-    /// All commands read both forms, as do pandas and DuckDB. Resuming an experiment decompresses its tables.
+    /// All commands read compressed tables directly, as do pandas and DuckDB. Resuming an experiment
+    /// decompresses its tables.
     Compress(CompressArgs),
     /// Replicate the checkpoints of your own jobs across hosts.
     ///
-    /// Run it on each host of a cluster, so that a job survives the loss of its host. It runs until Ctrl-C.
-    /// Jobs use it over HTTP on loopback, or through the Python package in python/. With --flower it also
-    /// runs a Flower app. See docs/JOBS.md and docs/FLOWER.md.
+    /// Run this command on each host of a cluster, so that a job's checkpoints survive the loss of the job's
+    /// host. It runs until Ctrl-C. Jobs save and load checkpoints over HTTP on localhost, or through the
+    /// Python package in python/. With --flower, the command also runs an app of the federated-learning
+    /// framework Flower. See docs/JOBS.md and docs/FLOWER.md.
     #[command(mut_arg("policy", |argument| argument.hide(true)))]
     #[command(mut_arg("stateless", |argument| argument.hide(true)))]
     #[command(mut_arg("backend", |argument| argument.value_parser(backends(|backend| backend.elects))))]
@@ -169,7 +183,7 @@ pub enum Command {
     #[command(after_help = short_help::SERVE.footer())]
     #[command(after_long_help = short_help::SERVE.examples())]
     Serve(Box<ServeArgs>),
-    /// Create a cluster file with a new secret for `harness serve`.
+    /// Create the cluster file (hosts and shared secret) for `harness serve`.
     Cluster(ClusterArgs),
     /// Check, generate or download the training data.
     Data {
@@ -177,9 +191,10 @@ pub enum Command {
         #[command(subcommand)]
         command: DataCommand,
     },
-    /// Query and administer the cluster of a key-value run.
+    /// Query and administer a running key-value cluster.
     ///
-    /// Without a command, opens an interactive prompt.
+    /// Start the cluster with `harness run --workload kv --cluster FILE`. Without a command, `harness kv`
+    /// opens an interactive prompt.
     Kv(KvArgs),
     /// Run a replicated leaderboard behind a load balancer.
     Leaderboard {
@@ -189,10 +204,10 @@ pub enum Command {
     },
     /// Show the live status of the nodes in a running cluster.
     ///
-    /// Shows each node's role, epoch, round, checkpoint age, bytes per second, suspicion level and latencies.
-    /// The run must have been started with --metrics. On a terminal the view refreshes until Ctrl-C;
-    /// otherwise it is printed once. Unreachable nodes are listed with the error. Exits with code 1 if no
-    /// node responds.
+    /// Shows each node's role, epoch, round, checkpoint age, bytes sent per second and latencies, and how
+    /// close the node is to suspecting that a peer has failed. The run must have been started with --metrics.
+    /// On a terminal the view refreshes until Ctrl-C; otherwise it is printed once. Unreachable nodes are
+    /// listed with the error. Exits with code 1 if no node responds.
     Watch(WatchArgs),
     /// Print a completion script for a shell.
     ///
@@ -200,15 +215,16 @@ pub enum Command {
     ///
     /// harness completions bash > ~/.local/share/bash-completion/completions/harness
     Completions {
-        /// The shell.
+        /// The shell to print the script for.
         shell: Shell,
     },
 }
 
-/// `harness kv`.
+/// Options of `harness kv`.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct KvArgs {
-    /// The file that `harness run --workload kv --cluster FILE` writes while it runs.
+    /// File with the cluster's connection details, which `harness run --workload kv --cluster FILE` writes
+    /// while it runs.
     #[arg(long, value_name = "FILE", global = true, required = false, default_value = "cluster.json")]
     pub cluster: PathBuf,
     /// Timeout for each command (seconds unless a unit is given).
@@ -236,16 +252,16 @@ pub enum KvCommand {
     },
     /// Remove a key.
     Delete {
-        /// The key.
+        /// The key to remove.
         key: String,
     },
-    /// Print every entry.
+    /// Print all keys and their values.
     Show,
     /// Print each node's role, term, leader, commit index, members and activity in the last 10 seconds.
     Status,
-    /// Print the latest commands that a node applied, with index and term.
+    /// Print the latest log entries that a node applied, with index and term.
     Log {
-        /// Number of commands, at most 256.
+        /// Number of log entries to print, at most 256.
         #[arg(long, value_name = "N", default_value_t = runner::workload::kv::prompt::LOG_LINES)]
         lines: u32,
         /// Node to query [default: the leader].
@@ -256,10 +272,10 @@ pub enum KvCommand {
     AddNode,
     /// Remove a node from the cluster and stop it.
     RemoveNode {
-        /// ID of the node.
+        /// ID of the node to remove.
         node: u64,
     },
-    /// Run the cluster's configured load test from this host and print the results.
+    /// Run a load test from this host, with the load options that the cluster was started with.
     Load {
         /// Number of clients, 1 to 1024 [default: as the cluster is configured].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(workloads::keyvalue::load::MAX_CLIENTS)))]
@@ -268,7 +284,8 @@ pub enum KvCommand {
 }
 
 impl KvCommand {
-    /// Converts the command to a prompt action. Returns `None` for `load`, which has no such action.
+    /// Converts the command to the equivalent action of the interactive prompt. Returns `None` for `load`,
+    /// which the prompt does not offer.
     ///
     /// # Errors
     /// Fails if a key or value is too long.
@@ -289,7 +306,7 @@ impl KvCommand {
     }
 }
 
-/// `harness leaderboard`.
+/// The subcommands of `harness leaderboard`.
 #[derive(Debug, Subcommand)]
 pub enum LeaderboardCommand {
     /// Serve a demo leaderboard until Ctrl-C.
@@ -302,7 +319,7 @@ pub enum LeaderboardCommand {
     Serve(Box<RunArgs>),
 }
 
-/// `harness export`.
+/// Options of `harness export`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExportArgs {
     /// Source of the checkpoint: a results folder, a folder of stores, a store (node-N.redb), or the URL of a
@@ -311,22 +328,23 @@ pub struct ExportArgs {
     pub from: String,
     /// Output file, ending in .npz or .safetensors. With --raw, any new file or folder.
     pub file: PathBuf,
-    /// Copy the checkpoint from a store unchanged, whatever its size and format.
+    /// Copy the checkpoint's bytes unchanged instead of converting them. Needs a store on disk as the source.
     #[arg(long)]
     pub raw: bool,
-    /// Job to export, if there are several.
+    /// Name of the job to export, if the source holds several jobs.
     #[arg(long, value_name = "NAME")]
     pub job: Option<String>,
 }
 
-/// `harness recover`.
+/// Options of `harness recover`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct RecoverArgs {
-    /// The surviving store (node-N.redb), or a folder of stores or results, in which case the most up-to-date
-    /// store is used.
+    /// The surviving node's store (node-N.redb). Given a folder of stores or a results folder, the most
+    /// up-to-date store in it is used.
     #[arg(long, value_name = "DIR|FILE")]
     pub from: PathBuf,
-    /// Write the new stores, accepting the loss of writes that were acknowledged without the surviving node.
+    /// Create the new cluster's stores, and accept that acknowledged writes are lost if they never reached
+    /// the surviving node.
     #[arg(long, requires = "to")]
     pub accept_loss: bool,
     /// New folder for the stores of the new cluster.
@@ -334,17 +352,17 @@ pub struct RecoverArgs {
     pub to: Option<PathBuf>,
 }
 
-/// `harness doctor`.
+/// Options of `harness doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct DoctorArgs {
     /// The hosts to check.
     #[command(flatten)]
     pub hosts: HostArgs,
-    /// Path of the dataset on every host, if runs will use --data. Whether each host has the right shard is
-    /// checked when a run starts.
+    /// Also check that the dataset is at this path on every host. Whether each host has the right part of the
+    /// dataset is checked only when a run starts.
     #[arg(long, value_name = "DIR|ARCHIVE")]
     pub data: Option<PathBuf>,
-    /// Training engine that runs will use.
+    /// Check that the hosts support this training engine.
     #[arg(long, value_name = "NAME", default_value = "builtin")]
     pub engine: EngineArg,
     /// UDP port for training traffic (instructions, parameters and results) on every node.
@@ -355,10 +373,11 @@ pub struct DoctorArgs {
     pub replication_port: u16,
 }
 
-/// `harness report`.
+/// Options of `harness report`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ReportArgs {
-    /// Results folders, or folders that contain them: either runs, or experiments and elections.
+    /// Results folders, or folders that contain them. Results of `harness run` cannot be mixed with those of
+    /// experiments.
     #[arg(value_name = "DIR", required = true)]
     pub dirs: Vec<PathBuf>,
     /// Output folder; an existing report in it is replaced [default: DIR/report, or results/report with
@@ -372,7 +391,7 @@ pub struct ReportArgs {
     pub splice: Option<PathBuf>,
 }
 
-/// `harness describe`.
+/// Options of `harness describe`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct DescribeArgs {
     /// A results folder, or a folder that contains results folders.
@@ -380,7 +399,7 @@ pub struct DescribeArgs {
     pub dir: PathBuf,
 }
 
-/// `harness compress`.
+/// Options of `harness compress`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct CompressArgs {
     /// Results folders, or folders that contain them.
@@ -388,7 +407,7 @@ pub struct CompressArgs {
     pub dirs: Vec<PathBuf>,
 }
 
-/// `harness compare`.
+/// Options of `harness compare`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct CompareArgs {
     /// The baseline results folder.
@@ -397,55 +416,59 @@ pub struct CompareArgs {
     /// The results folder to compare with the baseline.
     #[arg(value_name = "B")]
     pub b: PathBuf,
-    /// A setting to ignore when pairing the runs of the two folders, for example backend (which also ignores
-    /// backend-specific options), or election-timeout for elections. Repeatable.
+    /// A setting that may differ between A and B, such as backend or election-timeout. Repeatable.
+    ///
+    /// By default, only runs with identical settings are compared. With --across backend, backend-specific
+    /// options may differ too.
     #[arg(long, value_name = "FACTOR")]
     pub across: Vec<String>,
-    /// Print the comparison as JSON, in raw integers.
+    /// Print the comparison as JSON, with unrounded values such as nanoseconds and bytes.
     #[arg(long)]
     pub json: bool,
 }
 
-/// `harness data`.
+/// The subcommands of `harness data`.
 #[derive(Debug, Subcommand)]
 pub enum DataCommand {
     /// Check that the CIFAR-10 files are present and complete.
     ///
     /// Exits with code 1 if a file is missing or has the wrong size.
     Status {
-        /// Folder that holds the batch files, cifar-10-batches-bin or cifar-10-batches-py, or the .tar.gz archive.
+        /// Location of CIFAR-10: a folder with its batch files, a folder that contains cifar-10-batches-bin
+        /// or cifar-10-batches-py, or the .tar.gz archive.
         dir: PathBuf,
     },
-    /// Split CIFAR-10 into one archive per node, for small boards.
+    /// Split CIFAR-10 into one archive per node, for hosts with little disk space.
     ///
-    /// Each archive holds only that node's shard. Use the same --nodes, --seed, --partition and example
-    /// counts as the run; the archives do not work with other values.
+    /// Each archive holds only the examples that one node uses. Give the same --nodes, --seed, --partition
+    /// and example counts as you will give to `harness run`; the archives do not work with other values.
     Shards {
         /// Output folder for node-1.tar.gz, node-2.tar.gz, ...
         dir: PathBuf,
-        /// Name the archives after the hosts of this inventory (node i is the i-th host), as
-        /// scripts/pi/deploy.yml expects.
+        /// Name the archives after the hosts in this Ansible inventory (node i is the i-th host). The
+        /// playbook scripts/pi/deploy.yml expects these names.
         #[arg(long, value_name = "FILE")]
         inventory: Option<PathBuf>,
-        /// Only the hosts of this group [default: all].
+        /// Use only the hosts in this inventory group [default: all].
         #[arg(long, value_name = "NAME", requires = "inventory")]
         group: Option<String>,
-        /// CIFAR-10: a folder or the .tar.gz archive.
+        /// The CIFAR-10 dataset to split: a folder or the .tar.gz archive.
         #[arg(long, value_name = "DIR|ARCHIVE")]
         from: PathBuf,
         /// Number of nodes, including those that join later [default: the number of hosts in the inventory].
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=244), required_unless_present = "inventory")]
         nodes: Option<u64>,
-        /// Seed of the run.
+        /// The --seed of the run that will use the archives. It decides which examples each node gets.
         #[arg(long, value_name = "N")]
         seed: u64,
-        /// Data partition of the run.
+        /// How examples are split among nodes: iid (uniformly at random), or dirichlet:ALPHA for uneven class
+        /// shares.
         #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value = "iid")]
         partition: PartitionArg,
-        /// Training examples of each worker.
+        /// Number of training examples per worker.
         #[arg(long, value_name = "N", default_value_t = 1000)]
         examples_per_node: u32,
-        /// Test examples of each worker.
+        /// Number of test examples per worker.
         #[arg(long, value_name = "N", default_value_t = 200)]
         test_examples_per_node: u32,
     },
@@ -477,26 +500,27 @@ pub enum DataCommand {
 pub enum ProfileArg {
     /// The averaged parameters, once per round.
     Once,
-    /// The global parameters three times per round, as in the paper: before training, after averaging and
-    /// before evaluation.
+    /// The global parameters three times per round, as in Dautov and Husom (2024): before training, after
+    /// averaging and before evaluation.
     Paper,
-    /// Like paper, but with one write per tensor, and each worker also writes the global parameters that it
-    /// received. The paper's prototype does this.
+    /// Like `paper`, but with one write per tensor, and each worker also writes the global parameters that it
+    /// received. This matches the prototype that Dautov and Husom published.
     Prototype,
-    /// Like once, plus each worker's own trained parameters, which the worker restores after a restart.
+    /// Like `once`, and each worker also writes its own trained parameters, so that it can restore them after
+    /// a restart.
     Workers,
 }
 
 /// The engine that computes gradients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EngineArg {
-    /// Pure Rust.
+    /// Train with the built-in Rust implementation, which needs no other libraries.
     #[value(alias = "candle")]
     Builtin,
-    /// libtorch; needs a binary built with the feature torch.
+    /// Train with libtorch, the C++ library of PyTorch. Needs a binary built with --features torch.
     Torch,
-    /// No training: random updates of --parameter-bytes are sent and averaged. Training and data options have
-    /// no effect.
+    /// Do not train: workers send random updates of --parameter-bytes, which are averaged as usual. Training
+    /// and data options have no effect.
     None,
 }
 
@@ -509,7 +533,7 @@ pub enum DurabilityArg {
     Disk,
 }
 
-/// `harness capture`.
+/// Options of `harness capture`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct CaptureArgs {
     /// Network interface to capture on.

@@ -7,15 +7,16 @@ use schema::plan::{Durability, Plan, Trial};
 use super::convert::check_network;
 use super::{Cli, RunArgs};
 
-/// Options allowed with `--resume`. Includes `--fault`, because the original run's faults are not injected
-/// again.
+/// Options that may differ from the resumed run's. `--fault` is among them because the original run's faults
+/// are not injected again, so the user may give new ones.
 const BESIDE_RESUME: &[&str] = &["resume", "fault", "store", "cluster", "out", "json", "quiet"];
-/// Options allowed with `--plan`.
+/// Options that may override the plan loaded with `--plan`.
 const BESIDE_PLAN: &[&str] = &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"];
 
 impl RunArgs {
-    /// Applies the allowed overrides to `trial`, which was loaded from a file. `words` is the original
-    /// command line.
+    /// Applies the command line to `trial`, which was loaded by `--resume` or `--plan`. Only a few options,
+    /// such as `--out`, may differ from the loaded values. `words` is the raw command line, which shows which
+    /// options the user gave explicitly.
     ///
     /// # Errors
     /// Fails if an option that must not change differs from the file, or if the resulting trial is invalid.
@@ -76,7 +77,8 @@ impl RunArgs {
     }
 }
 
-/// Returns an option's value in the canonical form of [`Trial::options`], if the option is valid on its own.
+/// Normalises an option's value to the form that [`Trial::options`] uses, so that equal values such as
+/// `0.09s` and `90ms` compare as equal. Returns `None` if the option is not valid without other options.
 fn in_full(name: &str, value: Option<&str>) -> Option<String> {
     let words: Vec<String> = [format!("--{name}")].into_iter().chain(value.map(str::to_owned)).collect();
     let here = std::env::current_dir().unwrap_or_default();

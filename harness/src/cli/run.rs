@@ -12,35 +12,41 @@ use super::values::{self, PartitionArg, Size, Span};
 use super::workload::WorkloadArgs;
 use super::{DurabilityArg, EngineArg, HostArgs, ProfileArg};
 
-/// `harness run`.
+/// Options of `harness run` and `harness simulate`.
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct RunArgs {
     /// Number of nodes: 2 to 244, or up to 2000 with --placement simulated. One node aggregates and the
     /// others train [default: 10; on remote hosts, one per host].
     #[arg(long, value_name = "N", help_heading = "Job")]
     pub nodes: Option<u64>,
-    /// Number of federated rounds.
+    /// Number of federated rounds. In each round the workers train, and the aggregator averages their
+    /// updates.
     #[arg(long, value_name = "N", default_value_t = 5, help_heading = "Job")]
     pub rounds: u64,
-    /// Minimum number of worker results for a round to count [default: half of the sampled workers, rounded up].
+    /// Minimum number of workers that must deliver an update for a round to complete [default: half of the
+    /// sampled workers, rounded up].
     #[arg(long, value_name = "N", help_heading = "Job")]
     pub min_fit_clients: Option<u32>,
-    /// Fraction of the available workers that is sampled to train in each round, as in Flower.
+    /// Fraction of the available workers that is sampled to train in each round, above 0 and at most 1.
     #[arg(long, value_name = "SHARE", default_value_t = 1.0, help_heading = "Job")]
     pub fraction_train: f64,
-    /// Time after which a round continues without the missing results (seconds unless a unit is given). A
-    /// round with too few results keeps waiting while parameters are still in transit [default: 120s, or the
-    /// time to send the parameters to all workers and back at 1 MB/s if that is longer, plus --fit-time].
+    /// How long the aggregator waits for slow workers before it completes a round without them (seconds
+    /// unless a unit is given) [default: 120s, or the time to send the parameters to all workers and back at
+    /// 1 MB/s if that is longer, plus --fit-time].
+    ///
+    /// If fewer than --min-fit-clients updates have arrived by then, the aggregator keeps waiting as long as
+    /// parameters are still being transferred.
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Job")]
     pub round_deadline: Option<Span>,
-    /// Let the aggregator train, too.
+    /// Let the aggregator also train, like a worker. By default it only coordinates and averages.
     #[arg(long, help_heading = "Job")]
     pub aggregator_trains: bool,
-    /// Send the parameters with every instruction, as Flower does, instead of only to workers that lack them.
+    /// Send the model parameters with every request to train or evaluate, as the Flower framework does. By
+    /// default, they are sent only to workers that do not have them yet.
     #[arg(long, help_heading = "Job")]
     pub resend: bool,
-    /// Seed for the initial model, the data split and all other random choices; printed and recorded
-    /// [default: random].
+    /// Seed for the initial model, the data split and all other random choices. The seed is printed and saved
+    /// with the results [default: random].
     #[arg(long, value_name = "N", help_heading = "Job")]
     pub seed: Option<u64>,
 
@@ -50,15 +56,16 @@ pub struct RunArgs {
     /// Workload options.
     #[command(flatten)]
     pub workload: WorkloadArgs,
-    /// What is written to the store in each round.
+    /// Which checkpoints are written to the store in each round.
     #[arg(long, value_enum, default_value_t = ProfileArg::Once, help_heading = "Replication")]
     pub profile: ProfileArg,
-    /// Make the store send its own copy of the parameters, even to nodes that already receive them for
-    /// training. By default, one transfer serves both purposes. No effect with --payload inline.
+    /// Send the model parameters separately for training and for replication. By default, a node that
+    /// receives them for training also keeps them as its copy of the checkpoint, which saves one transfer. No
+    /// effect with --payload inline.
     #[arg(long, help_heading = "Replication")]
     pub no_reuse: bool,
-    /// Whether a node's store survives a restart [default: memory; disk with --backend local or a wipe
-    /// fault].
+    /// Whether a node's store survives a restart [default: memory; disk with --backend local or if a fault of
+    /// kind wipe is given].
     #[arg(long, value_enum, help_heading = "Replication")]
     pub durability: Option<DurabilityArg>,
     /// Folder for the stores with --durability disk, one node-N.redb per node. Nodes resume from stores that
@@ -66,13 +73,13 @@ pub struct RunArgs {
     #[arg(long = "store", value_name = "DIR", help_heading = "Replication")]
     pub store_dir: Option<PathBuf>,
 
-    /// Passes over a worker's examples per round.
+    /// Number of passes that each worker makes over its training examples in a round.
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Training")]
     pub local_epochs: u32,
-    /// Examples per SGD step.
+    /// Number of examples in each step of stochastic gradient descent (SGD).
     #[arg(long, value_name = "N", default_value_t = 32, help_heading = "Training")]
     pub batch_size: u32,
-    /// Learning rate of SGD. The paper used 0.001, which needs many more rounds.
+    /// Learning rate of SGD. Dautov and Husom (2024) used 0.001, which needs many more rounds.
     #[arg(long, value_name = "RATE", default_value_t = 0.03, help_heading = "Training")]
     #[arg(allow_negative_numbers = true)]
     pub lr: f64,
@@ -80,34 +87,35 @@ pub struct RunArgs {
     #[arg(long, value_name = "SHARE", default_value_t = 0.9, help_heading = "Training")]
     #[arg(allow_negative_numbers = true)]
     pub momentum: f64,
-    /// Training engine.
+    /// Which implementation trains the model.
     #[arg(long, value_enum, default_value_t = EngineArg::Builtin, help_heading = "Training")]
     pub engine: EngineArg,
-    /// Size of the parameters with --engine none: a multiple of 4 from 4 B to 256 MiB, for example 64kB or
-    /// 45MB [default: the size of the model, 248024].
+    /// Size of the model to emulate with --engine none, for example 64kB or 45MB. It must be a multiple of 4
+    /// bytes, from 4 B to 256 MiB [default: 248024 bytes, the size of the built-in model].
     #[arg(long, value_name = "SIZE", help_heading = "Training")]
     pub parameter_bytes: Option<Size>,
-    /// Emulated training time per worker and round with --engine none; use that of your target devices
-    /// (seconds unless a unit is given).
+    /// With --engine none, how long each worker waits per round in place of training (seconds unless a unit
+    /// is given). Set it to the training time of your real devices.
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, default_value = "0s", help_heading = "Training")]
     pub fit_time: Span,
 
-    /// CIFAR-10 in its binary or Python version, as a folder or the .tar.gz archive. With remote hosts, a
-    /// path on each host [default: the built-in synthetic dataset].
+    /// Train on the CIFAR-10 dataset at this path: a folder or the .tar.gz archive, in the binary or the
+    /// Python format. `harness data fetch` downloads it. With remote hosts, a path on each host [default: the
+    /// built-in synthetic dataset].
     #[arg(long, value_name = "DIR|ARCHIVE", help_heading = "Data")]
     pub data: Option<PathBuf>,
     /// Initial parameters: an .npz or .safetensors file with the model's arrays, such as one from `harness
     /// export`. With remote hosts, a path on each host [default: random].
     #[arg(long, value_name = "FILE", help_heading = "Data")]
     pub initial: Option<PathBuf>,
-    /// Training examples of each worker.
+    /// Number of training examples per worker.
     #[arg(long, value_name = "N", default_value_t = 1000, help_heading = "Data")]
     pub examples_per_node: u32,
-    /// Test examples of each worker.
+    /// Number of test examples on which each worker evaluates the model.
     #[arg(long, value_name = "N", default_value_t = 200, help_heading = "Data")]
     pub test_examples_per_node: u32,
-    /// How examples are split among workers: iid, or dirichlet:ALPHA for uneven class shares (a smaller ALPHA
-    /// is more skewed).
+    /// How examples are split among workers: iid (uniformly at random), or dirichlet:ALPHA to give each
+    /// worker an uneven mix of classes (the smaller ALPHA, the more uneven).
     #[arg(long, value_name = "iid|dirichlet:ALPHA", default_value = "iid", help_heading = "Data")]
     pub partition: PartitionArg,
 
@@ -121,16 +129,25 @@ pub struct RunArgs {
     /// 10.0.0.0 with --placement netns].
     #[arg(long, value_name = "A.B.C.0", help_heading = "Placement")]
     pub network: Option<Ipv4Addr>,
-    /// Links between nodes: lan, wifi-pi3, cellular, a Mahimahi trace, a TOML file with rate, delay, jitter, loss and
-    /// reordering, or its keys and values, such as delay_ms=25,loss=0.01. See docs/NETWORKS.md [default: as fast as this
-    /// machine].
+    /// Emulate network links between nodes: lan, wifi-pi3, cellular, a file or KEY=VALUE,... [default: no
+    /// emulation].
+    ///
+    /// lan is 1 Gbit/s Ethernet, wifi-pi3 is 20 Mbit/s shared by all nodes, and cellular is a mobile network
+    /// with outages. For another link, give settings such as delay_ms=25,loss=0.01, a .toml file with such
+    /// settings, or a bandwidth trace in Mahimahi format. Rate limits need --placement netns or a simulation,
+    /// and traces need a simulation. See docs/NETWORKS.md.
     #[arg(long, value_name = "LINK", help_heading = "Placement")]
     pub link: Option<String>,
-    /// A radio mesh (JSON, simulation only), a matrix of round-trip times (a file or folder), or the example mesh or
-    /// regions. Sets the default of --nodes. See docs/NETWORKS.md.
+    /// Emulate a network layout: mesh, regions, or the path of your own layout.
+    ///
+    /// The built-in examples are mesh (a multi-hop radio network) and regions (ten cloud regions). Your own
+    /// layout is either a radio mesh (JSON) or a matrix of round-trip times between nodes (a file or folder).
+    /// Meshes work only in a simulation. --nodes defaults to the number of nodes in the layout. See
+    /// docs/NETWORKS.md.
     #[arg(long, value_name = "PATH", help_heading = "Placement")]
     pub topology: Option<String>,
-    /// Whether nodes capture their packets to count traffic (pnet).
+    /// Whether to measure traffic by capturing each node's packets, instead of relying on the nodes' own
+    /// counters.
     #[arg(long, value_enum, default_value_t = CaptureMode::Auto, help_heading = "Placement")]
     pub capture: CaptureMode,
     /// UDP port for training traffic (instructions, parameters and results) on every node.
@@ -163,8 +180,8 @@ pub struct RunArgs {
     /// WHEN
     ///   round:N         when a worker starts training in round N or later
     ///   random:N        at a random time in round N (N >= 2)
-    ///   voters-changed  once a voter was replaced after the last fault
-    ///   time:T          T after the load starts or all nodes are ready
+    ///   voters-changed  after the previous fault, once a voter was replaced
+    ///   time:T          T after all nodes are ready (or the load starts)
     ///   every:T         once in each interval of T
     ///
     /// T is in seconds unless it has a unit. Workloads without rounds
@@ -175,19 +192,22 @@ pub struct RunArgs {
     #[arg(verbatim_doc_comment)]
     #[arg(long, value_name = "FAULT", help_heading = "Faults")]
     pub fault: Vec<Fault>,
-    /// Replay the arrivals, departures and outages of a trace, or of the example spot. Sets the default of --nodes; with
-    /// --nodes, only that many machines take part at a time. See docs/NETWORKS.md.
+    /// Replay a trace of when machines joined and failed, instead of giving --fault and --member.
+    ///
+    /// Give spot instead of a file for a built-in example, in which a cloud provider reclaims spot instances
+    /// every few minutes. By default the trace decides the number of nodes; with --nodes, only that many
+    /// machines take part at a time. See docs/NETWORKS.md for the file format.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["fault", "member"], help_heading = "Faults")]
     pub availability: Option<String>,
-    /// Replay the trace this many times as fast as it was recorded [default: 1].
+    /// Replay the --availability trace this many times as fast as it was recorded [default: 1].
     #[arg(long, value_name = "FACTOR", requires = "availability", help_heading = "Faults")]
     pub availability_speed: Option<f64>,
 
     /// Add or remove a node while the job runs: join@WHEN or leave@WHO,WHEN. Repeatable; changes are applied
     /// in the order given.
     ///
-    /// WHEN is as for --fault. WHO is aggregator, worker, random or node:ID. A new node gets the next ID
-    /// after --nodes and its own data. An aggregator transfers leadership before it leaves. Requires a
+    /// WHEN is as for --fault. WHO is aggregator, worker, random or node:ID. A joining node gets the next
+    /// unused ID and its own training data. An aggregator transfers leadership before it leaves. Requires a
     /// backend with elections. With gossip and backup, enough nodes must remain to replicate a checkpoint.
     #[arg(long, value_name = "join@WHEN|leave@WHO,WHEN", help_heading = "Membership")]
     pub member: Vec<Change>,
@@ -204,12 +224,12 @@ pub struct RunArgs {
     #[arg(long, value_name = "RESULTS_DIR", help_heading = "Job")]
     pub resume: Option<PathBuf>,
 
-    /// Run the plan in this file: the manifest.json of a run, or an edited copy. You can add only --seed,
-    /// --network, --store, --out, --json and --quiet.
+    /// Run with the settings in this file: the manifest.json from the results of an earlier run, or an edited
+    /// copy. You can add only --seed, --network, --store, --out, --json and --quiet.
     #[arg(long, value_name = "FILE", conflicts_with = "resume", help_heading = "Job")]
     pub plan: Option<PathBuf>,
 
-    /// Parent folder of the results folder, which is named after the time and host.
+    /// Where to write results. Each run creates a subfolder that is named after its start time and host.
     #[arg(long, value_name = "DIR", default_value = "results/run", help_heading = "Output")]
     pub out: PathBuf,
     /// Print the summary as JSON on standard output; progress goes to standard error.

@@ -11,20 +11,22 @@ use workloads::federated::Policy;
 
 use super::BackendArgs;
 
-/// `harness serve`.
+/// Options of `harness serve`: those of the daemon, plus the store options of `harness run`.
 #[derive(Debug, Clone, PartialEq, Args)]
 #[group(id = "harness-serve")]
 pub struct ServeArgs {
     /// The options of `checkpoint-store serve`.
     #[command(flatten)]
     pub daemon: checkpoint_store::cli::ServeArgs,
-    /// Store options, used if the cluster file has none. They must be the same on every host.
+    /// Store options, used unless the cluster file has a `[store]` section. They must be the same on every
+    /// host.
     #[command(flatten)]
     pub store: BackendArgs,
 }
 
 impl ServeArgs {
-    /// Applies the options that `checkpoint-store serve` lacks.
+    /// Applies the store options, such as `--backend`, to `daemon`. Only `harness serve` accepts them on the
+    /// command line; `checkpoint-store serve` reads them from the cluster file.
     ///
     /// # Errors
     /// Returns the first invalid option, with a remedy.

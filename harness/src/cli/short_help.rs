@@ -37,7 +37,7 @@ pub(super) static RUN: ShortHelp = ShortHelp {
         ("resume", "Resume a run that used --durability disk"),
         BACKEND,
         ELECTION_TIMEOUT,
-        ("durability", "memory or disk [default: memory]"),
+        ("durability", "Store in memory or on disk [default: memory]"),
         ("engine", "builtin, torch or none"),
         ("parameter-bytes", "Model size with --engine none, such as 45MB"),
         PLACEMENT,
@@ -66,8 +66,8 @@ pub(super) static SIMULATE: ShortHelp = ShortHelp {
         ("fit-time", "Training time per round"),
         ("fraction-train", "Share of workers per round"),
         LINK,
-        ("topology", "A radio mesh or round-trip matrix"),
-        ("availability", "Replay departures and outages"),
+        ("topology", "Network layout: mesh, regions or a file"),
+        ("availability", "Replay a trace of node outages"),
         FAULT,
         OUT,
         JSON,
@@ -131,7 +131,8 @@ pub(super) static LEADERBOARD: ShortHelp = ShortHelp {
 };
 
 impl ShortHelp {
-    /// Gives a common option its one-line help, and hides any other option from `-h`.
+    /// If `argument` is listed in `self.options`, sets its one-line help for `-h` and keeps its full text for
+    /// `--help`. Otherwise hides the argument from `-h`.
     pub(super) fn apply(&self, argument: Arg) -> Arg {
         let Some(&(_, line)) = self.options.iter().find(|(name, _)| argument.get_long() == Some(*name))
         else {
@@ -155,7 +156,7 @@ impl ShortHelp {
         argument.help(line).long_help(full).hide_possible_values(hide_values)
     }
 
-    /// Returns the examples, which end `--help`.
+    /// Returns the list of examples that is printed at the end of `--help`.
     pub(super) fn examples(&self) -> String {
         let mut text = String::from("Examples:");
         for arguments in self.examples {
@@ -164,7 +165,7 @@ impl ShortHelp {
         text
     }
 
-    /// Returns the examples and the pointer to `--help`, which end `-h`.
+    /// Returns the text that is printed at the end of `-h`: the examples and a pointer to `--help`.
     pub(super) fn footer(&self) -> String {
         format!("{}\n\nSee `harness {} --help` for all options.", self.examples(), self.command)
     }

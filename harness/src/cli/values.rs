@@ -67,7 +67,7 @@ impl fmt::Display for DurationRange {
     }
 }
 
-/// A number with three decimal places, in thousandths.
+/// A decimal number stored as an integer count of thousandths: `6.5` is `Thousandths(6500)`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Thousandths(pub u32);
 
@@ -187,7 +187,8 @@ impl fmt::Display for Part {
 }
 
 impl Part {
-    /// Returns whether this part includes `repetition`.
+    /// Returns whether this part runs repetition number `repetition`. Repetitions are dealt to the parts in
+    /// turn, so part 1/3 runs repetitions 1, 4, 7 and so on.
     #[must_use]
     pub fn has(self, repetition: u64) -> bool {
         repetition % self.of == self.number % self.of

@@ -19,8 +19,8 @@ use crate::cli::AdviseArgs;
 use crate::map::{self, Options, Progress, Run};
 
 const SETTING: &str = "your job";
-/// Time budget for all simulations. The stores are simulated with a further seed only if those runs will
-/// probably end within the budget.
+/// Time budget for all simulations, unless `--seeds` is given. All stores are simulated with one seed after
+/// another, until the next seed would probably exceed this budget.
 const TIME_BUDGET: Duration = Duration::from_secs(15);
 const MAX_SEEDS: u64 = 5;
 /// Maximum training time that is simulated per round. If a round trains for longer, the remaining time, and
@@ -89,8 +89,8 @@ fn skipped_time(args: &AdviseArgs) -> Duration {
     if args.availability.is_some() { Duration::ZERO } else { args.round_every.0.saturating_sub(MAX_FIT_TIME) }
 }
 
-/// Returns the result `run` as if the job had also been idle for `idle`: adds that time, and the traffic that
-/// the store would have sent in it.
+/// Corrects the result `run` for training time that was left out of the simulation. Adds `idle` to the job's
+/// duration, and adds the traffic that an idle store would have sent in that time.
 fn lengthened(run: Sample, idle: Duration) -> Sample {
     let bytes = (run.idle_bytes_per_s as f64 * idle.as_secs_f64()) as u64;
     let of_busiest = bytes as f64 * run.busiest_node_bytes as f64 / run.replication_bytes.max(1) as f64;
@@ -270,7 +270,7 @@ fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, Strin
     (Some(choice.store), text)
 }
 
-/// Formats the command that simulates `options`, within [`COLUMNS`].
+/// Formats the `harness simulate` command for `options`, wrapped to lines of at most [`COLUMNS`] characters.
 fn command(options: &Options) -> String {
     let mut lines = vec!["   harness simulate".to_owned()];
     for (name, values) in options {

@@ -1,5 +1,5 @@
-//! `harness agent`: the remote end of a run on other hosts. Connects stdin and stdout to [`agent::run`] and
-//! logs to stderr.
+//! `harness agent`: the process that the controller starts on each remote host to launch that host's node. It
+//! talks to the controller over stdin and stdout (see [`agent::run`]) and logs to stderr.
 
 use std::io;
 

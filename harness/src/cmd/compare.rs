@@ -1,4 +1,4 @@
-//! `harness compare`: compares two results folders, cell by cell.
+//! `harness compare`: compares two results folders, for each combination of settings that both contain.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -41,8 +41,9 @@ pub(super) fn run(args: &CompareArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Returns the error for two results folders that have no combination of settings in common. As a hint, the
-/// error names the settings in which the first combination of each folder differs from the other's.
+/// Returns the error for two results folders that have no combination of settings in common. The error takes
+/// the first combination of each folder, names the settings in which the two differ, and suggests `--across`
+/// for those settings.
 fn nothing_in_common(args: &CompareArgs, comparison: &Comparison) -> anyhow::Error {
     let settings = |cells: &[String]| -> Vec<String> {
         cells.first().into_iter().flat_map(|cell| cell.split(' ')).map(str::to_owned).collect()
@@ -71,8 +72,8 @@ fn nothing_in_common(args: &CompareArgs, comparison: &Comparison) -> anyhow::Err
     .into()
 }
 
-/// Maximum number of cells (combinations of settings) that are listed as present in only one folder, per
-/// folder.
+/// Combinations of settings that occur in only one folder cannot be compared. The output lists at most this
+/// many of them per folder.
 const MOST_UNMATCHED: usize = 3;
 
 fn in_words(comparison: &Comparison, width: Option<u16>) -> String {

@@ -40,7 +40,8 @@ use crate::experiment::tables::Tables;
 use crate::experiment::{Experiment, shipped};
 use crate::preflight;
 
-/// File in the results folder that holds the resolved definition.
+/// File in the results folder that holds the experiment's definition, with the command-line overrides
+/// applied.
 const DEFINITION: &str = "experiment.toml";
 
 pub(super) fn run(command: &ExperimentCommand) -> anyhow::Result<Exit> {
@@ -92,7 +93,8 @@ impl ExperimentShowArgs {
         })
     }
 
-    /// Applies the overrides and chooses a default placement.
+    /// Applies `--set` and `--repetitions` to `definition`. If the definition sets no placement, uses network
+    /// namespaces for federated jobs where this process may create them, and plain processes otherwise.
     fn resolved(&self, mut definition: Definition) -> Result<Definition, Usage> {
         for set in &self.set {
             let (option, value) = set.split_once('=').ok_or_else(|| {
@@ -103,8 +105,8 @@ impl ExperimentShowArgs {
         if let Some(repetitions) = self.repetitions {
             definition.repetitions = repetitions;
         }
-        // Skip the cells of comparison systems, such as etcd, that are not installed on this machine. With
-        // remote hosts nothing is skipped: each host's own installation is checked before each trial.
+        // Skip the trials of other systems, such as etcd, that are not installed on this machine. With remote
+        // hosts nothing is skipped here, because each host's own installation is checked before each trial.
         let elsewhere = ["hosts", "inventory"].iter().any(|option| definition.mentions(option));
         for peer in Peer::value_variants().iter().filter(|peer| !(elsewhere || peer.is_installed())) {
             if definition.leave_out("peer", peer.name()) {
@@ -291,7 +293,7 @@ fn resume(experiment: Experiment, dir: PathBuf, command: String, quiet: bool) ->
     Ok(campaign)
 }
 
-/// Runs trials from this process.
+/// The [`Runner`] that uses this process as the controller of each trial.
 struct Here;
 
 impl Runner for Here {

@@ -189,9 +189,11 @@ async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
     }
 }
 
-/// Returns the jobs of a store in the old format, in which slots were numbered instead of named. In that
-/// format, slot `Part(0)` holds a JSON list with each job's slot number and the number of rounds that earlier
-/// jobs had used in the same slot.
+/// Returns the jobs of a store in the old format, or `None` if the store has no job list in that format.
+///
+/// The old format numbered its slots instead of naming them, and reused a slot for later jobs. Slot `Part(0)`
+/// holds a JSON list with each job's slot number and the number of rounds that earlier jobs wrote to that
+/// slot. Subtracting those rounds gives the job's own round number.
 async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slot, u64)>> {
     #[derive(Deserialize)]
     struct Place {

@@ -51,7 +51,7 @@ pub(super) fn run(args: &KvArgs) -> anyhow::Result<Exit> {
     })
 }
 
-/// A client of the cluster described by the cluster file.
+/// A connection to the key-value cluster that the `--cluster` file describes.
 struct Session<'a> {
     args: &'a KvArgs,
     cluster: ClusterAddress,

@@ -1,4 +1,5 @@
-//! `harness map`: runs every store in every setting, and prints the best ones.
+//! `harness map`: runs every store in every setting (a network and its faults), and prints the best stores
+//! for each setting.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -24,7 +25,8 @@ use crate::preflight;
 
 const MANIFEST: &str = "manifest.json";
 
-/// The manifest of a map's results folder.
+/// The `manifest.json` that `harness map` writes to its results folder. It includes the full definition of
+/// the comparison, so that `--resume` needs no other input.
 #[derive(Serialize, Deserialize)]
 struct Manifest {
     layout: u32,
@@ -157,7 +159,7 @@ fn open_samples(dir: &Path) -> anyhow::Result<(Vec<Sample>, csv::Writer<File>)> 
         Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
         bytes => bytes.with_context(failed)?,
     };
-    // A crash may have cut the last line short.
+    // Drop an incomplete last line, which a crash may have left behind.
     let whole = &bytes[..bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1)];
     let samples =
         csv::Reader::from_reader(whole).deserialize().collect::<Result<_, _>>().with_context(failed)?;

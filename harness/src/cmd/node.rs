@@ -9,7 +9,8 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use schema::exit::Exit;
 use tracing_subscriber::EnvFilter;
 
-/// Threads for I/O. Training has separate threads, so that it never delays a heartbeat.
+/// Number of tokio worker threads, which handle the node's I/O. Training runs on separate threads, so that it
+/// never delays a heartbeat.
 const IO_THREADS: usize = 2;
 /// Time allowed for background work to stop at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -20,9 +21,9 @@ pub(super) const DEFAULT_LOG: &str =
 pub(super) fn run() -> anyhow::Result<Exit> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(io::stderr).init();
-    // Ask the kernel to kill this node when its parent exits. The parent requests this before exec, but the
-    // kernel clears the request if the executable has file capabilities. If the parent has already exited,
-    // standard input is closed, which also stops the node.
+    // Ask the kernel to kill this node when its parent exits. The parent already requested this before exec,
+    // but the kernel clears that request if the executable has file capabilities. A parent that exited before
+    // this call leaves no orphan either, because the node stops when its standard input closes.
     set_parent_process_death_signal(Some(Signal::KILL)).context("cannot set the parent-death signal")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(IO_THREADS)

@@ -76,8 +76,8 @@ pub(super) fn start(
     Ok(run.outcome.exit())
 }
 
-/// Runs `future` on this thread. Nodes are killed when the thread that spawned them exits, and this thread
-/// lives as long as the controller.
+/// Runs `future` on a single-threaded runtime on the calling thread. The kernel kills a node when the thread
+/// that spawned it exits, so nodes must be spawned from this thread, which lives as long as the controller.
 pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

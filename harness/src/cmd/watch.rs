@@ -45,7 +45,7 @@ async fn look(rows: &mut [Row], targets: &Targets) {
     }
 }
 
-/// Polls twice, because rates need two samples, and prints the view.
+/// Prints the status table once. The nodes are polled twice, because traffic rates need two samples.
 async fn look_once(targets: Targets, apart: Duration) -> anyhow::Result<Exit> {
     let mut rows: Vec<Row> = targets.all.iter().cloned().map(Row::of).collect();
     look(&mut rows, &targets).await;

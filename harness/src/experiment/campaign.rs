@@ -1,6 +1,6 @@
 //! Runs the remaining trials of an experiment sequentially, and records each one when it finishes.
 //!
-//! Single runs are delegated to a [`Runner`].
+//! A [`Runner`] carries out each individual trial.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use super::manifest::Manifest;
 use super::row::{self, Ended};
 use super::tables::Tables;
 
-/// Carries out a single run.
+/// Carries out one trial of an experiment on behalf of a [`Campaign`].
 pub trait Runner {
     /// Runs `trial` until it ends, and writes the trial's results to the folder `dir`.
     fn run(
@@ -31,7 +31,8 @@ pub trait Runner {
     ) -> impl Future<Output = anyhow::Result<Box<dyn AnySummary>>>;
 }
 
-/// An experiment in progress and its results folder.
+/// The execution of an experiment: runs the trials that are not yet recorded in the results folder, and keeps
+/// the folder's tables and manifest up to date.
 #[derive(Debug)]
 pub struct Campaign {
     experiment: Experiment,
@@ -40,7 +41,8 @@ pub struct Campaign {
     manifest: Manifest,
     file: ManifestFile,
     display: Display,
-    /// Estimated and measured duration, in ns, of each trial that this process ran.
+    /// Estimated and measured duration, in ns, of each trial that this process ran. Their ratio corrects the
+    /// estimate of the remaining time.
     over: Vec<(u64, u64)>,
 }
 
@@ -50,7 +52,8 @@ enum Turned {
 }
 
 impl Campaign {
-    /// Creates a campaign in `dir`, whose tables already exist.
+    /// Prepares to run `experiment` into the results folder `dir`, whose `tables` the caller has already
+    /// created or opened.
     ///
     /// # Errors
     /// Fails if the manifest cannot be written.

@@ -86,7 +86,7 @@ pub fn count(definition: &Definition) -> Option<u64> {
     levels(&definition.factors)?.checked_mul(groups)
 }
 
-/// Returns a cell's options as command-line arguments.
+/// Returns one combination of settings as command-line arguments of `harness run`.
 #[must_use]
 pub fn words(cell: &Options, known: &[Known]) -> Vec<String> {
     let mut words = Vec::new();

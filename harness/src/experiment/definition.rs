@@ -23,7 +23,8 @@ const RESERVED: [(&str, &str); 6] = [
 /// Keys of an experiment file.
 const KEYS: [&str; 8] = ["name", "about", "seed", "repetitions", "fixed", "factors", "cases", "exclude"];
 
-/// An experiment: its fixed and its varying options.
+/// The contents of an experiment file: which options of `harness run` are fixed, which vary, and how often
+/// each combination is run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Definition {
     /// Name of the experiment and its results folder: letters, digits, `-` and `_`.
@@ -42,12 +43,13 @@ pub struct Definition {
     /// Options that vary independently: every combination of their values is run.
     #[serde(default)]
     pub factors: BTreeMap<String, Levels>,
-    /// Groups of options that vary together. Each cell takes one case from every group. A list inside a case
-    /// varies within that case.
+    /// Options that vary together, in named groups. A group lists alternatives (cases), such as "raft with an
+    /// inline payload" and "gossip with two replicas". Each combination of settings takes one case from every
+    /// group. If a case gives a list of values for an option, the case is run with each value.
     #[serde(default)]
     pub cases: BTreeMap<String, Vec<BTreeMap<String, Levels>>>,
-    /// Rules for skipping cells. A rule lists values for some options, and skips each cell that has a listed
-    /// value for all of these options.
+    /// Rules for skipping combinations of settings. A rule lists values for one or more options. A
+    /// combination is skipped if each of these options has one of its listed values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exclude: Vec<BTreeMap<String, Levels>>,
 }
@@ -78,7 +80,8 @@ impl fmt::Display for Scalar {
     }
 }
 
-/// An option's setting in one cell: a single value, or all values of a repeatable option.
+/// The value of one option in one trial. A repeatable option, such as `--fault`, can have several values at
+/// once.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Level {
@@ -98,20 +101,20 @@ impl Level {
     }
 }
 
-/// The values separated by `; `.
+/// Writes the values, separated by `; `.
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.values().join("; "))
     }
 }
 
-/// The values (levels) that one option takes across the cells of an experiment.
+/// All values that an experiment tries for one option.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Levels {
-    /// The option has the same value in every cell.
+    /// The option has the same value in every trial.
     One(Scalar),
-    /// The option varies: each cell uses one of these levels.
+    /// The option varies: the experiment is run with each of these values.
     Each(Vec<Level>),
 }
 
@@ -193,7 +196,7 @@ impl Definition {
         self.fixed.contains_key(option) || self.factors.contains_key(option) || in_a_case
     }
 
-    /// Options that may differ between cells, in alphabetical order.
+    /// Returns the options that may differ between trials, in alphabetical order.
     #[must_use]
     pub fn varied(&self) -> Vec<&str> {
         let in_cases = self.cases.values().flatten().flat_map(BTreeMap::keys);
@@ -203,7 +206,8 @@ impl Definition {
         names
     }
 
-    /// Checks option names and value shapes.
+    /// Checks that every option exists, is set in only one place, and has the right kind of value (a flag, a
+    /// single value or a list).
     ///
     /// # Errors
     /// Returns the first problem. The message does not include the file name.
@@ -232,7 +236,7 @@ impl Definition {
         self.check_places()
     }
 
-    /// Checks that each option is set in only one place.
+    /// Checks that each option is set in only one place: `[fixed]`, `[factors]` or one group of cases.
     fn check_places(&self) -> Result<(), Usage> {
         let mut places: Vec<(&str, String)> = Vec::new();
         places.extend(self.fixed.keys().map(|option| (option.as_str(), "[fixed]".to_owned())));

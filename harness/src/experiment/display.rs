@@ -14,7 +14,8 @@ pub(super) struct Display {
 }
 
 impl Display {
-    /// Creates a display for `trials` trials, of which `over` are finished.
+    /// Creates a display for an experiment with `trials` trials. `over` is the number that have already
+    /// finished.
     pub(super) fn new(trials: u64, over: u64, quiet: bool) -> Self {
         let live = !quiet && std::io::stderr().is_terminal();
         Self { bar: live.then(|| live_line(trials, over)), quiet }

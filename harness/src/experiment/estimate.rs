@@ -1,4 +1,4 @@
-//! Estimates the remaining time of an experiment, calibrated by the finished trials. Pure.
+//! Estimates the remaining time of an experiment, corrected by how long its finished trials really took.
 
 /// Scales `rest_ns`, the estimate for the remaining trials, by the ratio of measured to estimated time so
 /// far. `over` holds the estimated and measured time of each finished trial.

@@ -1,4 +1,5 @@
-//! manifest.json of an experiment's folder.
+//! The `manifest.json` of an experiment's results folder, which records how the experiment was started and
+//! how far it has got.
 
 use std::path::{Path, PathBuf};
 
@@ -28,7 +29,7 @@ pub struct Resumed {
 /// The origin of one part of a merged experiment: the part's results folder, and the machine that ran it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Source {
-    /// The folder's name.
+    /// Name of the results folder that this part came from.
     pub folder: String,
     /// Which part of the experiment the folder holds, or `None` if it was run without `--part`.
     pub part: Option<Part>,
@@ -37,16 +38,16 @@ pub struct Source {
     pub trials: Vec<u64>,
 }
 
-/// Contents of manifest.json.
+/// The contents of an experiment's `manifest.json`, which is rewritten after every trial.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
     /// Always [`KIND`], which marks this manifest as an experiment's.
     pub kind: String,
     /// Version of the results folder format; [`LAYOUT`] in new results.
     pub layout: u32,
-    /// The outcome; completed only if every trial completed.
+    /// How the experiment ended. It counts as completed only if every trial completed.
     pub outcome: Outcome,
-    /// The outcome as a sentence.
+    /// The outcome in words, such as "4 of 4 trials finished, 0 of them failed".
     pub message: String,
     /// Exit code of the controller; none while it runs.
     pub exit_code: Option<u8>,
@@ -62,15 +63,15 @@ pub struct Manifest {
     /// End in UTC, RFC 3339; none while it runs.
     pub ended_utc: Option<String>,
     pub resumed: Vec<Resumed>,
-    /// Trials of the whole experiment.
+    /// Number of trials to run. With `--part`, only the trials of that part are counted.
     pub trials: u64,
-    /// Trials that are finished.
+    /// Number of trials that have finished, successfully or not.
     pub trials_finished: u64,
-    /// Finished trials that failed.
+    /// Number of finished trials that failed.
     pub trials_failed: u64,
     pub program: Program,
     pub machine: Machine,
-    /// The part that was run, or `None` for the whole experiment.
+    /// The `--part` that this folder holds, or `None` if it holds the whole experiment.
     #[serde(default)]
     pub part: Option<Part>,
     /// The source of each part, if these results were merged.

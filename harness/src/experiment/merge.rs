@@ -15,7 +15,7 @@ use super::tables::{Tables, rows_of};
 #[derive(Debug)]
 pub struct Parts {
     manifests: Vec<(PathBuf, Manifest)>,
-    /// The folder of each trial, and its row in trials.csv.
+    /// For each trial number: the results folder that holds the trial, and the trial's row in trials.csv.
     trials: BTreeMap<u64, (PathBuf, Vec<String>)>,
 }
 

@@ -6,8 +6,9 @@
 //!   folder (tables, manifest)  <-- a row per finished trial --  campaign: runs them in order
 //! ```
 //!
-//! A cell is a `harness run` command line; this module does not interpret its options. The trials, their
-//! seeds and their order depend only on the file, so an interrupted experiment can resume where it stopped.
+//! A cell is one combination of settings, in the form of a `harness run` command line. A turn is one
+//! scheduled trial of a cell. The trials, their seeds and their order depend only on the file, so an
+//! interrupted experiment can resume where it stopped.
 
 pub mod campaign;
 pub mod cells;
@@ -32,26 +33,27 @@ use self::cells::{Options, Turn};
 use self::definition::{Definition, Level};
 use crate::cli::{Known, Part, RunArgs, run_options};
 
-/// Maximum number of trials without `--yes`.
+/// Experiments with more trials than this start only with `--yes`, in case their size is a mistake.
 pub const MAX_TRIALS_UNASKED: u64 = 500;
-/// Maximum estimated duration of an experiment without `--yes`.
+/// Experiments that are estimated to take longer than this start only with `--yes`.
 pub const MAX_ESTIMATE_UNASKED_NS: u64 = 4 * 3600 * 1_000_000_000;
-/// Hard limit on the number of trials.
+/// Maximum number of trials in an experiment, even with `--yes`.
 pub const MAX_TRIALS: u64 = 20_000;
-/// Maximum number of cell errors listed in one message.
+/// If combinations of settings are invalid, the error message lists at most this many distinct errors.
 const MAX_NAMED: usize = 10;
 
 /// One combination of settings.
 #[derive(Debug)]
 pub struct Cell {
     pub options: Options,
-    /// The parsed options, with a placeholder seed.
+    /// The run that `options` describe. Its seed is a placeholder, which is replaced for each repetition.
     pub trial: Trial,
     /// Estimated duration of one trial.
     pub estimate_ns: u64,
 }
 
-/// An experiment, expanded into cells and trials.
+/// An experiment definition, expanded into its combinations of settings (cells) and the list of trials to
+/// run.
 #[derive(Debug)]
 pub struct Experiment {
     pub definition: Definition,
@@ -177,7 +179,8 @@ impl Experiment {
         trial
     }
 
-    /// Returns a label with the options that distinguish this trial's cell.
+    /// Returns a label for progress output, such as `backend raft, nodes 5`. It lists this trial's values of
+    /// the options that the experiment varies.
     #[must_use]
     pub fn label(&self, turn: &Turn) -> String {
         let options = &self.cells[turn.cell].options;

@@ -9,7 +9,8 @@ use schema::results::{figures_of, plain};
 
 use super::cells::{Options, Turn};
 
-/// Settings columns common to all workloads. Workload-specific ones follow.
+/// The first columns of trials.csv: the trial number and the settings that all workloads have.
+/// Workload-specific settings follow them.
 const COMMON: [&str; 6] = ["trial", "backend", "payload", "nodes", "link", "fault"];
 /// Columns that identify the repetition and give its outcome.
 const END: [&str; 7] = ["repetition", "seed", "started_utc", "outcome", "valid", "reason", "repeat"];

@@ -1,8 +1,9 @@
 //! The CSV tables of an experiment. Each holds the rows of all trials, with the trial number in the first
 //! column.
 //!
-//! A trial is committed once its row in trials.csv, which is written last, is complete. Uncommitted data from
-//! a killed controller is removed when the folder is reopened. This module does not interpret the rows.
+//! A trial counts as recorded (committed) once its row in trials.csv is complete, so that row is written
+//! last. If the controller is killed earlier, the trial's partial data is removed when the folder is
+//! reopened.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -31,13 +32,13 @@ const KEY: &str = "trial";
 /// Subfolder that holds the results folder of each trial.
 const RAW: &str = "trials";
 
-/// The tables, open for appending.
+/// The CSV tables in an experiment's results folder, open for appending the rows of finished trials.
 #[derive(Debug)]
 pub struct Tables {
     dir: PathBuf,
     columns: Vec<String>,
     done: BTreeSet<u64>,
-    /// Finished trials that failed.
+    /// Numbers of the recorded trials that failed.
     failed: BTreeSet<u64>,
     trials: File,
 }
@@ -141,7 +142,7 @@ impl Tables {
         &self.columns
     }
 
-    /// Trials that are finished.
+    /// Returns the numbers of all recorded trials, including those that failed.
     #[must_use]
     pub fn done(&self) -> &BTreeSet<u64> {
         &self.done
@@ -153,7 +154,7 @@ impl Tables {
         &self.failed
     }
 
-    /// Folder of a trial's own results.
+    /// Returns the subfolder that holds the full results of trial number `trial`.
     #[must_use]
     pub fn raw(&self, trial: u64) -> PathBuf {
         Self::raw_in(&self.dir, trial)

@@ -12,7 +12,7 @@ use toml::Value;
 
 use super::{Options, Run};
 
-/// The definition of the map in the README.
+/// The built-in definition, which produces the comparison table in the README.
 pub const BUILT_IN: &str = include_str!("../../../experiments/map/map.toml");
 
 /// Maximum number of seeds, and so of runs, for one store in one setting.
@@ -21,7 +21,8 @@ const MAX_SEEDS: u64 = 1000;
 /// Options of `harness run` as a TOML table.
 type Table = BTreeMap<String, Value>;
 
-/// A map. `experiments/map/map.toml` documents the format.
+/// What `harness map` compares: a job, the stores to run it on, and the settings (networks and faults) to run
+/// it in. `experiments/map/map.toml` documents the format.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Definition {
@@ -65,7 +66,8 @@ struct Setting {
     options: Table,
     /// Options that inject this setting's faults. The baseline runs (no store, no faults) do not get them.
     faults: Table,
-    /// Multiplies the stores' election timeouts, for networks with outages.
+    /// Factor by which all election timeouts are lengthened in this setting, so that brief network outages do
+    /// not trigger elections.
     timeout_factor: Option<u32>,
     /// Whether this setting is also run on real processes, to check the simulator's results.
     #[serde(default)]
@@ -82,7 +84,7 @@ fn values(value: &Value) -> Vec<String> {
 }
 
 impl Definition {
-    /// Parses a definition; `name` is for errors.
+    /// Parses the TOML `text` of a definition. `name` identifies its source in error messages.
     ///
     /// # Errors
     /// Returns the line and the problem.

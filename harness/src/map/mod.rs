@@ -1,7 +1,7 @@
 //! Runs stores side by side on the same seeds, for `harness map` and `harness advise`.
 //!
-//! Each run is a child process, because a simulation has one thread and process-wide counters. Only a
-//! [`Sample`] of its summary is kept.
+//! Each run is a separate child process. Simulations could not run in parallel within one process, because
+//! they use process-wide counters. Only a few figures of each run's summary are kept, as a [`Sample`].
 
 mod definition;
 
@@ -22,7 +22,8 @@ use tokio::sync::mpsc;
 
 use crate::cli::RunArgs;
 
-/// Options of `harness run`, without their dashes. A flag has one empty value.
+/// Options of `harness run`: each option's name (without the leading dashes) and its values. A flag has a
+/// single empty string as its value.
 pub type Options = BTreeMap<String, Vec<String>>;
 
 /// Returns the command-line arguments for `options`.
@@ -34,7 +35,7 @@ pub fn arguments(options: &Options) -> Vec<String> {
         .collect()
 }
 
-/// One validated run.
+/// A run of one store in one setting with one seed, validated and ready to be started as a child process.
 #[derive(Debug, Clone)]
 pub struct Run {
     /// The run's result row. Only the fields that are known before the run starts are filled in.

@@ -3,7 +3,7 @@
 //! ```text
 //!   targets   the nodes to poll, from a results folder or a list of addresses
 //!   ask       polls all nodes concurrently, with a timeout
-//!   table     formats the rows (pure)
+//!   table     formats the responses as a table
 //! ```
 //!
 //! An unreachable node is listed with its error. This module uses only the status that nodes report, and is

@@ -1,4 +1,4 @@
-//! Formats the cluster view: a summary line and one row per node. Pure.
+//! Formats the output of `harness watch`: a summary line and a table with one row per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,11 +25,12 @@ const CLASSES: [(&str, &str); 8] = [
 /// Headings of the columns before (`FIRST`) and after (`LAST`) the traffic columns of the message classes.
 const FIRST: [&str; 7] = ["node", "role", "epoch", "round", "checkpoint", "replicas", "sent/s"];
 const LAST: [&str; 2] = ["suspicion", "last operations"];
-/// Indexes of the columns that may be hidden on a narrow terminal.
+/// Indexes of the columns `epoch` and `replicas`, which are the last to be hidden on a narrow terminal.
 const SPARE: [usize; 2] = [2, 5];
 /// Spaces around the content of a column.
 const PADDING: usize = 2;
-/// Suspicion level, in thousandths, at which a peer counts as suspected.
+/// A node reports how strongly it suspects each peer of having failed, in thousandths. From this level on,
+/// the table marks the peer as suspected.
 const SUSPECTED_MILLI: u64 = 1000;
 
 /// One row of the table: a polled node and the results of the last two polls, from which rates are computed.
@@ -128,8 +129,8 @@ pub fn render(rows: &[Row], width: Option<u16>) -> String {
     format!("{}\n{}\n{silent}", summary(&shown), table.trim_fmt())
 }
 
-/// Hides columns until the table fits: first the last operations, then the per-class rates (their total
-/// stays).
+/// Hides columns until the table fits into `width`: first `last operations`, then the traffic rates of the
+/// message classes, and finally the columns in `SPARE`.
 fn narrow(table: &mut Table, width: usize) {
     let widths: Vec<usize> =
         table.column_max_content_widths().into_iter().map(|width| usize::from(width) + PADDING).collect();

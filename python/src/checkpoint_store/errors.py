@@ -1,4 +1,7 @@
-"""The exceptions of this package. They do not derive from `OSError`, which trainers often swallow when saving."""
+"""The exceptions of this package.
+
+They do not derive from `OSError`, because training frameworks often ignore that error when they save a checkpoint.
+"""
 
 from __future__ import annotations
 

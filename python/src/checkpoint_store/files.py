@@ -30,7 +30,10 @@ class Body:
 
 
 def read(path: Path) -> Body:
-    """Stream a file, or a folder as an archive. Raises `OSError` before the last piece if a file has changed."""
+    """Return a request body that streams the file at `path`, or a tar archive if `path` is a folder.
+
+    If a file changes meanwhile, the stream raises `OSError` before its end, so the daemon discards the upload.
+    """
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
         _require_regular(path, status)
@@ -41,7 +44,10 @@ def read(path: Path) -> Body:
 
 
 def write(path: Path, pieces: Iterable[bytes], folder: bool) -> int:
-    """Write a file, or unpack a folder, under a temporary name and rename it to `path`. Returns the size of the files.
+    """Write the stream `pieces` to `path`, and return the total size of the files.
+
+    If `folder` is true, the stream is a tar archive and is unpacked. The data is written under a temporary name and
+    then renamed, so `path` is never incomplete.
 
     Raises `tarfile.TarError` for an archive that is malformed, has links, or has paths that leave the folder.
     """
@@ -106,7 +112,7 @@ def _read_folder(folder: Path, files: list[tuple[Path, os.stat_result]]) -> Iter
 
 
 def _require_replaceable(path: Path, folder: bool) -> None:
-    """Raise if the download could not be renamed to `path`, so that it fails before any transfer."""
+    """Raise if a download could not be renamed to `path`. Checking first avoids a transfer that would be wasted."""
     if not folder and path.is_dir():
         raise IsADirectoryError(errno.EISDIR, "the checkpoint is a file, and cannot replace a folder", str(path))
     if folder and os.path.lexists(path) and (path.is_symlink() or not path.is_dir() or any(path.iterdir())):

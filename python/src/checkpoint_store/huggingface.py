@@ -29,10 +29,11 @@ REQUIRED_FILES = (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state.pth")
 
 
 def train(trainer: Trainer, job: str | Store | None = None, *, progress_timeout_s: float | None = None, **kwargs: Any) -> TrainOutput:
-    """Wait for the job's lease, and call `trainer.train()` with the other arguments and the job's newest checkpoint.
+    """Wait for the job's lease, then run `trainer.train(**kwargs)`, resuming from the job's newest checkpoint.
 
-    Each `checkpoint-N` folder that the Trainer saves is uploaded in the background, as round N. The best one is pinned.
-    A `resume_from_checkpoint` is used only if the job has no checkpoint.
+    Each `checkpoint-N` folder that the Trainer saves is uploaded in the background, as round N. The Trainer's best
+    checkpoint is pinned, so that the store keeps it. The argument `resume_from_checkpoint` is used only if the job has
+    no checkpoint yet.
     """
     args = trainer.args
     if args.save_strategy == "no":
@@ -75,7 +76,10 @@ class _Uploader(TrainerCallback):
         self._pinned: int | None = None
 
     def restore(self) -> Path | None:
-        """Download the newest checkpoint, and the best one that it refers to. Returns the folder of the newest."""
+        """Download the newest checkpoint, and return its folder.
+
+        Also downloads the earlier checkpoint that the Trainer has recorded as the best, for `load_best_model_at_end`.
+        """
         self._round = self._download(None) or 0
         if not self._round:
             return None
@@ -108,7 +112,7 @@ class _Uploader(TrainerCallback):
         self._before_save(control)
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        # The last step of an epoch can be saved twice.
+        # Upload each step only once. The Trainer can save the last step of an epoch twice.
         if state.global_step > self._round:
             self._pin(_round_of(state.best_model_checkpoint))
             self._store.put_in_background(state.global_step, self._folder(state.global_step))
@@ -117,7 +121,10 @@ class _Uploader(TrainerCallback):
             self._store.wait()
 
     def _before_save(self, control: TrainerControl) -> None:
-        """Wait for the upload if the Trainer is about to save, stop or evaluate: it may then rewrite or delete older folders."""
+        """Wait for the running upload if the Trainer is about to save, stop or evaluate.
+
+        The Trainer may then rewrite or delete the folder that is being uploaded.
+        """
         if control.should_save or control.should_evaluate or control.should_training_stop:
             self._store.wait()
 
@@ -148,7 +155,8 @@ class _Uploader(TrainerCallback):
                     f"round {saved.round} of job {self._store.job!r} lacks {', '.join(missing)}, so training cannot resume from it: "
                     "roll back to a complete round, or use another job name"
                 )
-            # A local folder of that name may be incomplete, or from before a rollback.
+            # Replace any local folder of the same name, because it may be incomplete or date from before a
+            # rollback.
             folder = self._folder(saved.round)
             if folder.exists():
                 shutil.rmtree(folder)

@@ -20,7 +20,8 @@ from typing import Any
 from .errors import JobFinished, LeaseLost, NotReady, Refused, StoreError, Unavailable
 from .transport import RETRY_PAUSE_S, SILENCE_S, Deadline, Transport
 
-# `progress()` sends at most one request in this time, or in a tenth of the progress timeout if that is shorter.
+# The minimum time between two progress reports to the daemon. A tenth of the lease's progress timeout is used
+# instead if that is shorter.
 PROGRESS_INTERVAL_S = 1.0
 
 _log = logging.getLogger("checkpoint_store")
@@ -30,7 +31,8 @@ _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 def _close_in_child() -> None:
     """Close the lease sockets in a forked child, such as a DataLoader worker, so that the lease ends with the parent."""
     for sock in list(_sockets):
-        # `close()` would be deferred until the response is closed, and `shutdown()` would end the parent's lease.
+        # Close the file descriptor directly. `sock.close()` would be deferred until the HTTP response is
+        # closed, and `sock.shutdown()` would also end the parent's lease.
         if sock.fileno() >= 0:
             os.close(sock.detach())
 
@@ -41,8 +43,8 @@ os.register_at_fork(after_in_child=_close_in_child)
 class Lease:
     """The right to write a job's checkpoints, from `Store.acquire()`. Leaving its `with` block releases it.
 
-    `token` is the fencing token: each holder of a job's lease has a larger one than all before it.
-    `inherited` is true if the lease belongs to `checkpoint-store run`, which also releases it.
+    `token` is the fencing token, which is larger than that of every earlier holder of the job's lease. `inherited` is
+    true if `checkpoint-store run` acquired the lease for this process. That command then also releases it.
     """
 
     def __init__(
@@ -128,7 +130,7 @@ class Lease:
             )
 
     def progress(self) -> None:
-        """See `Store.progress()`."""
+        """Tell the daemon that training is advancing, unless it was told recently. See `Store.progress()`."""
         self.check()
         now = time.monotonic()
         if now - self._reported_at >= self._interval_s:
@@ -136,8 +138,9 @@ class Lease:
             self._reported_at = now
 
     def finish(self) -> None:
-        """See `Store.finish()`."""
-        # Ending an inherited lease would make `checkpoint-store run` stop this process.
+        """Mark the job as finished and release the lease. See `Store.finish()`."""
+        # If the lease is inherited, leave this to `checkpoint-store run`, which finishes the job when this
+        # process exits successfully.
         if not self.inherited and not self._finished:
             self._post("finish")
             self._finished = True
@@ -150,7 +153,7 @@ class Lease:
         finally:
             if self._socket is not None:
                 self.released = True
-                # Wakes the watching thread, which closes the socket.
+                # Shutting the socket down wakes the thread in `_watch()`, which then closes it.
                 with suppress(OSError):
                     self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -158,7 +161,8 @@ class Lease:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        # A failed background save has been logged, and must not replace the exception that is propagating.
+        # If an exception is already propagating, do not replace it with the error of a failed background
+        # save. That error has been logged.
         with suppress(*((StoreError, OSError) if kind else ())):
             self.release()
 
@@ -182,6 +186,6 @@ class Lease:
 def _states(transport: Transport, job: str, body: dict[str, Any], sock: socket.socket) -> Generator[dict[str, Any], None, None]:
     with transport.open("POST", f"/v1/jobs/{job}/lease", body, SILENCE_S, sock=sock) as lines:
         for line in lines:
-            # A last line without a newline was truncated.
+            # Skip a final line that has no newline, because it was truncated.
             if line.endswith(b"\n"):
                 yield json.loads(line)

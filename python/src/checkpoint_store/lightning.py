@@ -3,7 +3,8 @@
 
 Call `fit(trainer, model, loader, job="plates")` in place of `trainer.fit(model, loader)`.
 
-Lightning's own resumption does not reproduce an uninterrupted run, and correcting it takes private attributes of its loops.
+When Lightning resumes by itself, the results differ from those of an uninterrupted run. This adapter corrects that, for
+which it has to use private attributes of Lightning's training loop.
 """
 
 from __future__ import annotations
@@ -34,10 +35,11 @@ def fit(
     progress_timeout_s: float | None = None,
     **kwargs: Any,
 ) -> None:
-    """Wait for the job's lease, and call `trainer.fit()` with the other arguments and the job's newest checkpoint.
+    """Wait for the job's lease, then run `trainer.fit(model, ...)`, resuming from the job's newest checkpoint.
 
-    A checkpoint is saved in the background after every epoch, and after `every_n_steps` optimizer steps; the latter needs a
-    data loader with `state_dict()`. Its round is `trainer.global_step`. A `ckpt_path` is used only if the job has no checkpoint.
+    A checkpoint is saved in the background after every epoch, with `trainer.global_step` as its round. With
+    `every_n_steps`, one is also saved at that interval of optimizer steps, which needs a data loader with
+    `state_dict()`. The argument `ckpt_path` is used only if the job has no checkpoint yet.
     """
     if every_n_steps is not None and every_n_steps < 1:
         raise Refused(f"every_n_steps={every_n_steps!r}: use 1 or more, or None to save after each epoch only")
@@ -53,13 +55,14 @@ def fit(
         if training:
             callbacks[:] = [_First(saver), *callbacks, _Last(saver)]
         else:
-            # Lightning then restores everything, but trains no further, even if the job was stopped early.
+            # The job is finished. With a limit of zero batches, Lightning restores the checkpoint but does
+            # not train, even if the job had stopped before its last epoch.
             trainer.limit_train_batches = 0
         try:
             trainer.fit(model, *args, **kwargs)
         finally:
             trainer.limit_train_batches = limit
-            # Lightning has replaced the list.
+            # Get the list of callbacks again, because Lightning replaces it during `fit()`.
             callbacks = getattr(trainer, "callbacks")
             callbacks[:] = [callback for callback in callbacks if not isinstance(callback, (_First, _Last))]
 

@@ -65,7 +65,10 @@ class Checkpoint:
 
 @dataclass(frozen=True)
 class CheckpointInfo:
-    """Describes a stored checkpoint. `metric` and `pinned` are not filled in by `download()`, and not compared."""
+    """Describes a stored checkpoint.
+
+    `download()` does not fill in `metric` and `pinned`, so `==` ignores these two fields.
+    """
 
     round: int
     epoch: str
@@ -77,10 +80,11 @@ class CheckpointInfo:
 
 
 class Store:
-    """The checkpoints of one job. Use it from one thread at a time.
+    """A client for the checkpoints and the lease of one job. Use it from one thread at a time.
 
-    `job` defaults to CHECKPOINT_STORE_JOB, then "job". `url` is that of the daemon on this host, `http://HOST:PORT` or
-    `unix:/PATH`; it defaults to CHECKPOINT_STORE_URL, then http://127.0.0.1:9465.
+    `job` defaults to the environment variable CHECKPOINT_STORE_JOB, or else to "job". `url` is the address of the
+    daemon on this host, as `http://HOST:PORT` or `unix:/PATH`. It defaults to CHECKPOINT_STORE_URL, or else to
+    http://127.0.0.1:9465.
 
     Temporary failures (an election, a daemon that restarts) are retried for `timeout_s`. Time in which checkpoint bytes
     move between this host and others does not count, so a slow transfer does not time out.
@@ -110,7 +114,7 @@ class Store:
         self._transport.timeout_s = value
 
     def acquire(self, progress_timeout_s: float | None = None) -> Lease:
-        """Block until this process holds the job's lease. Raises `JobFinished` if there is nothing left to do.
+        """Block until this process holds the job's lease. Raises `JobFinished` if the job is marked as finished.
 
         The lease is held until it is released (use the result in a `with` statement), or this process or its daemon ends.
         With `progress_timeout_s` it is also lost after that long without a `put()` or `progress()`.
@@ -128,28 +132,34 @@ class Store:
         return self._lease
 
     def progress(self) -> None:
-        """Report that training advances. Raises `LeaseLost`, or the error of a background save that has failed.
+        """Report that training is advancing, which restarts the lease's progress timeout.
 
-        Cheap enough for every step: it sends few requests, and does not wait for a background save.
+        This is cheap enough to call at every step: it sends few requests, and does not wait for a background save.
+        Raises `LeaseLost` if the lease has ended, and raises the error of a background save that has failed.
         """
         if self._saving is not None and not self._saving.is_alive():
             self.wait()
         self._require_lease("progress").progress()
 
     def finish(self) -> None:
-        """Wait for the background save, mark the job as finished, and end the lease. Standbys get `JobFinished`.
+        """Wait for the background save, mark the job as finished, and end the lease.
 
-        `checkpoint-store run` finishes the job itself when its command succeeds, so under it this only waits.
+        Other processes that are waiting in `acquire()` then get `JobFinished`.
+
+        Under `checkpoint-store run`, this method only waits for the background save, because `run` marks the job as
+        finished when its command succeeds.
         """
         self.wait()
         self._require_lease("finish").finish()
 
     def put(self, round: int | Literal["next"], data: Data, *, metric: float | None = None) -> CheckpointInfo:
-        """Store the checkpoint of a round, or of the one after the newest. Returns once it is replicated.
+        """Store `data` as the checkpoint of `round`, and return once it is replicated.
 
-        `data` is bytes, or the path of a file or folder. A path is streamed, and read again if the write is repeated, so
-        it must not change until this returns. `OSError` is raised if it does, cannot be read, or contains a link.
-        `metric` ranks the checkpoint for `set_retention(best=...)`.
+        `round` is a number, or "next" for the round after the newest. `metric` ranks the checkpoint for
+        `set_retention(best=...)`.
+
+        `data` is bytes, or the path of a file or folder. A retry reads the files again, so they must not change until
+        this method returns. Raises `OSError` if a file changes, cannot be read or is a link inside the folder.
 
         After `acquire()` every write carries the lease's token, and after `lead()` the leader's epoch. So a process that
         was cut off cannot overwrite the rounds of its successor.
@@ -168,15 +178,18 @@ class Store:
                 put()
             except BaseException as error:
                 self._save_error = error
-                # The program may never make another call.
+                # Also log the error now, because the program may never make the call that would raise it.
                 _log.error("round %s of job %s may not have been saved: %s", round, self.job, error)
 
-        # Not a daemon thread: the interpreter completes the save before it exits.
+        # Use a non-daemon thread, so that the interpreter completes the save before it exits.
         self._saving = threading.Thread(target=save, name="checkpoint-store save", daemon=False)
         self._saving.start()
 
     def wait(self) -> None:
-        """Wait until the background save, if any, is replicated. Raises its error, once."""
+        """Wait until the background save, if any, is replicated.
+
+        If the save failed, this raises its error. The error is raised only once.
+        """
         if self._saving is not None:
             self._saving.join()
             self._saving = None
@@ -185,7 +198,7 @@ class Store:
             raise error
 
     def latest(self) -> Checkpoint | None:
-        """Return the newest checkpoint in memory, or None if the job has none. For a folder, use `download()`."""
+        """Read the newest checkpoint into memory, or return None if the job has none. For a folder, use `download()`."""
 
         def receive(response: HTTPResponse, _: Deadline) -> Checkpoint:
             round, epoch = int(response.headers["checkpoint-round"]), response.headers["checkpoint-epoch"]
@@ -201,8 +214,9 @@ class Store:
     def download(self, path: str | os.PathLike[str], round: int | None = None) -> CheckpointInfo | None:
         """Stream the checkpoint of `round`, or the newest, to `path`. Returns None if there is no such checkpoint.
 
-        `path` appears complete or not at all. A file replaces an existing file. A folder needs a new path or an empty
-        folder, otherwise `FileExistsError` is raised. Other local failures raise `OSError`, too.
+        The download is atomic, so `path` never holds a partial checkpoint. A file replaces an existing file. A folder
+        needs a new path or an empty folder, and otherwise raises `FileExistsError`. Other local failures raise
+        `OSError`.
         """
 
         def receive(response: HTTPResponse, deadline: Deadline) -> CheckpointInfo:
@@ -228,13 +242,17 @@ class Store:
             return []
 
     def set_retention(self, last: int = 2, best: int = 0, mode: Literal["min", "max"] = "min") -> None:
-        """Retain the `last` newest checkpoints, the `best` ones by their metric, and all pinned ones."""
+        """Set which checkpoints the job keeps.
+
+        It keeps the `last` newest checkpoints, the `best` checkpoints with the best metric, and all pinned checkpoints.
+        `mode` says whether a lower ("min") or a higher ("max") metric is better.
+        """
         if last < 1 or best < 0 or mode not in ("min", "max"):
             raise Refused(f'retention last={last!r}, best={best!r}, mode={mode!r}: use last >= 1, best >= 0, and "min" or "max"')
         self._change("PUT", "/retention", {"last": last, "best": best, "mode": mode})
 
     def pin(self, round: int) -> None:
-        """Retain a checkpoint until `unpin()`. Raises `NoCheckpoint` if it is gone already."""
+        """Keep the checkpoint of `round` until `unpin()` is called. Raises `NoCheckpoint` if it was already deleted."""
         self._change("PUT", f"/checkpoints/{_round(round)}/pin")
 
     def unpin(self, round: int) -> None:
@@ -242,7 +260,7 @@ class Store:
         self._change("DELETE", f"/checkpoints/{_round(round)}/pin")
 
     def rollback(self, round: int) -> None:
-        """Delete the checkpoints after `round`. This revokes the lease, and reopens a finished job."""
+        """Delete the checkpoints after `round`, and revoke the job's lease. A finished job can then run again."""
         self._change("POST", "/rollback", {"round": _round(round)})
         self._drop_lease()
 

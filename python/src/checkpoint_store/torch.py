@@ -28,9 +28,11 @@ def resumable(
 ) -> Iterator[_T]:
     """Wait for the job's lease, restore `objects` and the random generators, and yield the steps that are left.
 
-    `objects` have `state_dict()` and `load_state_dict()`, or are a `torch.Generator`. They are saved in the background after
-    `every` steps and after the last one, which finishes the job. The round of a checkpoint is the number of steps done.
-    Leaving the loop early saves nothing more, and passes the job to a standby.
+    Each of `objects` must have `state_dict()` and `load_state_dict()`, or be a `torch.Generator`. They are saved in the
+    background every `every` steps, with the number of completed steps as the checkpoint's round.
+
+    After the last step, they are saved once more and the job is marked as finished. Leaving the loop early saves
+    nothing more and releases the lease, so that a standby process resumes the job.
     """
     if not isinstance(steps, Sequence):
         raise Refused(f"cannot resume within a {type(steps).__name__}: pass range(epochs) or range(steps), and load data inside the loop")

@@ -22,9 +22,10 @@ _log = logging.getLogger("checkpoint_store")
 
 @contextmanager
 def turn(store: Store, processes: int, progress_timeout_s: float | None) -> Iterator[bool]:
-    """Hold the job's lease for the block, and finish the job if the block completes.
+    """Hold the job's lease during the `with` block, and mark the job as finished if the block completes.
 
-    Yields False, without a lease, if the job is finished already: the block should then load its result and not train.
+    Yields whether to train. If the job is already finished, yields False without a lease, and the caller should only
+    load the final checkpoint.
     """
     if processes > 1:
         # Distributed training would deadlock: one process would get the lease and wait for the other
@@ -56,17 +57,20 @@ def save_in_background(store: Store, round: int, state: dict[str, Any]) -> None:
     """Serialize `state` now, because training changes its tensors in place, and upload it in the background."""
     # Wait for the previous upload first, so that only one serialized copy exists at a time.
     store.wait()
-    # Saving to a growing buffer in memory takes almost twice as long as saving to a file.
+    # Serialize to a temporary file, because a growing buffer in memory takes almost twice as long.
     staged = _UnnamedFile()
-    # Pass the open file rather than its path. Reopening would truncate the file, and ext4 starts writing a
-    # truncated file to disk when it is closed.
+    # Pass the open file rather than its path. Reopening would truncate the file, and ext4 then flushes the
+    # file to disk when it is closed, which would slow down the save.
     torch.save(state, staged.file)
     staged.file.flush()
     store.put_in_background(round, staged)
 
 
 class _UnnamedFile:
-    """A temporary file that is freed with this object, even if the process is killed."""
+    """A temporary file that is deleted when this object is freed.
+
+    The file has no name, so even a killed process leaves nothing behind.
+    """
 
     def __init__(self) -> None:
         self.file = tempfile.TemporaryFile()

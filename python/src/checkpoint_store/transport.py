@@ -24,7 +24,8 @@ Payload = bytes | bytearray | memoryview | os.PathLike[str] | dict[str, Any] | N
 
 DEFAULT_URL = "http://127.0.0.1:9465"
 RETRY_PAUSE_S = 0.25
-# How often the daemon is asked for progress while a response is late, and how long it has to answer.
+# While a response is outstanding, the client asks the daemon at this interval whether checkpoint data is
+# still moving. This is also the timeout of each such request.
 PROGRESS_POLL_S = 1.0
 # Timeout for streaming responses. The daemon repeats the stream's last line every 5 s, so after three missed
 # lines it is considered hung.
@@ -39,7 +40,11 @@ class Deadline:
         self._furthest_bytes = 0
 
     def postponed_by(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
-        """Yield `pieces`, extending the deadline while the transfer is further along than every earlier attempt."""
+        """Yield `pieces`, and extend the deadline by the time spent on new data.
+
+        Data that an earlier attempt already transferred earns no extension, so a transfer that keeps failing at the
+        same point still times out.
+        """
         position, left_s = 0, self.at - time.monotonic()
         for piece in pieces:
             position += len(piece)
@@ -51,7 +56,7 @@ class Deadline:
 
 
 class _PatientSocket(socket.socket):
-    """Calls `wait` with a selector event before each send and receive, so that `wait` decides when to time out."""
+    """A socket that calls `wait` before each send and receive, so that `wait` decides when to time out."""
 
     def __init__(self, connected: socket.socket, wait: Callable[[socket.socket, int], None]) -> None:
         timeout_s = connected.gettimeout()
@@ -115,7 +120,7 @@ class Transport:
         time.sleep(RETRY_PAUSE_S)
 
     def _progress(self) -> int | None:
-        """Return the daemon's transfer counter, or None if it cannot be read."""
+        """Return a counter that changes while the daemon transfers checkpoint data, or None if it cannot be read."""
         try:
             with self.open("GET", "/v1/progress", None, PROGRESS_POLL_S) as response:
                 return int(json.loads(response.read())["progress"])
@@ -123,7 +128,10 @@ class Transport:
             return None
 
     def _await_socket(self, sock: socket.socket, event: int, timeout_s: float, deadline: Deadline) -> None:
-        """Wait until `sock` is ready for `event`. Intervals with progress count towards neither `timeout_s` nor `deadline`."""
+        """Wait until `sock` is ready for `event`, or raise `TimeoutError` after `timeout_s`.
+
+        Time in which the daemon transfers checkpoint data counts towards neither `timeout_s` nor `deadline`.
+        """
         interval_s = min(PROGRESS_POLL_S, timeout_s / 4)
         previous: int | None = None
         polled = time.monotonic()
@@ -178,7 +186,10 @@ class Transport:
         deadline: Deadline | None = None,
         sock: socket.socket | None = None,
     ) -> Iterator[HTTPResponse]:
-        """Send one request, on `sock` or a new connection. With a `deadline`, progress of the daemon extends every wait."""
+        """Send one request, on `sock` or on a new connection, and yield the response.
+
+        If `deadline` is given, the timeout is extended for as long as the daemon keeps transferring checkpoint data.
+        """
         content = _body(body)
         pieces = content.pieces
         host, port = ("localhost", None) if isinstance(self._address, str) else self._address
@@ -187,7 +198,8 @@ class Transport:
             if deadline is not None:
                 connection.sock = _PatientSocket(connection.sock, lambda sock, event: self._await_socket(sock, event, timeout_s, deadline))
                 pieces = deadline.postponed_by(pieces)
-            # The daemon may reject a body before it has read all of it. Its response is still readable.
+            # Ignore a failed send. The daemon may reject a request before it has read the whole body, and its
+            # error response can still be read.
             with suppress(BrokenPipeError, ConnectionResetError):
                 connection.request(method, path, pieces, {"content-type": content.content_type, "content-length": str(content.length)})
             with connection.getresponse() as response:
@@ -206,7 +218,9 @@ class _LocalError(Exception):
 
 @contextmanager
 def local_errors() -> Iterator[None]:
-    """Within an exchange, mark an `OSError` as local, so that it is raised instead of retried."""
+    """Mark any `OSError` in the block as a file system error, so that `Transport.exchange()` raises it instead of
+    retrying.
+    """
     try:
         yield
     except OSError as error:
@@ -231,7 +245,7 @@ def _body(data: Payload) -> files.Body:
 
 
 def _address(url: str) -> str | tuple[str, int]:
-    """The path of a Unix socket, or a host and port."""
+    """Parse `url` into either the path of a Unix socket, or a host and port."""
     if url.startswith("unix:/"):
         return "/" + url.removeprefix("unix:").lstrip("/")
     with suppress(ValueError):

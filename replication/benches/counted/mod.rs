@@ -1,5 +1,6 @@
-//! Support for the instruction counts of `scripts/bench-gate`. The script runs each path by name under
-//! Callgrind, which counts only the code called by [`counted_by_callgrind`], excluding setup and teardown.
+//! Shared code for the benches that count instructions. `scripts/bench-gate` runs each bench by name under
+//! Callgrind. Only the code called by [`counted_by_callgrind`] is counted, so setup and teardown are
+//! excluded.
 
 use std::hint::black_box;
 
@@ -11,14 +12,14 @@ fn counted_by_callgrind(path: &mut dyn FnMut()) {
     path();
 }
 
-/// Runs `path` on `input` inside the counted region.
+/// Runs the function `path` on `input`, so that Callgrind counts its instructions.
 pub(crate) fn count<Input, Output>(input: Input, path: fn(Input) -> Output) {
     let (mut input, mut output) = (Some(input), None);
     counted_by_callgrind(&mut || output = black_box(&mut input).take().map(path));
     black_box(output);
 }
 
-/// Runs the path named on the command line, or lists all paths if none is named.
+/// Runs the bench named on the command line, or lists all benches if none is named.
 pub(crate) fn main(paths: &[Path]) {
     let name = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     for (path, run) in paths {

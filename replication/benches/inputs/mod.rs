@@ -9,16 +9,17 @@ use replication::transport::frame::{self, Status};
 use replication::transport::{Class, Frame};
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, NodeId, Phase, Slot};
 
-/// Size of the job's model, in bytes.
+/// Size in bytes of the CIFAR-10 model that the federated job trains, and thus of a typical checkpoint.
 pub(crate) const CHECKPOINT_BYTES: usize = 248_024;
 
 /// Limit on the body that a bench decodes, in bytes.
 pub(crate) const MAX_BODY_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size of a received chunk, as quinn delivers them from full datagrams of 1,452 bytes.
+/// Size of the buffers in which quinn delivers a stream. This is the payload of a full datagram of 1,452
+/// bytes.
 const PIECE_BYTES: usize = 1_414;
 
-/// Returns pseudorandom bytes of the size of the job's model.
+/// Returns `CHECKPOINT_BYTES` pseudorandom bytes, to be used as the content of a checkpoint.
 pub(crate) fn model() -> Bytes {
     parameters(1, CHECKPOINT_BYTES)
 }
@@ -53,7 +54,7 @@ pub(crate) fn pieces(body_bytes: usize) -> Vec<Bytes> {
         .collect()
 }
 
-/// Returns the message that replicates one checkpoint of the job's size, including its bytes.
+/// Returns the message that replicates one checkpoint of `CHECKPOINT_BYTES` bytes, including its bytes.
 pub(crate) fn inline() -> Proposal {
     Proposal::of(&checkpoints(1, CHECKPOINT_BYTES), true)
 }
@@ -63,7 +64,8 @@ pub(crate) fn digests() -> Proposal {
     Proposal::of(&checkpoints(64, 8), false)
 }
 
-/// Returns a cluster of `nodes` nodes that announce checkpoints of the job's size.
+/// Returns one node's view of a gossip cluster of `nodes` nodes, in which all other nodes announce the same
+/// checkpoints.
 pub(crate) fn neighbourhood(nodes: u64) -> Neighbourhood {
     Neighbourhood::new(nodes, CHECKPOINT_BYTES as u64)
 }

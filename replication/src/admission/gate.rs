@@ -1,5 +1,9 @@
-//! The layer between a backend and its transport. It stamps every message with the sender's cluster and
-//! [`Mark`], rejects messages from other clusters, and answers peers that are starting.
+//! The gate sits between a backend and its transport, and keeps out nodes that are not admitted to the
+//! cluster.
+//!
+//! It prefixes every outgoing message with a *stamp*: the id of this node's cluster, and the progress counter
+//! of its store ([`Mark`]). It rejects messages from other clusters. It also answers the queries of peers
+//! that are starting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,7 +30,8 @@ use crate::wire;
 
 /// Name of the database table whose only row is this node's [`Standing`]: empty, rolled back or a member.
 const STANDING: &str = "admission";
-/// Name of the database table that records, for each peer, the highest `Mark` seen in that peer's messages.
+/// Name of the database table that records, for each peer, the highest progress counter (`Mark`) seen in that
+/// peer's messages. A peer that later starts with a lower counter was rolled back.
 const WITNESSED: &str = "admission_witnessed";
 
 /// Identifies the sender's cluster and the progress of its store. A stamp precedes the head of every frame. A
@@ -46,12 +51,15 @@ pub(super) struct State {
     pub(super) admitted: bool,
     /// The last reported reason why this node is waiting.
     pub(super) waiting: Option<AdmissionState>,
-    /// Peers that have confirmed that this store was not rolled back.
+    /// Peers that have answered this node's rollback check since it started. Only messages to these peers
+    /// carry the store's progress counter.
     pub(super) confirmed: BTreeSet<NodeId>,
     witnessed: BTreeMap<NodeId, Mark>,
-    /// Peers that have rejected a request. No bulk data is sent to them.
+    /// Peers whose last response showed that they are not admitted to this node's cluster. No bulk data is
+    /// sent to them.
     excluded: BTreeSet<NodeId>,
-    /// The last problem that was reported about each peer.
+    /// The last admission problem that was reported about each peer, so that the same event is not emitted
+    /// again.
     problems: BTreeMap<NodeId, AdmissionState>,
     leads: Option<Epoch>,
 }
@@ -67,8 +75,8 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    /// Creates the gate and loads the membership status of `storage`. If the store is empty, saves `ticket`
-    /// as the random number that identifies the store until it is admitted.
+    /// Creates the gate and loads the membership status from `storage`. If the store is new, saves the random
+    /// number `ticket`, which identifies the store until it is admitted.
     pub(super) async fn open(
         site: &Site,
         storage: Storage,
@@ -124,8 +132,8 @@ impl Gate {
         Mark { incarnation: self.state().incarnation, commits: self.storage.commits() }
     }
 
-    /// Writes `standing` and `rows` to disk in one transaction. The new standing is reported to peers only
-    /// after that write is durable.
+    /// Writes the store's new membership status (`standing`) and `rows` to disk in one transaction. Peers see
+    /// the new status only after that write is durable.
     pub(super) async fn commit(&self, standing: Standing, rows: Batch) -> Result<(), StorageError> {
         self.storage.write(standing_row(rows, &standing));
         self.storage.flush().await?;
@@ -172,7 +180,8 @@ impl Gate {
         Frame { head: [wire::encode(&stamp), frame.head].concat().into(), ..frame }
     }
 
-    /// Records the stamp of a message from `peer`. Returns whether both nodes are members of the same cluster.
+    /// Checks the stamp of a message from `peer`, and remembers the progress counter in it for later rollback
+    /// checks. Returns whether both nodes are admitted members of the same cluster.
     fn witness(&self, peer: NodeId, stamp: Option<Stamp>) -> bool {
         let mut guard = self.state();
         let state = &mut *guard;
@@ -187,7 +196,7 @@ impl Gate {
         }
         state.excluded.remove(&peer);
         state.problems.remove(&peer);
-        // These rows need no extra fsync: they become durable with the next write.
+        // Do not flush the following writes. It is enough that they become durable with the next flush.
         if own.invited.remove(&peer).is_some() {
             self.storage.write(standing_row(Batch::default(), &state.standing));
         }
@@ -221,7 +230,8 @@ impl Gate {
     }
 
     fn on_survey(&self, from: NodeId, waiting: Option<AdmissionState>) -> Frame {
-        // The operator has to run the recovery command on an intact host, so report the problem there too.
+        // If the starting peer is blocked because too few stores are intact, report that on this node too.
+        // The operator has to run the recovery command on a node with an intact store, such as this one.
         if let Some(problem @ AdmissionState::NoQuorum { intact, .. }) = &waiting
             && intact.contains(&self.transport.local())
         {
@@ -245,8 +255,8 @@ pub(crate) fn cluster_of(storage: &Storage) -> Result<Option<ClusterId>, Storage
     })
 }
 
-/// Adds a row to `rows` that gives `storage` a new cluster id of the next generation, as part of a disaster
-/// recovery. Nodes that still have the old id can no longer take part.
+/// Adds a write to `rows` that gives the store a new cluster id with a higher generation, as part of a
+/// disaster recovery. Nodes that still have the old id can no longer take part.
 pub(crate) fn next_generation(storage: &Storage, rows: Batch) -> Result<Batch, StorageError> {
     let old = cluster_of(storage)?.unwrap_or_default();
     // Part of the id is random, so that two nodes that were recovered independently end up in different
@@ -276,7 +286,8 @@ impl Observer for Gate {
     }
 }
 
-/// Answers admission requests, and passes other requests of members to the backend.
+/// The handler for all incoming requests. It answers admission requests itself, and passes other requests to
+/// the backend if their sender is a member of the cluster.
 pub(super) struct Inbox {
     gate: Arc<Gate>,
     backend: OnceLock<Arc<dyn Handler>>,
@@ -291,7 +302,8 @@ impl Inbox {
         Arc::downgrade(&inbox)
     }
 
-    /// Waits for the backend's handler during a normal start. Returns `None` if admission is blocked.
+    /// Waits until the backend has started, and returns its request handler. Returns `None` instead once this
+    /// node reports that its admission is delayed, so that peers do not wait for it indefinitely.
     async fn backend(&self) -> Option<&Arc<dyn Handler>> {
         let decided = || self.backend.get().is_some() || self.gate.state().waiting.is_some();
         self.gate.changes.until(|| decided().then(|| self.backend.get())).await
@@ -314,8 +326,8 @@ impl Handler for Inbox {
             wire::ADMISSION_TABLES => {
                 Frame::default().with_segment(wire::encode(&gate.donor().await.map_err(unreadable)?))
             }
-            // Serve checkpoint bytes without a stamp: a node that is rebuilding its store needs them before
-            // it is a member.
+            // Serve checkpoint bytes even if the request has no stamp. A node that is rebuilding its store
+            // needs the bytes before it is admitted, and cannot stamp its requests until then.
             wire::BLOB_PULL if stamp.is_none() => backend.handle(from, request).await?,
             _ if gate.witness(from, stamp) => backend.handle(from, request).await?,
             // Reject the request with an empty response. Its stamp shows the sender that this node is in
@@ -384,7 +396,8 @@ impl Transport for Gated {
         if excluded.is_empty() {
             return transport.progress(peer);
         }
-        // Refill traffic to excluded peers must not count as progress of the backend's transfers.
+        // Leave out the peers that are not admitted. They may be downloading checkpoints to rebuild their
+        // stores, and that traffic would hide a stalled transfer of the backend.
         let peers = peer.map_or_else(|| transport.peers(), |peer| vec![peer]);
         peers
             .into_iter()

@@ -11,8 +11,9 @@
 //! | empty or rolled back | no quorum is intact | wait, and change nothing |
 //! | intact | | start |
 //!
-//! A store counts as rolled back if a peer has seen a later state of it. The submodule `standing` makes these
-//! decisions; `gate` stamps messages and answers starting peers.
+//! A store counts as rolled back if a peer has seen a later state of it. The submodule `standing` chooses the
+//! action. The submodule `gate` adds the store's cluster id and progress to every message, and answers peers
+//! that are starting.
 
 mod gate;
 mod standing;
@@ -50,8 +51,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// earlier if another peer connects.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Upper limit of the delay between admission attempts. The delay grows while a node waits, because each
-/// attempt to refill its store copies the tables of all peers.
+/// Upper limit of the delay between admission attempts. The delay grows while a node waits, because attempts
+/// are expensive: each one may copy the database tables of all peers.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The condition under which a node may form a new cluster.
@@ -64,13 +65,15 @@ pub enum Bootstrap {
     /// Form a new cluster if a majority is reachable and all reachable stores are empty. The operator must be
     /// sure that the stores of the unreachable nodes are empty too.
     Majority,
-    /// Disaster recovery: when a majority is reachable but too few stores are intact, this node forms a new cluster
-    /// from the intact ones. Writes that none of them has are lost, and all other old stores are fenced.
+    /// Disaster recovery: if a majority is reachable but too few stores are intact, form a new cluster from
+    /// the intact stores. Writes that none of these stores has are lost. All other stores of the old cluster
+    /// are shut out of the new one.
     Recover,
 }
 
-/// Waits until this node may take part in its cluster, and refills its store first if necessary. Returns the
-/// site to pass to [`open`](crate::open). `nonce` must be a fresh random number.
+/// Waits until this node may take part in its cluster. If the node's store was lost or rolled back, first
+/// rebuilds it from the peers. Returns the [`Site`] to pass to [`open`](crate::open). `nonce` must be a fresh
+/// random number.
 ///
 /// Either all nodes of a cluster call this function, concurrently, or none does. There is no timeout;
 /// [`StoreEvent::Admission`] reports what the node is waiting for. If the node has no storage or the backend
@@ -95,7 +98,8 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
             fetched: BTreeMap::new(),
         };
         let blobs = node.transfers.blobs().clone();
-        // Collect garbage meanwhile: a refill may need the disk space of the chunks that it replaces.
+        // Run garbage collection during admission. Rebuilding the store may need the disk space of the old
+        // chunks.
         tokio::select! {
             biased;
             admitted = node.apply(&initial, bootstrap, site.joins) => admitted?,
@@ -108,7 +112,7 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
     })
 }
 
-/// A node that is starting.
+/// A starting node that is trying to be admitted to its cluster.
 struct Applicant {
     gate: Arc<Gate>,
     timers: Timers,
@@ -218,15 +222,16 @@ impl Applicant {
         Ok(recovered)
     }
 
-    /// Returns the reason why `donors` are not sufficient for a refill, or `None` if they are.
+    /// Returns why this node's store cannot yet be rebuilt safely from the peers' stores in `donors`, or
+    /// `None` if it can.
     fn obstacle(&self, survey: &Survey<'_>, cluster: ClusterId, donors: &Donors) -> Option<AdmissionState> {
         let Some(seed) = self.seed(donors, &BTreeSet::new()).filter(|seed| seed.complete) else {
             return Some(survey.no_quorum(cluster));
         };
         // An unreachable node may still be counting a vote or an acknowledgement that this node sent before
-        // it lost its store. The refill is safe despite that if two conditions hold: this node has waited
-        // long enough for such an election to time out (`settled`), and a reachable node is the leader, so
-        // that the unreachable node cannot commit.
+        // it lost its store. Rebuilding is still safe if two conditions hold. First, this node has waited
+        // long enough for such an election to time out (`settled`). Second, a reachable node is the leader,
+        // so the unreachable node cannot commit.
         let unreachable = survey.unreachable();
         let safe = unreachable.is_empty() || (survey.settled && includes_leader(donors, seed.epoch_counter));
         (!safe).then_some(AdmissionState::NoLeader { unreachable })
@@ -291,7 +296,8 @@ impl Applicant {
     /// Fetches the bytes of `record`. Fails with [`PullError::NotHere`] only if every donor lacks them.
     async fn fetch(&self, record: &Record, donors: &Donors) -> Result<PinnedBlob, PullError> {
         if let Some(own) = self.transfers.blobs().incoming(record.digest) {
-            // The database of a rolled-back store may be older than its chunk file.
+            // Verify the local chunks before reusing them. After a rollback, the database may be older than
+            // the chunk file, and point to chunks that have since been overwritten.
             own.verify().await;
             if let Some(blob) = own.complete().await? {
                 return Ok(blob);
@@ -354,7 +360,8 @@ impl Applicant {
     async fn check_with_late_peers(self) {
         let supervisor = &self.gate.supervisor;
         let mut connected = self.gate.transport.connected();
-        // The stamp on this request informs the other peers that this node is admitted.
+        // Query the peers once more and ignore their answers. The request now carries this node's cluster id,
+        // which tells them that this node is admitted.
         let confirmed = self.gate.state().confirmed.iter().copied().collect();
         self.ask(confirmed).await;
         let mut witnesses = 0;

@@ -1,5 +1,5 @@
-//! A store's membership status, and the decision that a starting node makes from its peers' reports. This
-//! module does no I/O.
+//! A store's membership status (its *standing*), and the rules by which a starting node decides, from its
+//! peers' reports, whether to start, rebuild its store or wait. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub(super) type Ticket = u64;
 /// new id.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterId {
-    /// Number of disaster recoveries.
+    /// How many disaster recoveries led to this cluster; 0 for a newly bootstrapped one.
     pub generation: u32,
     nonce: u32,
 }
@@ -29,10 +29,11 @@ impl ClusterId {
     }
 }
 
-/// A progress counter of a node's store. It decreases only if the store is lost or rolled back.
+/// A progress counter of a node's store, which grows with every commit. Peers remember the highest value that
+/// they have seen, so a lower value reveals that the store was lost or rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Mark {
-    /// Number of times that the store was refilled.
+    /// Number of times that the store was rebuilt from its peers.
     pub(super) incarnation: u32,
     pub(super) commits: u64,
 }
@@ -91,7 +92,8 @@ pub(super) enum Step {
         cluster: Cluster,
         needs_quorum: bool,
     },
-    /// Form a new cluster, unless the members of the old one are still a quorum.
+    /// Disaster recovery: replace cluster `old` with `new`, unless enough stores of `old` are still intact to
+    /// form a quorum.
     Recover {
         old: ClusterId,
         new: Cluster,
@@ -99,7 +101,7 @@ pub(super) enum Step {
     Wait(AdmissionState),
 }
 
-/// What a starting node knows after asking its peers once.
+/// What a starting node knows after one round of asking its peers for the status of their stores.
 #[derive(Debug)]
 pub(super) struct Survey<'a> {
     pub(super) local: NodeId,
@@ -116,8 +118,9 @@ pub(super) struct Survey<'a> {
 }
 
 impl Survey<'_> {
-    /// Decides the node's next step. `joins` is [`Site::joins`](crate::Site::joins), and `nonce` is a random
-    /// number.
+    /// Decides the node's next step. `joins` is true if the node joins a running cluster
+    /// ([`Site::joins`](crate::Site::joins)). `nonce` is a random number for the new cluster id after a
+    /// disaster recovery.
     pub(super) fn decide(&self, bootstrap: Bootstrap, joins: bool, nonce: u64) -> Step {
         let unreachable = self.unreachable();
         let heard_enough = self.settled || unreachable.is_empty();
@@ -192,18 +195,20 @@ impl Survey<'_> {
         self.reports.iter().filter(|(_, report)| is_member(report)).map(|(peer, _)| *peer).collect()
     }
 
-    /// Returns the state to report if the members of cluster `id` cannot refill this node.
+    /// Returns the reason for waiting that this node reports if too few members of cluster `id` are intact to
+    /// rebuild its store.
     pub(super) fn no_quorum(&self, id: ClusterId) -> AdmissionState {
         AdmissionState::NoQuorum { intact: self.members_of(id), unreachable: self.unreachable() }
     }
 
-    /// Returns the incarnation number that this store gets after a refill: one more than the highest number
-    /// known to this node or to the members of cluster `id`.
+    /// Returns the incarnation (the count of rebuilds) that this store gets after it is rebuilt: one more
+    /// than the highest value known to this node or to the members of cluster `id`.
     pub(super) fn next_incarnation(&self, id: ClusterId) -> u32 {
         self.witnessed(id).unwrap_or(self.mark).max(self.mark).incarnation.saturating_add(1)
     }
 
-    /// Returns the highest mark of this node that at least one non-Byzantine member of cluster `id` has seen.
+    /// Returns the highest progress counter of this node's store that the members of cluster `id` have seen.
+    /// The highest `byzantine_nodes` reports are ignored, because they could be lies.
     fn witnessed(&self, id: ClusterId) -> Option<Mark> {
         let mut marks: Vec<Mark> =
             self.members_of(id).iter().filter_map(|peer| self.reports[peer].witnessed).collect();
@@ -219,9 +224,9 @@ impl Survey<'_> {
         self.reports.values().filter_map(|report| report.standing.cluster())
     }
 
-    /// Chooses among the clusters that the peers belong to. Prefers a cluster that more peers report than can
-    /// be Byzantine, then the most recently recovered cluster, then the cluster with the most reachable
-    /// members.
+    /// Chooses the cluster to join if the peers belong to different ones. The criteria are, in order: more
+    /// than `byzantine_nodes` peers report the cluster, so it cannot be made up; it has the highest
+    /// generation; it has the most reachable members.
     fn newest_cluster(&self) -> Option<ClusterId> {
         let ids: BTreeSet<ClusterId> = self.clusters().map(|cluster| cluster.id).collect();
         ids.into_iter().max_by_key(|id| {

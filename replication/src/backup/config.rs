@@ -3,8 +3,8 @@
 use super::Backup;
 use crate::config::{ConfigError, Resolved};
 
-/// The resolved configuration. Nodes succeed each other in ascending order of id. The configured election
-/// timeout applies to the first successor; later ones wait longer.
+/// The backend's configuration, with all defaults filled in. Nodes succeed the aggregator in ascending order
+/// of id. The configured election timeout applies to the first successor; later successors wait longer.
 pub(super) type BackupConfig = Resolved<Backup>;
 
 impl BackupConfig {

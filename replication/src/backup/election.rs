@@ -1,5 +1,5 @@
-//! Failover decisions: which epoch is current, and when this node starts its own. Pure functions of events
-//! and time.
+//! Decides which epoch is current, and when this node starts a failover. The decisions depend only on events
+//! and time, and involve no I/O.
 //!
 //! The successors of an aggregator are the other nodes in ascending order of their ids, starting after the
 //! aggregator and wrapping around. There is no voting: every node accepts a higher epoch when it learns of
@@ -23,7 +23,7 @@ pub(super) enum Action {
     Lead,
     /// Wait for an event, at most until the given time.
     Wait(Option<Instant>),
-    /// Start the first epoch: this is the lowest node of a new cluster, and enough backups are connected.
+    /// Start the first epoch: this node has the lowest id in a new cluster, and enough backups are connected.
     Bootstrap,
     /// Start a failover: the election timeout has expired.
     FailOver,
@@ -32,12 +32,12 @@ pub(super) enum Action {
 /// The result of [`Election::observe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Observed {
-    /// The observed epoch has ended. Contains the current one.
+    /// The observed epoch has ended. The field is the current epoch.
     Stale(Epoch),
     /// The epoch is the current one.
     Known,
-    /// The epoch is new and becomes current. Contains the previous one, if one was seen since the last
-    /// restart.
+    /// The observed epoch is new and becomes current. The field is the previous epoch, if this node has seen
+    /// one since its last restart.
     New(Option<Epoch>),
 }
 
@@ -48,21 +48,23 @@ pub(super) struct Election {
     local: NodeId,
     backups: usize,
     election_timeout: ElectionTimeout,
-    /// The factor by which measured round trips lengthen the election timeout.
+    /// The factor by which the election timeout is multiplied, so that it is longer on a network with slow
+    /// round trips.
     scale: f64,
     rng: ChaCha8Rng,
     /// The highest epoch that this node has seen, including before a restart.
     epoch: Option<Epoch>,
     /// Whether this node has seen or started `epoch` since its last restart.
     seen: bool,
-    /// Whether nodes have a disk, in which case the whole cluster may have restarted.
+    /// Whether nodes keep their state on disk. If so, the cluster can resume after all nodes were down.
     durable: bool,
     /// When the last message from the aggregator arrived, or the last failover attempt ended.
     last_contact: Instant,
     /// How long after `last_contact` the first successor suspects the aggregator.
     timeout: Duration,
-    /// Set after the liveness connection reports a crash. Successors then attempt a failover in short turns,
-    /// without waiting for the election timeout. Holds the length of a turn and the number of turns left.
+    /// Set after the liveness connection reports that the aggregator has crashed. Successors then attempt a
+    /// failover one after another at short intervals (turns), without waiting for the election timeout. Holds
+    /// the length of a turn and the number of attempts left.
     crash_turns: Option<(Duration, u32)>,
 }
 
@@ -110,8 +112,9 @@ impl Election {
     }
 
     /// Returns how many peers must respond before this node starts an epoch. Normally this is the number of
-    /// backups. A restarted node that has seen no aggregator may need more: all nodes may have been down, so
-    /// it must reach a replica of every acknowledged checkpoint.
+    /// backups. A restarted node that has not heard from an aggregator may need more, because the whole
+    /// cluster may have been down. It must then ask enough peers to reach a replica of every acknowledged
+    /// checkpoint.
     pub(super) fn needed(&self) -> usize {
         if self.durable && !self.seen {
             self.backups.max(self.nodes.len().saturating_sub(1 + self.backups))
@@ -155,12 +158,12 @@ impl Election {
         ahead.iter().filter(|node| connected.contains(node)).count() as u32
     }
 
-    /// Returns when this node starts a failover. Each successor is delayed by the width of the election
-    /// timeout range, so that successors do not compete.
+    /// Returns when this node starts a failover. So that successors do not compete, each one waits longer
+    /// than the one before it, by the difference between the maximum and minimum election timeout.
     fn deadline(&self, connected: &[NodeId]) -> Instant {
         let width = Duration::from_millis(self.election_timeout.to_ms - self.election_timeout.from_ms);
-        // After a reported crash, do not scale the delay: the length of a turn already accounts for
-        // round-trip times.
+        // After a reported crash, successors wait one turn apart instead. Do not scale that delay, because
+        // the length of a turn already accounts for round-trip times.
         let (width, scale) = self.crash_turns.map_or((width, self.scale), |(turn, _)| (turn, 1.0));
         self.last_contact + (self.timeout + width * self.rank(connected)).mul_f64(scale)
     }

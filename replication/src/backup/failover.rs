@@ -1,5 +1,5 @@
-//! The election task: sends heartbeats while this node is the aggregator, and starts a failover when another
-//! aggregator fails.
+//! The election task. It sends heartbeats while this node is the aggregator. Otherwise it starts a failover
+//! when the aggregator fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,7 +68,7 @@ pub(super) async fn run(node: Arc<Node>, mut liveness: Follower) {
         if let Some(reason) = reason {
             let started = fail_over(&node, &peers, reason).await;
             if !started && reason == Reason::Bootstrap {
-                // The peers are not ready yet.
+                // The peers are not ready yet, so pause before the next attempt.
                 tokio::time::sleep(Duration::from_millis(node.config.heartbeat_ms)).await;
             }
             continue;
@@ -140,8 +140,9 @@ pub(super) async fn send_heartbeat(node: &Node, peer: NodeId, epoch: Epoch) -> O
 /// The status and the records of each peer that has responded.
 type Answers = BTreeMap<NodeId, (Status, Vec<Record>)>;
 
-/// Starts an epoch with the checkpoints that this node and its peers hold, unless too few peers respond or
-/// one of them has just heard from the aggregator. Returns whether the epoch has started.
+/// Tries to make this node the aggregator of a new epoch, which inherits the checkpoints of this node and its
+/// peers. Gives up if too few peers respond or, except in a leadership transfer, if a peer has just heard
+/// from the aggregator. Returns whether the epoch has started.
 async fn fail_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
     let (before, needed, silence_ns) = {
         let state = node.state();
@@ -158,12 +159,13 @@ async fn fail_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
     node.state().election.restart_timer(Instant::now());
     let highest = answers.values().filter_map(|(status, _)| status.epoch).max();
     if highest > before {
-        // The timer was just restarted, so the newer epoch's aggregator has a full timeout to send a
-        // heartbeat.
+        // A peer knows a newer epoch, so adopt it and give up. The election timer was just restarted, which
+        // leaves that epoch's aggregator a full timeout to send a heartbeat.
         let _ = highest.map(|epoch| node.observe(epoch));
         return false;
     }
-    // A newer membership may include nodes that were not asked, so retry with it.
+    // If a peer knows a newer member list, adopt it and retry later, because it may include nodes that were
+    // not asked.
     let newest = answers.values().map(|(status, _)| &status.members).max_by_key(|members| members.place());
     if newest.is_some_and(|newest| node.install(newest)) {
         return false;
@@ -174,8 +176,8 @@ async fn fail_over(node: &Arc<Node>, peers: &[NodeId], reason: Reason) -> bool {
     }
     let reported: Vec<Record> = answers.values().flat_map(|(_, records)| records.clone()).collect();
     let merged = merge(&node.state().acknowledged, node.config.known(), &reported);
-    // Fetch the newest checkpoint of each slot before leading. Workers' slots are skipped, and fetched on
-    // demand.
+    // Fetch the newest checkpoint of each slot before becoming the aggregator. Skip the workers' slots, whose
+    // checkpoints are fetched only when they are read.
     let inherited: Vec<&Record> = merged
         .slots()
         .filter(|slot| !matches!(slot, Slot::Worker { .. }))
@@ -238,7 +240,8 @@ async fn query_peers(node: &Node, peers: &[NodeId], silent: Option<NodeId>) -> A
     answers
 }
 
-/// Merges the records of several nodes into one history. On a conflict, the later epoch wins.
+/// Merges this node's checkpoint records (`own`) with those that peers have `reported`. If two records
+/// conflict, the one from the later epoch wins.
 pub(super) fn merge(own: &Acknowledged, retained: usize, reported: &[Record]) -> Acknowledged {
     let mut records: Vec<Record> = own.records().chain(reported).cloned().collect();
     records.sort_by_key(|record| record.id);

@@ -1,18 +1,18 @@
 //! Membership changes: the aggregator adds or removes one node at a time.
 //!
-//! A configuration is replicated like a checkpoint: it takes effect once the aggregator and `backups` other
-//! members of the previous configuration have it, on disk if they have one. A successor queries as many nodes
-//! as its own configuration requires. At least one of them knows of any newer configuration, and the
-//! successor then repeats the query under that one. A new node becomes a backup only after its configuration
-//! has taken effect.
+//! A configuration (the member list) is replicated like a checkpoint. It takes effect once the aggregator and
+//! `backups` other members of the previous configuration have stored it. Before a failover, a successor
+//! queries as many nodes as its own configuration requires. If a newer configuration exists, at least one of
+//! those nodes reports it, and the successor repeats the query with the newer members. A new node becomes a
+//! backup only after the configuration that adds it has taken effect.
 //!
 //! Before a node is removed, every acknowledged checkpoint is copied to `backups` other nodes, because the
 //! leaving node may be one of its replicas. Meanwhile that node does not count as a replica. A cluster never
 //! shrinks below the aggregator and its backups.
 //!
-//! Membership changes use no consensus either: during a partition, two aggregators may each change the
-//! members. When the partition heals, the configuration of the higher epoch wins. A node that joined the
-//! losing side rejoins automatically.
+//! Like writes, membership changes use no consensus. During a partition, two aggregators may therefore each
+//! change the members. When the partition heals, the configuration of the higher epoch wins. A node that
+//! joined the losing side rejoins automatically.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::members::{self, Answer, Members, Place, Request, Step, step};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// Guard that keeps the leaving node from counting as a replica until it is dropped.
+/// While this guard exists, the node that is leaving does not count as a replica.
 struct Leaving<'a>(&'a Node);
 
 impl<'a> Leaving<'a> {
@@ -71,7 +71,7 @@ impl Node {
         Ok(place)
     }
 
-    /// Sends the members to `peer`; true if it has adopted them.
+    /// Sends the member list to `peer`. Returns whether the peer has adopted it.
     pub(super) async fn send_members(&self, peer: NodeId, epoch: Epoch, members: Members) -> bool {
         let place = members.place();
         let frame = Frame::new(wire::BACKUP_MEMBERS, wire::encode(&MembersUpdate { epoch, members }));
@@ -107,10 +107,10 @@ impl Node {
         }
     }
 
-    /// On the aggregator, performs the next step of the request of node `from` to join or leave. Any other
-    /// node answers with the current epoch, so that the sender can ask the aggregator.
+    /// Handles the request of node `from` to join or leave. The aggregator performs the next step of the
+    /// change. Any other node answers with the current epoch, so that the sender can ask the aggregator.
     pub(super) async fn on_membership(self: &Arc<Self>, from: NodeId, request: Request) -> Answer {
-        // One change at a time; other nodes repeat their request.
+        // Allow only one membership change at a time. A node that is turned away repeats its request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
         let (current, leads, before) = {
             let state = self.state();
@@ -149,7 +149,8 @@ impl Node {
         }
     }
 
-    /// Copies all acknowledged checkpoints to the guaranteed number of nodes, not counting `gone`.
+    /// Copies every acknowledged checkpoint to enough backups that none of them depends on the leaving node
+    /// `gone`.
     async fn replicate_without(&self, epoch: Epoch, gone: NodeId) -> Result<(), StoreError> {
         let records: Vec<Record> = self.state().acknowledged.records().cloned().collect();
         let mut sources = self.connected();
@@ -180,7 +181,8 @@ impl Node {
         self.state().acknowledged.newest(id.slot).is_some_and(|newest| newest.id == id)
     }
 
-    /// Makes `nodes` the members; true once the configuration has taken effect.
+    /// Replaces the configuration `before` with one whose members are `nodes`. Returns whether the new
+    /// configuration has taken effect.
     async fn become_members(&self, epoch: Epoch, before: &Members, nodes: BTreeSet<NodeId>) -> bool {
         let next = {
             let mut state = self.state();
@@ -222,7 +224,7 @@ impl Node {
     }
 }
 
-/// Asks to join, whenever this node is not a member.
+/// Sends join requests to the aggregator whenever this node is not a member.
 pub(super) async fn join(node: Arc<Node>, replaces: Option<NodeId>) {
     let (aggregator, pause) = (node.aggregator.subscribe(), Duration::from_millis(node.config.heartbeat_ms));
     members::join(node.transport.as_ref(), aggregator, pause, || node.join_request(replaces)).await;

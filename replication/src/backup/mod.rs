@@ -1,4 +1,5 @@
-//! Primary-backup replication: the aggregator stores each checkpoint on the next nodes in a fixed order.
+//! Primary-backup replication: the aggregator copies each checkpoint to a few backups, which are the nodes
+//! that follow it in order of id.
 //!
 //! ```text
 //!   BackupStore    implements `CheckpointStore`
@@ -9,11 +10,12 @@
 //!   network        messages and their handlers
 //! ```
 //!
-//! This backend is the cheap baseline without consensus. A node starts a higher epoch if it suspects the
-//! aggregator, reaches enough backups, and none of them has heard from the aggregator. The highest known
-//! epoch is current. If both sides of a partition have enough nodes, there can therefore be two aggregators
-//! that both acknowledge writes. When the partition heals, the writes of the lower epoch are superseded;
-//! [`Guarantees`] reflects this. Nodes that hold no checkpoints read from the aggregator.
+//! This backend uses no consensus, and serves as a cheap baseline for the backends that do. A node takes over
+//! in a higher epoch if it suspects the aggregator, reaches enough peers to act as its backups, and no peer
+//! has just heard from the aggregator. Every node follows the highest epoch that it knows. If both sides of a
+//! partition have enough nodes, two aggregators can therefore acknowledge writes at the same time. When the
+//! partition heals, the writes of the lower epoch are superseded, as [`Guarantees`] declares. Other nodes ask
+//! the aggregator when they read a checkpoint.
 
 mod config;
 mod election;
@@ -65,8 +67,9 @@ use crate::wire;
 /// consensus, so a network partition can lose acknowledged writes; see the [module documentation](self).
 pub struct BackupStore {
     node: Arc<Node>,
-    /// The newest checkpoint returned for each slot, which keeps reads monotonic across failovers. Bytes that
-    /// are in memory are kept with it, since all replicas may be unreachable at the next read.
+    /// For each slot, the newest checkpoint that a read has returned, so that a read after a failover never
+    /// returns an older one. If the checkpoint's bytes were in memory, they are kept too, because all
+    /// replicas may be unreachable at the next read.
     returned: Mutex<BTreeMap<Slot, (Record, Option<Blob>)>>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
 }
@@ -87,12 +90,11 @@ impl fmt::Display for BackupStore {
 }
 
 impl BackupStore {
-    /// Opens this node's store. The lowest node becomes the first aggregator, once enough peers are
-    /// connected.
+    /// Opens this node's store. The node with the lowest id becomes the first aggregator, once enough peers
+    /// are connected.
     ///
     /// # Errors
-    /// An invalid configuration, a node that is not among the configured ones, or a storage that cannot be
-    /// used.
+    /// Fails if the configuration is invalid or does not list this node, or if the storage cannot be used.
     pub(crate) fn open_with(config: BackupConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
@@ -223,7 +225,8 @@ impl BackupStore {
     }
 }
 
-/// Lets the aggregator accept writes again when its leadership transfer ends, even if it is cancelled.
+/// A guard for a leadership transfer. Dropping it lets the aggregator accept writes again, even if the
+/// transfer was cancelled.
 struct Transfer<'a>(&'a Node);
 
 impl Drop for Transfer<'_> {
@@ -332,7 +335,7 @@ impl CheckpointStore for BackupStore {
         let election = &state.election;
         let watched = election.epoch().map(|epoch| epoch.node).filter(|node| *node != self.node.local());
         let silence = Duration::from_nanos(election.silence_ns(Instant::now()));
-        // The first successor suspects the aggregator within the maximum election timeout.
+        // Report the maximum election timeout, by which time the first successor suspects the aggregator.
         let timeout = Duration::from_millis(self.node.config.election_timeout.to_ms);
         watched.map(|node| Suspicion::of(node, silence, timeout)).into_iter().collect()
     }
@@ -395,8 +398,8 @@ impl CheckpointStore for BackupStore {
         let (nodes, backups) = (self.node.state().members.len() as u32, self.node.config.backups);
         Guarantees {
             acknowledged: Guarantee::Replicas { replicas: backups + 1 },
-            // Losses are limited by the number of backups, and also by the need for a successor with
-            // `backups` live peers.
+            // Two limits apply: one replica of each write must survive, and a successor must find `backups`
+            // live peers.
             tolerated_losses: backups.min(nodes.saturating_sub(1 + backups)),
             linear: false,
             minority_refuses: false,

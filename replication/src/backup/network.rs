@@ -29,7 +29,7 @@ const MAX_COUNTER: u64 = u64::MAX / 2;
 pub(super) enum Source {
     /// Small checkpoints are attached to the request. The backup fetches larger ones from the aggregator.
     Here,
-    /// The caller of `put` sends the bytes to all nodes, and the backup waits for them.
+    /// The application or a swarm transfer is already sending the bytes, so the backup waits for them.
     Carried,
     /// The backup fetches the bytes from the aggregator, unless it already has them.
     There,
@@ -46,8 +46,8 @@ pub(super) struct StoreRequest {
     pub(super) fills: bool,
 }
 
-/// The head of a [`wire::BACKUP_HEARTBEAT`], and of its response: the epoch and the configuration that the
-/// sender knows.
+/// A heartbeat ([`wire::BACKUP_HEARTBEAT`]) or its response. Both state the sender's epoch and the version of
+/// its member list, so that the aggregator notices when either node is out of date.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Heartbeat {
     pub(super) epoch: Epoch,
@@ -61,8 +61,8 @@ pub(super) struct MembersUpdate {
     pub(super) members: Members,
 }
 
-/// A node's response to a [`wire::BACKUP_ENQUIRE`], which a successor sends before a failover. The frame's
-/// body lists the node's checkpoint records.
+/// A node's response to a [`wire::BACKUP_ENQUIRE`], the query that a successor sends before a failover. The
+/// body of the response frame lists the node's checkpoint records.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Status {
     pub(super) epoch: Option<Epoch>,

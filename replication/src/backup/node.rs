@@ -21,7 +21,7 @@ use crate::timers::Timers;
 use crate::transfer::{Transfers, stall_timeout};
 use crate::transport::Transport;
 
-/// Key of the highest seen epoch on disk.
+/// Database key under which a node stores the highest epoch that it has seen.
 pub(super) const EPOCH: &str = "epoch";
 
 pub(super) struct State {
@@ -48,7 +48,8 @@ pub(super) struct Node {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) transfers: Arc<Transfers>,
     pub(super) timers: Timers,
-    /// The bytes last passed to `provide`. They are stored only if this node becomes a backup for them.
+    /// The blob that the application last passed to `CheckpointStore::provide`. It stays in memory, and is
+    /// stored only if the aggregator asks this node to back it up.
     pub(super) provided: watch::Sender<Option<Blob>>,
     pub(super) archive: Archive,
     pub(super) observer: Arc<dyn Observer>,
@@ -58,7 +59,7 @@ pub(super) struct Node {
     pub(super) changing: tokio::sync::Mutex<()>,
     /// This node wants to leave the cluster.
     pub(super) leaves: AtomicBool,
-    /// Wakes the election task after a change that may concern it.
+    /// Wakes the election task when the epoch or the members change, or a leadership transfer is requested.
     pub(super) changed: Notify,
     /// Background tasks, which outlive the call that started them.
     pub(super) background: Mutex<JoinSet<()>>,
@@ -122,7 +123,8 @@ impl Node {
         }
     }
 
-    /// Publishes `epoch` as the current one. Called under the lock, so that epochs are published in order.
+    /// Announces `epoch` to subscribers as the current epoch. The caller holds the state lock, so that epochs
+    /// are announced in order.
     pub(super) fn publish(&self, state: &mut State, epoch: Epoch) {
         (state.transferring_leadership, state.leadership_transfer_requested) = (false, false);
         self.aggregator.send_replace(Some(epoch));
@@ -168,7 +170,7 @@ impl Node {
         admission.into_result(id)
     }
 
-    /// Finds a checkpoint, without the pending writes of this node.
+    /// Finds the checkpoint that matches `query`, ignoring writes that are not acknowledged yet.
     pub(super) fn find(&self, query: Query) -> Option<Record> {
         let State { acknowledged, pending, .. } = &*self.state();
         match query {
@@ -179,7 +181,7 @@ impl Node {
         }
     }
 
-    /// The checkpoints that this node holds, without its pending writes.
+    /// Returns the checkpoints that this node holds, except writes that are not acknowledged yet.
     pub(super) fn known(&self) -> Vec<Record> {
         let State { acknowledged, pending, .. } = &*self.state();
         acknowledged.records().filter(|record| !pending.contains(&record.id)).cloned().collect()

@@ -1,5 +1,5 @@
-//! Rebuilds a lost store from the stores of other nodes (the donors). Takes their highest epoch, and merges
-//! their checkpoints as a failover does.
+//! Rebuilds a node's lost store from the stores of other nodes (the donors). The node adopts the highest
+//! epoch that a donor knows, and merges the donors' checkpoints in the same way as during a failover.
 
 use std::collections::BTreeSet;
 

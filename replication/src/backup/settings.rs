@@ -33,9 +33,9 @@ pub const BACKUP: Description = Description {
 /// Settings of primary-backup replication.
 ///
 /// The aggregator copies each checkpoint to the next `backups` connected nodes in order of id. A cluster of
-/// `n` nodes tolerates `min(backups, n - 1 - backups)` failures, because a successor needs enough backups of
-/// its own. Unless `backups + 1` is a majority, both sides of a partition can acknowledge writes, and those
-/// of one side are lost. Requires [`Payload::Digest`].
+/// `n` nodes tolerates `min(backups, n - 1 - backups)` failures: one replica must survive, and the new
+/// aggregator needs `backups` live peers. Unless `backups + 1` is a majority, both sides of a partition can
+/// acknowledge writes, and the writes of one side are lost. The backend requires [`Payload::Digest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backup {
     /// Number of nodes besides the aggregator that must store a checkpoint before it is acknowledged
@@ -44,8 +44,8 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Builds the settings from the given options. By default, one replica survives the configured number of
-    /// losses.
+    /// Builds the settings from the given options. The number of backups defaults to the number of node
+    /// losses to survive (`--survive`).
     pub(crate) fn with(given: &GivenOptions, conditions: &Conditions) -> Self {
         Self { backups: given.count("backups", conditions.losses, conditions.nodes - 1) }
     }
@@ -80,7 +80,8 @@ impl Rules for Backup {
         Replicas::AnyOf((self.backups as usize + 1).min(membership.alive.len()))
     }
 
-    /// A successor needs enough surviving nodes to be its backups.
+    /// Returns how many nodes may fail: one replica must survive, and the new aggregator needs `backups` live
+    /// peers.
     fn tolerated_losses(&self, nodes: u64) -> u64 {
         let backups = u64::from(self.backups);
         backups.min(nodes.saturating_sub(1 + backups))

@@ -1,4 +1,5 @@
-//! One write on the aggregator: sends the bytes to the required number of backups, in order of succession.
+//! Performs a write on the aggregator: sends the checkpoint to its successors, in order, until enough of them
+//! have stored it as backups.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,19 +18,20 @@ use crate::transfer::{Transfers, processing_time, provision_timeout};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// If a backup stalls for this many heartbeat intervals, plus the time to process the bytes, the request is
-/// also sent to the next node.
+/// Number of heartbeat intervals that the aggregator waits for a stalled backup before it also sends the
+/// checkpoint to the next node. The time to hash and copy the checkpoint is added to this wait.
 const HEDGE_HEARTBEATS: u64 = 4;
 
 impl Node {
-    /// How long a backup waits for bytes that the caller sends to all nodes, before it requests them.
+    /// Returns how long a backup waits for the application or a swarm transfer to deliver a checkpoint of
+    /// size `bytes`. After that time, the backup fetches the checkpoint from the aggregator.
     pub(super) fn carrier_timeout(&self, bytes: u64) -> Duration {
         Duration::from_millis(self.config.election_timeout.to_ms)
             + provision_timeout(bytes, self.connected().len() + 1)
     }
 
-    /// Waits for the bytes of `digest` to arrive or to be provided by the caller. Returns `None` if transfers
-    /// stall for `timeout` first.
+    /// Waits until the blob `digest` arrives from a peer or the application provides it. Returns `None` if no
+    /// transfer makes progress for `timeout`.
     pub(super) async fn take_provided(&self, digest: Digest, timeout: Duration) -> Option<PinnedBlob> {
         let blobs = self.transfers.blobs();
         let mut provided = self.provided.subscribe();
@@ -209,7 +211,7 @@ impl Node {
             if replicas.len() >= wanted {
                 return Ok(replicas);
             }
-            // Nodes that are asked again may have the bytes already.
+            // Do not attach the bytes when retrying, because the nodes may have received them already.
             source = Source::There;
             tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms)).await;
         }

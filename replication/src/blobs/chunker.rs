@@ -1,15 +1,16 @@
-//! Decides where a file is cut into chunks. Pure.
+//! Decides where a file is cut into chunks. This module does no I/O.
 //!
-//! A tensor is cut at fixed distances from its start, so each chunk covers the same weights in every version of a
-//! model. Everything else is cut by content with FastCDC (Xia et al. 2020), so an insertion changes only the chunks
-//! around it.
+//! A tensor is cut at fixed distances from its start, so each chunk covers the same weights in every version
+//! of a model. All other data is cut with FastCDC (Xia et al. 2020), which chooses boundaries by content, so
+//! an insertion changes only the chunks around it.
 
 use fastcdc::v2020::FastCDC;
 
 use super::layout::{Layout, MIN_TENSOR_BYTES};
 use crate::checkpoint::{Anchor, MAX_CHUNK_BYTES};
 
-/// Size of a tensor's chunks, and the size that FastCDC aims at.
+/// Size of the chunks into which a tensor is cut. It is also the target average size for other data, which
+/// FastCDC cuts.
 const CHUNK_BYTES: usize = 128 * 1024;
 
 /// Cuts one file into chunks. The boundaries depend on its content, not on how the input is split into
@@ -31,8 +32,9 @@ impl Chunker {
         Self { path: path.into(), ..Self::default() }
     }
 
-    /// Returns the size and anchor of the next chunk, or `None` if more data is needed. `data` holds the
-    /// bytes not yet cut; `at_end` is true if it reaches the end of the file.
+    /// Returns the size of the next chunk and its [`Anchor`], which identifies the same position in other
+    /// versions of the model. Returns `None` if more data is needed. `data` holds the bytes not yet cut;
+    /// `at_end` is true if it reaches the end of the file.
     pub(super) fn cut(&mut self, data: &[u8], at_end: bool) -> Option<(usize, Anchor)> {
         let known = self.layout.scan(data, self.offset);
         let sees_enough =

@@ -2,9 +2,10 @@
 //! The index does no I/O itself: it queues the database rows to write and the ranges of the chunk file to
 //! free.
 //!
-//! A blob is kept while a checkpoint refers to it or while it is pinned. A blob is pinned by an open handle,
-//! by a write in progress (the blob is then "staged"), or as the fallback of a slot whose newest blob has not
-//! arrived yet. A chunk is kept while a blob or an upload refers to it.
+//! A blob is kept while a checkpoint refers to it or while it is pinned. Three things pin a blob: an open
+//! handle, a write in progress (the blob is then "staged"), and being a slot's "fallback". A fallback is an
+//! older blob that is kept until the slot's newest blob has arrived, so that its chunks can be reused. A
+//! chunk is kept while a blob or an upload refers to it.
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,15 +20,17 @@ use super::space::{Space, extent};
 use crate::checkpoint::{CheckpointId, Chunk, Digest, Manifest, Slot};
 use crate::storage::{Batch, Storage};
 
-/// Table of the bytes of blobs without a manifest, by digest.
+/// Name of the table that holds small blobs, which fit into one chunk and have no manifest. The key is the
+/// digest.
 pub(super) const PLAIN: &str = "blobs";
-/// Table of the manifests of complete blobs, by digest.
+/// Name of the table that holds the manifests of completely received blobs. The key is the digest.
 pub(super) const MANIFESTS: &str = "manifests";
 /// Name of the table that lists the durable chunks. The key is a chunk's offset in the chunk file (8 bytes,
 /// big-endian); the value is its digest and size.
 pub(super) const CHUNKS: &str = "chunks";
 
-/// How long bytes that no checkpoint refers to are kept after their last use.
+/// How long a blob that no checkpoint refers to is kept after its last use, in case a write or a resumed
+/// transfer still needs it.
 pub(crate) const GRACE: Duration = Duration::from_secs(600);
 
 /// Limit on the total size of staged blobs, which are kept for writes that are not acknowledged yet. Above
@@ -36,7 +39,7 @@ const MAX_STAGED_BYTES: u64 = 64 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) enum Content {
-    /// Complete, and in memory.
+    /// The whole blob is in memory.
     Bytes(Bytes),
     /// The blob is being received into memory, because the store has no disk.
     Assembling { buffer: BytesMut, missing: BTreeSet<u32> },
@@ -81,15 +84,15 @@ struct StoredChunk {
     checked: u64,
 }
 
-/// Why a blob that no checkpoint refers to may be needed soon.
+/// The reason for keeping (staging) a blob that no checkpoint refers to yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     /// The blob belongs to this write, which has been neither acknowledged nor superseded yet.
     Write(CheckpointId),
     /// The application supplied the blob in advance, and expects a write that refers to it.
     Provided,
-    /// The blob was found on disk at start-up. Before the restart, this node may have confirmed to a leader
-    /// that it stores the blob.
+    /// The blob was found on disk at start-up. It is kept because, before the restart, this node may have
+    /// told a leader that it stores the blob.
     Recovered,
 }
 
@@ -118,10 +121,11 @@ pub(super) struct Index {
     fallbacks: BTreeMap<Slot, Digest>,
     /// Chunks of the last abandoned transfer, and until when they are kept for reuse.
     leftovers: Option<(Vec<Chunk>, Instant)>,
-    /// Counts the calls of [`due_for_check`](Self::due_for_check).
+    /// The number of calls of [`due_for_check`](Self::due_for_check). It serves as a logical clock that tells
+    /// which chunks have gone unverified the longest.
     checks: u64,
     pub(super) space: Space,
-    /// Rows to write, in order.
+    /// Database changes that have not been passed to the storage yet, in order.
     pub(super) rows: Batch,
     /// Chunks that were written since the last sync, with their offsets.
     pub(super) unsynced: Vec<(Chunk, u64)>,
@@ -135,7 +139,8 @@ fn chunk_key(offset: u64) -> Vec<u8> {
 }
 
 impl Index {
-    /// Rebuilds the index of a disk with a chunk file of `length` bytes. `chunks` must be ordered by offset.
+    /// Rebuilds the index at start-up from the `chunks` and `blobs` in the database. `length` is the size of
+    /// the chunk file in bytes. `chunks` must be ordered by offset.
     pub(super) fn recovered(
         length: u64,
         chunks: Vec<(Chunk, u64)>,
@@ -173,8 +178,8 @@ impl Index {
         index
     }
 
-    /// Pins the blob `digest`, and adds it with `content` if it is new. Complete bytes replace a partly
-    /// received buffer.
+    /// Pins the blob `digest`, and adds it with `content` if it is new. If the blob is still being received
+    /// into memory and `content` holds all its bytes, `content` replaces the partial data.
     pub(super) fn add(
         &mut self,
         digest: Digest,
@@ -226,8 +231,9 @@ impl Index {
         }
     }
 
-    /// Queues the database row of a small blob, which has no manifest, unless the blob already has a row.
-    /// Blobs that are only pinned briefly are not passed to this function, and so never reach the disk.
+    /// Queues a small blob (one without a manifest) for writing to the database, unless it is already there.
+    /// This happens only for blobs that a checkpoint or a write needs, so short-lived blobs never reach the
+    /// disk.
     pub(super) fn save(&mut self, digest: Digest) {
         if let Some(Entry { content: Content::Bytes(bytes), saved: saved @ false, .. }) =
             self.blobs.get_mut(&digest).filter(|_| self.on_disk)
@@ -397,9 +403,9 @@ impl Index {
                 let (mut received, missing): (Vec<Chunk>, Vec<Chunk>) =
                     manifest.chunks().iter().partition(|chunk| self.offset_of(chunk).is_some());
                 self.release_chunks(&missing);
-                // Keep the received chunks for a later attempt, except those that another blob or upload
-                // refers to. Such shared chunks are kept anyway, and must be freed together with that other
-                // reference.
+                // The blob was incomplete, so keep its received chunks for a later attempt. Do not keep
+                // chunks that another blob or upload also refers to: they are stored anyway, and should be
+                // freed when that other reference ends.
                 let shared: Vec<Chunk> =
                     received.extract_if(.., |chunk| self.chunks[&chunk.digest].references > 1).collect();
                 self.release_chunks(&shared);
@@ -430,7 +436,7 @@ impl Index {
     }
 
     /// Returns whether no chunk of `digest` is missing. Unlike [`missing`](Self::missing), it is cheap enough
-    /// to call after every piece.
+    /// to call each time that chunks arrive.
     pub(super) fn has_all_chunks(&mut self, digest: Digest) -> bool {
         let Some(entry) = self.blobs.get_mut(&digest) else { return false };
         match (&mut entry.content, &entry.manifest) {
@@ -471,7 +477,8 @@ impl Index {
         due
     }
 
-    /// The first stored chunk whose digest is greater than `after`.
+    /// Returns the first stored chunk whose digest is greater than `after`. The scrub uses this to visit all
+    /// chunks in turn.
     pub(super) fn chunk_after(&self, after: Option<Digest>) -> Option<Chunk> {
         let later = self.chunks.range(after.unwrap_or(Digest([0; 32]))..);
         let mut stored = later.filter(|(digest, stored)| Some(**digest) != after && stored.offset.is_some());
@@ -510,7 +517,7 @@ impl Index {
         }
     }
 
-    /// Writes the rows of chunks that have become durable.
+    /// Queues the database rows of `chunks`, whose bytes have just been synced to disk.
     pub(super) fn synced(&mut self, chunks: Vec<(Chunk, u64)>) {
         for (chunk, offset) in chunks {
             if self.offset_of(&chunk) == Some(offset) {
@@ -547,7 +554,7 @@ mod tests {
     use super::*;
     use crate::checkpoint::Epoch;
 
-    /// Adds a blob that counts as 100 MiB.
+    /// Adds a blob whose manifest claims a size of 100 MiB, without allocating that much memory.
     fn add_large(index: &mut Index, seed: u8) -> Digest {
         let chunk = Chunk { bytes: 100 << 20, ..Chunk::of(&[seed], [0; 4]) };
         let manifest = Arc::new(Manifest::new(None, vec![chunk]));

@@ -1,4 +1,5 @@
-//! Locates the tensors in a streamed file: safetensors, and the zip archives of NumPy and PyTorch. Pure.
+//! Finds the tensors in a file while it is being streamed, so that chunks can start and end at tensor
+//! boundaries. Supports safetensors files and the zip archives of NumPy and PyTorch. This module does no I/O.
 //!
 //! Only headers are read; nothing is unpickled or decompressed. The result only affects chunk boundaries, so
 //! the scan simply stops at anything unexpected.
@@ -12,10 +13,11 @@ use serde::Deserialize;
 /// because every chunk takes at least one page on disk.
 pub(super) const MIN_TENSOR_BYTES: u64 = 4096;
 
-/// Limit on the JSON header of a safetensors file, which is buffered, in bytes.
+/// Size limit of the JSON header of a safetensors file, in bytes. The header must be buffered in memory, so a
+/// file with a larger one is treated as having no tensors.
 const MAX_HEADER_BYTES: u64 = 8 * 1024 * 1024;
 
-// Zip records; see PKWARE's APPNOTE.TXT 6.3, section 4.3.
+// Signatures and sizes of zip records; see PKWARE's APPNOTE.TXT 6.3, section 4.3.
 const LOCAL_HEADER: &[u8] = b"PK\x03\x04";
 const LOCAL_HEADER_BYTES: usize = 30;
 const DESCRIPTOR: &[u8] = b"PK\x07\x08";
@@ -28,7 +30,7 @@ const HAS_DESCRIPTOR: u64 = 1 << 3;
 pub(super) struct Tensor {
     pub(super) name: Vec<u8>,
     pub(super) start: u64,
-    /// `u64::MAX` until the end is found.
+    /// The file offset at which the tensor ends, or `u64::MAX` while that is not known yet.
     pub(super) end: u64,
 }
 
@@ -52,7 +54,8 @@ pub(super) struct Layout {
     /// All tensors before this offset are known.
     scanned: u64,
     tensors: VecDeque<Tensor>,
-    /// The folder in which `torch.save` puts all entries. It is named after the file.
+    /// The folder in which `torch.save` puts all zip entries. It is named after the file, so it is stripped
+    /// from tensor names to keep them the same in every checkpoint.
     prefix: Option<Vec<u8>>,
 }
 
@@ -146,7 +149,8 @@ impl Layout {
         Some(Next::Entry)
     }
 
-    /// Searches for the data descriptor that ends the current entry: its size field must equal its distance
+    /// Searches for the end of the current zip entry, which a data descriptor marks. The descriptor's
+    /// signature may also occur inside a tensor, so a match counts only if its size field equals its distance
     /// from `start`.
     fn descriptor(&mut self, data: &[u8], start: u64) -> Option<Next> {
         let searched = data.len().checked_sub(ZIP64_DESCRIPTOR_BYTES)?;
@@ -167,7 +171,8 @@ impl Layout {
     }
 }
 
-/// The stored size in the Zip64 field of a local header.
+/// Returns the size of a zip entry's data from the Zip64 record in `extra`, the extra field of its local
+/// header.
 fn zip64_size(mut extra: &[u8]) -> Option<u64> {
     while number(extra, 0, 2)? != 1 {
         extra = extra.get(4 + number(extra, 2, 2)? as usize..)?;

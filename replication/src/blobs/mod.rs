@@ -4,16 +4,17 @@
 //!   Blobs    holds blobs by digest; backends mark those that their checkpoints refer to
 //!   pinned   reads a blob and keeps it from being collected
 //!   upload   imports a file or a folder as a stream
-//!   index    blobs, chunks and their references (pure)
-//!   space    free ranges of the chunk file (pure)
-//!   chunker  chunk boundaries (pure)
-//!   layout   positions of tensors in a file (pure)
+//!   index    blobs, chunks and their references (no I/O)
+//!   space    free ranges of the chunk file (no I/O)
+//!   chunker  chunk boundaries (no I/O)
+//!   layout   positions of tensors in a file (no I/O)
 //!   upkeep   garbage collection and scrubbing
 //! ```
 //!
-//! A blob that fits into one chunk is a row of the database, so it shares its fsync with the backend's rows,
-//! and it stays in memory. A larger one is a manifest in the database and chunks in the chunk file. Without
-//! storage, every blob is one buffer in memory.
+//! A blob that fits into one chunk is stored as a database row, so one fsync covers both the blob and the
+//! backend's own rows. Such a blob also stays in memory. A larger blob is stored as chunks in the chunk file,
+//! with a manifest in the database that lists them. On a node without a disk, every blob is one buffer in
+//! memory.
 //!
 //! Three ordering rules make this safe against power loss:
 //! 1. A chunk is synced before its row is written.
@@ -54,17 +55,18 @@ use crate::storage::{Storage, StorageError};
 /// this node restarts.
 const SYNC_AFTER_CHUNKS: usize = 64;
 
-/// Number of unsynced chunks at which a writer waits for the disk. It bounds the pause at the end of a
-/// transfer.
+/// Number of unsynced chunks at which a writer stops to sync them. This keeps the final sync of a transfer
+/// short.
 const MAX_UNSYNCED_CHUNKS: usize = 256;
 
-/// Number of threads that hash, compress, read and write chunks. The allocator caches freed buffers per
-/// thread, so using tokio's blocking pool, which grows with the requests in flight, doubles a node's memory.
+/// Number of threads that hash, compress, read and write chunks. They form a small fixed pool because the
+/// allocator caches freed buffers per thread. Tokio's blocking pool starts more threads under load, and using
+/// it doubles a node's memory use.
 const CHUNK_THREADS: usize = 4;
 
-/// When a new checkpoint reuses chunks that a replica already stores, the replica re-reads and verifies up to
-/// this many bytes of those chunks before it counts them as received. A slow SD card reads this much in three
-/// seconds. The next checkpoint verifies the chunks that have gone unchecked the longest.
+/// Limit on the stored bytes that a replica re-reads to check for damage when a new checkpoint reuses its
+/// chunks. A slow SD card reads this much in three seconds. The chunks that have gone unchecked the longest
+/// are read first, so successive checkpoints cover all chunks.
 const MAX_RECHECKED_BYTES: u64 = 64 * 1024 * 1024;
 
 /// The data that a blob's digest is computed from: the bytes of a small blob, or the manifest of a large one.
@@ -76,7 +78,8 @@ pub(crate) enum Root {
 }
 
 impl Root {
-    /// Parses `bytes` as the root of `digest`. Returns `None` if they do not match.
+    /// Parses `bytes` as either a small blob or a manifest. Returns `None` if the result does not match
+    /// `digest`.
     pub(crate) fn verified(digest: Digest, bytes: Bytes) -> Option<Self> {
         let plain = (bytes.len() <= MAX_CHUNK_BYTES).then(|| Blob::verified(digest, bytes.clone())).flatten();
         plain.map(Self::Plain).or_else(|| Some(Self::Manifest(Arc::new(Manifest::verified(digest, bytes)?))))
@@ -126,8 +129,8 @@ pub(crate) async fn offload<T: Send + 'static>(blocks: bool, work: impl FnOnce()
 }
 
 impl Blobs {
-    /// Loads the index of `storage`, without reading the chunk file. Blobs that no checkpoint claims are
-    /// collected later.
+    /// Opens the chunk store in `storage`. Loads only the index, without reading the chunk file. Blobs that
+    /// no checkpoint refers to are deleted later.
     pub(crate) fn open(storage: Storage) -> Result<Self, StorageError> {
         let mut blobs = Vec::new();
         for table in [PLAIN, MANIFESTS] {
@@ -157,7 +160,8 @@ impl Blobs {
         self.0.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes the index and queues the resulting rows, under one lock so that they keep their order.
+    /// Applies `change` to the index and queues the resulting database writes. Both happen under one lock, so
+    /// that the database sees the changes in the same order as the index.
     fn update<T>(&self, change: impl FnOnce(&mut Index, Instant) -> T) -> T {
         let mut index = self.index();
         let output = change(&mut index, Instant::now());
@@ -182,7 +186,8 @@ impl Blobs {
         self.index().holds(digest)
     }
 
-    /// Pins the blob `digest`, if this node has all its bytes.
+    /// Returns a handle that protects the blob `digest` from deletion, or `None` if this node does not have
+    /// all its bytes.
     #[must_use]
     pub fn get(&self, digest: Digest) -> Option<PinnedBlob> {
         let mut index = self.index();
@@ -207,7 +212,8 @@ impl Blobs {
         Upload::new(self.clone(), true)
     }
 
-    /// Adds a blob that is in memory. It is kept while it is pinned or part of a checkpoint.
+    /// Adds an in-memory blob to the chunk store. The blob is kept while the returned handle exists or a
+    /// checkpoint refers to it.
     ///
     /// # Errors
     /// [`StoreError::DiskFull`], or [`StoreError::Closed`] if the disk has failed.
@@ -245,8 +251,8 @@ impl Blobs {
         incoming.finish()
     }
 
-    /// Stores a blob that the application has received outside the store, and keeps it for a write that is
-    /// expected to refer to it.
+    /// Stores a blob that the application has received over its own connections. The blob is kept for a
+    /// while, so that an upcoming write of the same bytes need not transfer them again.
     pub(crate) fn provide(&self, blob: Blob) {
         if self.holds(blob.digest()) {
             return;
@@ -262,7 +268,8 @@ impl Blobs {
         }
     }
 
-    /// Starts or resumes receiving the blob with this `root`. Chunks that other blobs contain are reused.
+    /// Starts or resumes receiving the blob that `root` describes. Chunks that this node already has in other
+    /// blobs are reused. Returns `None` if the node has no disk and the blob is too large to keep in memory.
     pub(crate) async fn receive(&self, root: Root) -> Option<Incoming> {
         match root {
             Root::Plain(blob) => self.insert(&blob).map(Incoming),
@@ -352,7 +359,8 @@ impl Blobs {
         written.and_then(|()| if unsynced >= MAX_UNSYNCED_CHUNKS { self.sync() } else { Ok(()) })
     }
 
-    /// Reads and verifies a chunk of the chunk file. `None` if it is missing or damaged. Blocks.
+    /// Reads a chunk from the chunk file and verifies it. Returns `None` if it is missing or damaged. Blocks
+    /// on disk I/O.
     fn read_chunk(&self, chunk: &Chunk) -> Option<Bytes> {
         self.read_chunk_if(chunk, |stored| chunk.matches(stored))
     }
@@ -376,7 +384,8 @@ impl Blobs {
         None
     }
 
-    /// Makes all written chunks durable, and queues their rows. Blocks.
+    /// Syncs the chunk file, and then queues the database rows of the chunks that have become durable. Blocks
+    /// on disk I/O.
     fn sync(&self) -> Result<(), StorageError> {
         let Some(storage) = &self.0.storage else { return Ok(()) };
         let _syncing = self.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -442,8 +451,9 @@ impl Blobs {
         }
     }
 
-    /// Fails if the disk has no space for a small blob of `bytes`. Such a blob is a row of the database, and
-    /// a row that does not fit would block all later ones, including the deletions that free space.
+    /// Fails if the disk has no space for a small blob of size `bytes`. The check is needed because a small
+    /// blob is stored as a database row. A row that does not fit would block all later database writes,
+    /// including the deletions that free space.
     pub(crate) fn require_space(&self, bytes: u64) -> Result<(), StorageError> {
         let storage = self.0.storage.as_ref().filter(|_| (1..=MAX_CHUNK_BYTES as u64).contains(&bytes));
         storage.map_or(Ok(()), |storage| storage.chunks().require_space())

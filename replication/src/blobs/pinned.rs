@@ -1,4 +1,5 @@
-//! Handles of blobs in a chunk store: complete ones to read, and incomplete ones to fill.
+//! Handles that protect blobs from garbage collection: [`PinnedBlob`] for reading a complete blob, and
+//! [`Incoming`] for storing the chunks of an incomplete one.
 
 use std::fmt;
 use std::ops::Range;
@@ -18,7 +19,8 @@ use crate::storage::StorageError;
 /// Number of chunks that a stream reads per batch.
 const READ_AHEAD_CHUNKS: u32 = 8;
 
-/// A file or folder in a node's chunk store. It is not collected while this handle or a clone exists.
+/// A handle to a file or folder in a node's chunk store. The data is not garbage-collected while this handle
+/// or a clone of it exists.
 #[derive(Clone)]
 pub struct PinnedBlob(Arc<Pin>);
 
@@ -50,7 +52,8 @@ impl PartialEq for PinnedBlob {
 impl Eq for PinnedBlob {}
 
 impl PinnedBlob {
-    /// Takes ownership of a pin that is already counted in `entry`.
+    /// Creates a handle for a blob that the caller has already pinned in the index. Dropping the handle
+    /// removes that pin.
     pub(super) fn new(blobs: &Blobs, digest: Digest, entry: &Entry) -> Self {
         Self(Arc::new(Pin {
             blobs: blobs.clone(),
@@ -103,7 +106,8 @@ impl PinnedBlob {
         batches.try_flatten()
     }
 
-    /// Reads the beginning of `range`.
+    /// Reads the next batch of a stream: as much of `range` as the first [`READ_AHEAD_CHUNKS`] chunks cover,
+    /// or all of it if the blob is in memory.
     async fn read_some(&self, range: Range<u64>) -> Result<Vec<Bytes>, StoreError> {
         let (None, Some(manifest)) = (self.bytes_in_memory(), self.manifest()) else {
             let bytes = self.bytes_in_memory().unwrap_or_default();
@@ -122,7 +126,7 @@ impl PinnedBlob {
     /// Reads all bytes into memory.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] as in [`read`](Self::read).
+    /// [`StoreError::Missing`] if a chunk is damaged and no peer has a copy.
     pub async fn load(&self) -> Result<Blob, StoreError> {
         if let Some(blob) = self.in_memory() {
             return Ok(blob);
@@ -159,7 +163,8 @@ impl PinnedBlob {
             .map_or_else(|| self.bytes_in_memory().unwrap_or_default(), |manifest| manifest.encoded().clone())
     }
 
-    /// Reads and verifies chunk `index`. `None` if it does not exist or is damaged. Blocks.
+    /// Reads and verifies chunk `index`. Returns `None` if it does not exist or is damaged. Blocks on disk
+    /// I/O.
     pub(crate) fn chunk(&self, index: u32) -> Option<Bytes> {
         let manifest = self.manifest()?;
         let chunk = manifest.chunks().get(index as usize)?;
@@ -191,7 +196,8 @@ impl PinnedBlob {
         self.0.blobs.update(|index, now| index.stage(self.digest(), purpose, now));
     }
 
-    /// Keeps the blob after this handle is dropped, as if it had been found on disk at start-up.
+    /// Keeps the blob after this handle is dropped, until a checkpoint refers to it or its grace period ends.
+    /// Blobs that are found on disk at start-up are kept in the same way.
     pub(crate) fn stage_as_recovered(&self) {
         self.0.blobs.update(|index, now| index.stage(self.digest(), Purpose::Recovered, now));
     }
@@ -219,7 +225,8 @@ impl PinnedBlob {
     }
 }
 
-/// A pinned blob of which chunks may be missing: it is being received, or it is damaged.
+/// A handle to a blob that may lack chunks, because it is still being received or because some chunks were
+/// damaged.
 #[derive(Debug, Clone)]
 pub(crate) struct Incoming(pub(super) PinnedBlob);
 
@@ -283,7 +290,8 @@ impl Incoming {
         offload(self.blobs().is_on_disk(), move || incoming.finish()).await.map(Some)
     }
 
-    /// Completes a blob whose chunks were all written. Blocks.
+    /// Syncs the blob's chunks and marks the blob as complete. All chunks must have been written. Blocks on
+    /// disk I/O.
     pub(super) fn finish(self) -> Result<PinnedBlob, StorageError> {
         self.blobs().sync()?;
         self.blobs().update(|index, now| index.seal(self.0.digest(), now));
@@ -293,8 +301,8 @@ impl Incoming {
 }
 
 impl Checkpoint<PinnedBlob> {
-    /// Creates a checkpoint from a pinned blob. The blob must be in the chunk store of the store that will
-    /// commit the checkpoint.
+    /// Creates a checkpoint from a pinned blob. The checkpoint must be committed to the store that holds this
+    /// blob.
     #[must_use]
     pub fn pinned(id: CheckpointId, blob: PinnedBlob, metadata: Metadata) -> Self {
         Self::with_body(Record { id, digest: blob.digest(), bytes: blob.size(), metadata }, blob)
@@ -308,7 +316,8 @@ impl Checkpoint<PinnedBlob> {
     /// Reads the whole checkpoint into memory.
     ///
     /// # Errors
-    /// [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`]; [`StoreError::Missing`] if it is damaged beyond repair.
+    /// [`StoreError::TooLarge`] if the checkpoint exceeds [`MAX_PARAMETER_BYTES`], or [`StoreError::Missing`]
+    /// if it is damaged beyond repair.
     pub async fn load(self) -> Result<Checkpoint, StoreError> {
         let (Record { id, bytes, metadata, .. }, blob) = self.into_parts();
         if bytes > MAX_PARAMETER_BYTES {

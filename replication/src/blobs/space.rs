@@ -1,14 +1,16 @@
-//! Allocates ranges of the chunk file. Pure.
+//! Tracks the free space in the chunk file, and chooses where each new chunk is written. This module does no
+//! I/O.
 //!
-//! Ranges consist of whole pages, so a torn write cannot damage a neighbouring chunk, and a freed range can be
-//! returned to the file system. Chunks never move, so the file needs no compaction.
+//! Ranges consist of whole pages, so a torn write cannot damage a neighbouring chunk, and a freed range can
+//! be returned to the file system. Chunks never move, so the file needs no compaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 const PAGE_BYTES: u64 = 4096;
 
-/// Returns the range that a chunk of `bytes` occupies at `offset`.
+/// Returns the range of the file that a chunk of size `bytes` occupies at `offset`, rounded up to whole
+/// pages.
 pub(super) fn extent(offset: u64, bytes: u64) -> Range<u64> {
     offset..offset + bytes.next_multiple_of(PAGE_BYTES)
 }

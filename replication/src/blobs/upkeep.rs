@@ -1,4 +1,5 @@
-//! Background work of a chunk store on disk: syncs, garbage collection, the scrub, and requests for repairs.
+//! Background work of a chunk store on disk: syncing chunks, collecting garbage, checking all chunks for
+//! damage (the scrub), and requesting repairs.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -17,7 +18,8 @@ const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
 
 const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Rate at which the scrub reads chunks to verify them: a fifth of the read rate of a slow SD card.
+/// Rate at which the scrub reads chunks to verify them. It is a fifth of the read rate of a slow SD card, so
+/// that most of the disk's bandwidth remains for checkpoints.
 const SCRUB_BYTES_PER_S: u64 = 4_000_000;
 
 /// Tracks requests to repair damaged chunks, so that a reader can wait until a repair has been attempted.
@@ -30,17 +32,18 @@ pub(crate) struct Repairs {
 }
 
 impl Blobs {
-    /// Syncs chunks, collects garbage and scrubs, until it is dropped.
+    /// Syncs new chunks, collects garbage and checks stored chunks for damage. Runs until the future is
+    /// dropped.
     pub(crate) async fn maintain(&self) {
         tokio::join!(self.collect_garbage(), self.scrub());
     }
 
-    /// Syncs chunks and collects garbage, until it is dropped.
+    /// Syncs new chunks and collects garbage. Runs until the future is dropped.
     pub(crate) async fn collect_garbage(&self) {
         loop {
             self.update(|index, now| index.evict(now));
             let blobs = self.clone();
-            // The flush keeps the chunks of an unfinished transfer across a restart.
+            // Flush the database too, so that the chunks of an unfinished transfer survive a restart.
             let synced = self.index().unsynced.is_empty()
                 || (offload(true, move || blobs.sync()).await.is_ok() && self.flush().await.is_ok());
             if synced && self.free_garbage().await {
@@ -57,7 +60,8 @@ impl Blobs {
         if garbage.is_empty() {
             return true;
         }
-        // Queues any rows that are still pending from the recovery of the index.
+        // This empty update queues any database changes that are left over from loading the index, so that
+        // the flush below includes them.
         self.update(|_, _| ());
         if self.flush().await.is_err() {
             self.index().garbage.append(&mut garbage);

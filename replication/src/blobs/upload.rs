@@ -42,10 +42,10 @@ pub enum UploadError {
     Storage(#[from] StorageError),
 }
 
-/// A streaming upload of a file or folder into a chunk store. It buffers a few MiB. Dropping it frees the
-/// data written so far.
+/// A streaming upload of a file or folder into a chunk store. If the store has a disk, the upload buffers
+/// only a few MiB in memory. Dropping the upload frees the data written so far.
 ///
-/// After an error or a cancelled call it must be dropped.
+/// If a call fails or is cancelled, the upload cannot continue and must be dropped.
 pub struct Upload(Arc<Mutex<State>>);
 
 impl fmt::Debug for Upload {
@@ -133,7 +133,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Completes the blob. It is kept while it is pinned or part of a checkpoint.
+    /// Completes the upload and returns its blob. The blob is kept while the returned handle exists or a
+    /// checkpoint refers to it.
     ///
     /// # Errors
     /// See [`UploadError`].
@@ -148,7 +149,7 @@ impl Upload {
 }
 
 impl State {
-    /// Returns the number of bytes that wait to be cut.
+    /// Adds `bytes` to the buffer. Returns how many buffered bytes are not part of a chunk yet.
     fn append(&mut self, bytes: &[u8]) -> Result<usize, UploadError> {
         let limit = if self.blobs.is_on_disk() { MAX_CHECKPOINT_BYTES } else { MAX_PARAMETER_BYTES };
         self.size += bytes.len() as u64;

@@ -22,15 +22,17 @@ pub(crate) const MAX_MANIFEST_BYTES: usize = 64 * 1024 * 1024;
 /// Limit on the path of a file in a folder, in bytes.
 const MAX_PATH_BYTES: usize = 1024;
 
-/// Chunk size of blobs that are built in memory. These are parameter vectors whose offsets never shift, so
-/// fixed-size chunks suffice.
+/// Chunk size of blobs that are built in memory. Such blobs are parameter vectors, in which every value keeps
+/// its offset from one version to the next. Fixed-size chunks therefore line up across versions, and
+/// content-defined chunking is not needed.
 const FIXED_CHUNK_BYTES: usize = 64 * 1024;
 
 /// Domain separator: makes a manifest's digest differ from that of a file with the same bytes.
 const HASH_CONTEXT: &str = "checkpoint store 2026-12-25 manifest";
 
-/// Identifies a position in a model, such as the third chunk of one tensor, across versions of a checkpoint. It
-/// only selects the base of a delta, so a collision costs compression but not correctness.
+/// Identifies a chunk's position in a model, such as the third chunk of one tensor. Delta compression uses
+/// the anchor to find the previous version of a chunk. If two positions get the same anchor, the data
+/// compresses less well but is still correct.
 pub(crate) type Anchor = [u8; 4];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -196,7 +198,7 @@ impl Manifest {
         end - u64::from(self.chunks[index as usize].bytes)..end
     }
 
-    /// Like [`range`](Self::range), for a blob in memory.
+    /// Like [`range`](Self::range), but with `usize` bounds, for slicing a blob in memory.
     pub(crate) fn slice(&self, index: u32) -> Range<usize> {
         let Range { start, end } = self.range(index);
         start as usize..end as usize

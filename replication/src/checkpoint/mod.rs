@@ -49,7 +49,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// Where in a round a checkpoint was taken (Dautov and Husom 2024, Fig. 1), in the order of the round.
+/// The point in a training round at which a checkpoint was taken. The phases are ordered as they occur in a
+/// round, and follow Fig. 1 of Dautov and Husom (2024).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
@@ -79,12 +80,13 @@ impl fmt::Display for Phase {
 pub enum Slot {
     /// The global state of the job, from which a new aggregator resumes.
     Global,
-    /// One tensor or metadata key of the global state, for workload profiles that write them separately.
+    /// One part of the global state, such as a tensor, for workloads that write their state in several parts.
     Part(u16),
-    /// A worker's value: its own parameters, or one tensor of the parameters it received.
+    /// A value that a worker checkpoints: the parameters that it trained, or one tensor of the parameters
+    /// that it received.
     Worker {
         node: NodeId,
-        /// The index of the value among those of the worker.
+        /// Distinguishes the slots of one worker.
         part: u16,
     },
     /// The state of a named job; see [`Slot::named`].
@@ -172,7 +174,7 @@ impl fmt::Display for CheckpointId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub(crate) [u8; 32]);
 
-/// Hexadecimal in text formats, 32 bytes in binary ones.
+/// Serialises a digest as a hexadecimal string in text formats, and as 32 bytes in binary formats.
 impl Serialize for Digest {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if serializer.is_human_readable() {
@@ -290,7 +292,8 @@ pub const MAX_METADATA_BYTES: u64 = 64 * 1024;
 /// Limit on a checkpoint that is streamed to a store with a disk, in bytes: 128 GiB.
 pub const MAX_CHECKPOINT_BYTES: u64 = 128 << 30;
 
-/// Limit on a checkpoint that is one buffer in memory, in bytes.
+/// Maximum size of a checkpoint that is written or read as a single buffer in memory, in bytes. Larger
+/// checkpoints must be streamed.
 pub const MAX_PARAMETER_BYTES: u64 = 256 * 1024 * 1024;
 
 /// Default number of checkpoints that a store retains per slot. Older ones are discarded.
@@ -308,10 +311,11 @@ pub(crate) fn retained_digests(metadata: &Metadata) -> Option<BTreeSet<Digest>> 
     Some(metadata.get(RETAIN_KEY)?.split(',').filter_map(Digest::from_hex).collect())
 }
 
-/// A checkpoint without its bytes. Backends reach agreement on records.
+/// The description of a checkpoint: its id, digest, size and metadata, without its bytes. Records are what
+/// the nodes of a backend agree on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The checkpoint's key (slot), version (round and phase) and epoch.
+    /// Identifies the checkpoint by its epoch, round, phase and slot.
     pub id: CheckpointId,
     /// Digest of the bytes.
     pub digest: Digest,

@@ -1,8 +1,9 @@
-//! Announcements of checkpoints in gossip state: their names, digests and sizes, never their bytes.
+//! The announcements by which nodes tell each other which checkpoints they hold. An announcement has the id,
+//! digest and size of a checkpoint, but not its bytes.
 //!
-//! Values in chitchat's state are strings. A value that is too large holds back all later values of its node,
-//! so every value here is at most [`MAX_VALUE_BYTES`] long. Parsing never panics: malformed text is
-//! ignored.
+//! Announcements are encoded as text, because the gossip library chitchat stores only strings. In chitchat,
+//! an oversized value blocks all later values of the same node, so every value here is at most
+//! [`MAX_VALUE_BYTES`] long. Malformed text is ignored and never causes a panic.
 
 use std::fmt::Write as _;
 
@@ -24,9 +25,9 @@ pub(super) type Order = (Epoch, u64, Phase);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Announcement {
     pub(super) id: CheckpointId,
-    /// Digest of its parameters.
+    /// Digest of the checkpoint's bytes.
     pub(super) digest: Digest,
-    /// Size of its parameters in bytes.
+    /// Size of the checkpoint in bytes.
     pub(super) bytes: u64,
     /// Digest of its encoded metadata.
     pub(super) metadata: Digest,

@@ -1,5 +1,5 @@
-//! One node of a large cluster, for benchmarks: it reads the announcements of its peers and plans what to fetch.
-//! Nothing is sent.
+//! Benchmark fixture that measures the CPU work of one gossip node in a large cluster. The node parses its
+//! peers' checkpoint announcements and plans what to fetch, but sends no messages.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -48,10 +48,11 @@ fn announced(round: u64, digest: Digest, bytes: u64) -> Announcement {
 }
 
 impl Neighbourhood {
-    /// A cluster of `nodes` nodes. Each peer holds as many checkpoints of `bytes` bytes as are retained.
+    /// Creates node 1 of a cluster of `nodes` nodes. Each peer announces the default number of retained
+    /// checkpoints, each of size `bytes`.
     ///
     /// # Panics
-    /// Without a runtime.
+    /// If a Tokio runtime cannot be created.
     #[must_use]
     pub fn new(nodes: u64, bytes: u64) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
@@ -102,7 +103,8 @@ impl Neighbourhood {
         self.core.missing().len()
     }
 
-    /// Calls [`Self::read_announcements`] and returns the node, as the setup of a benchmark.
+    /// Returns the node after it has read all announcements. Use this to set up a benchmark of
+    /// [`Self::plan`].
     #[must_use]
     pub fn with_announcements(self) -> Self {
         let _ = self.read_announcements();

@@ -1,5 +1,6 @@
-//! Runs elections: when it is time, this node asks its peers for promises, fetches the newest checkpoint and
-//! announces its epoch.
+//! Runs this node's elections. As a candidate, the node asks its peers to promise its new epoch, which is
+//! like requesting votes in Raft. If enough of them do, it fetches their newest checkpoints and announces
+//! itself as the aggregator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::wire;
 /// A candidate waits for promises (votes) for two heartbeat intervals plus this duration.
 const PROMISE_GRACE: Duration = Duration::from_millis(250);
 
-/// Starts an election whenever it is this node's turn.
+/// Starts an election whenever there is no working aggregator and it is this node's turn to be a candidate.
 pub(super) async fn run(core: Arc<Core>) {
     // When this node last confirmed that it reaches a majority.
     let mut checked_at = None::<Instant>;
@@ -139,7 +140,8 @@ async fn run_election(core: &Arc<Core>, Started { epoch, transfer, before, membe
     core.announce_leadership(connected);
 }
 
-/// The newest checkpoint of each slot that the aggregator writes, with a node that holds it.
+/// The checkpoints that a candidate must fetch before it leads: the newest one of each slot except the
+/// workers' slots, each with a node that holds it.
 type Newest = BTreeMap<Slot, (Announcement, NodeId)>;
 
 /// Asks the reachable members to promise the candidate's epoch. If this node wins, returns the newest
@@ -201,12 +203,13 @@ async fn request_promises(core: &Arc<Core>, request: PromiseRequest) -> Option<N
 async fn inherit_all(core: &Arc<Core>, newest: Newest) -> bool {
     let fetched =
         join_all(newest.into_values().map(|(newest, replica)| inherit(core, newest, replica))).await;
-    // If writes need less than a majority, all replicas of an acknowledged checkpoint may be lost, so a
-    // failed fetch must not block the election.
+    // If writes need less than a majority, ignore failed fetches. All replicas of an acknowledged checkpoint
+    // may then be gone, and waiting for them would block elections forever.
     !fetched.contains(&false) || !core.config.linear()
 }
 
-/// Makes sure that this node holds `newest` or a later checkpoint of its slot.
+/// Fetches the checkpoint `newest`, which `replica` holds, unless this node already holds it or a later one
+/// of the same slot. Returns false if the fetch fails.
 async fn inherit(core: &Arc<Core>, newest: Announcement, replica: NodeId) -> bool {
     {
         let catalogue = &mut core.state().catalogue;
@@ -224,7 +227,7 @@ async fn inherit(core: &Arc<Core>, newest: Announcement, replica: NodeId) -> boo
 }
 
 impl Core {
-    /// Records the checkpoints that a peer announces in its gossip state, newest first.
+    /// Records the checkpoints that the peer `replica` announces in its gossip state.
     pub(super) fn learn_all(self: &Arc<Self>, replica: NodeId, announced: Vec<Announcement>) {
         for announced in announced {
             if self.learn(announced, None, Some(replica)) == Learned::Refused {

@@ -1,23 +1,24 @@
-//! Tracks the checkpoints that this node knows, holds and has seen acknowledged, and defines their order.
-//! No I/O.
+//! Tracks which checkpoints this node has heard of, which of them it holds, and which nodes have acknowledged
+//! them. This module does no I/O.
 //!
-//! The checkpoints of a slot are ordered by epoch, round and phase, in whatever order they become known. A
-//! checkpoint of a later epoch supersedes those of earlier epochs, even of the same round. The newest few of
-//! each slot are kept. If only one is retained, the previous checkpoint is kept until the new one
-//! [replaces it](Catalogue::replace_older).
+//! The checkpoints of a slot are sorted by epoch, round and phase, regardless of when this node hears of
+//! them. So a checkpoint of a later epoch supersedes those of earlier epochs, even of the same round. Only
+//! the newest few of each slot are kept. Even with a retention limit of one, the previous checkpoint stays
+//! until the new one is stored and [replaces it](Catalogue::replace_older).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::announce::{Announcement, Order, metadata_digest, order};
 use crate::checkpoint::{CheckpointId, Digest, Metadata, NodeId, Record, Slot, retained_digests};
 
-/// Maximum number of slots: enough for every tensor of a large model for every worker.
+/// Maximum number of slots that a node tracks. This is enough for every worker to use one slot per tensor of
+/// a large model.
 pub(super) const MAX_SLOTS: usize = 16_384;
 
 /// Minimum number of checkpoints tracked per slot: the stored one, and the one being fetched.
 const LEAST_KNOWN: usize = 2;
 
-/// A checkpoint that this node knows.
+/// A checkpoint that this node has heard of, but does not necessarily hold.
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) announced: Announcement,
@@ -62,14 +63,14 @@ impl Catalogue {
         Self { retained: retained.max(1), slots: BTreeMap::new() }
     }
 
-    /// Returns how many checkpoints of `slot` are kept. Only the global slot may keep just one, because its
-    /// writes are retried until they are acknowledged. Other slots keep at least two, since workers do not
-    /// retry.
+    /// Returns how many checkpoints of `slot` are kept. Slots other than the global one keep at least two:
+    /// workers do not retry failed writes, so the newest checkpoint may never reach enough replicas. The
+    /// global slot may keep just one, because its writes are retried until they are acknowledged.
     fn retained_of(&self, slot: Slot) -> usize {
         if slot == Slot::Global { self.retained } else { self.retained.max(LEAST_KNOWN) }
     }
 
-    /// Records a checkpoint, and a node that holds it.
+    /// Records that a checkpoint exists and, if `replica` is given, that this peer holds it.
     pub(super) fn learn(&mut self, announced: Announcement, replica: Option<NodeId>) -> Learned {
         let slots = self.slots.len();
         let retained = self.retained_of(announced.id.slot);
@@ -157,7 +158,7 @@ impl Catalogue {
         discarded
     }
 
-    /// Forgets the checkpoints after `newest` in its slot that this node does not hold.
+    /// Forgets the checkpoints that are later than `newest` in the same slot, unless this node holds them.
     pub(super) fn forget_after(&mut self, newest: &Announcement) {
         if let Some(entries) = self.slots.get_mut(&newest.id.slot) {
             entries.retain(|order, entry| entry.held || *order <= newest.order());
@@ -247,8 +248,9 @@ impl Catalogue {
         self.newest_first(Slot::Global).find(|entry| entry.held)
     }
 
-    /// Returns the checkpoints to announce: the global ones that this node holds, then the newest of each
-    /// part, up to `limit` in total. The newest checkpoint of every named slot is added beyond the limit.
+    /// Returns the held checkpoints that this node announces to its peers. These are all global checkpoints,
+    /// followed by the newest one of each part or worker slot, up to `limit` in total. The newest checkpoint
+    /// of each named slot is always included, and does not count towards `limit`.
     pub(super) fn to_announce(&self, limit: usize) -> Vec<Announcement> {
         let global = self.newest_first(Slot::Global).filter(|entry| entry.held);
         let others = self.slots.iter().filter(|(slot, _)| **slot != Slot::Global);
@@ -328,7 +330,7 @@ mod tests {
         assert!(catalogue.refers_to(first.digest), "others may lack the second");
         assert_eq!(catalogue.replace_older(second.id), vec![first.digest]);
         assert_eq!(catalogue.learn(first, Some(NodeId(2))), Learned::Refused, "it would be fetched again");
-        // A worker may not have been able to write its second one to enough nodes.
+        // A worker's slot keeps both checkpoints, because the second may not have reached enough replicas.
         let of_worker = |announced: Announcement| {
             let slot = Slot::Worker { node: NodeId(2), part: 0 };
             Announcement { id: CheckpointId { slot, ..announced.id }, ..announced }

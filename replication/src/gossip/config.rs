@@ -14,9 +14,10 @@ const MAX_INTERVAL_MS: u64 = 3_600_000;
 /// The resolved configuration of the gossip backend. Its heartbeat interval is used as the probe interval.
 pub(super) type GossipConfig = Resolved<Gossip>;
 
-/// Returns how many replicas a write needs in a cluster of `members` nodes. This is the configured
-/// `replicas`. If that number was a majority of the `initial_members`, it is raised as needed to remain a
-/// majority.
+/// Returns how many replicas a write needs in a cluster that now has `members` nodes.
+///
+/// Normally this is the configured number, `replicas`. But if `replicas` was a majority of the
+/// `initial_members`, the result grows with the cluster so that it remains a majority.
 #[must_use]
 pub fn replicas_among(replicas: u32, initial_members: usize, members: usize) -> u32 {
     if replicas as usize > initial_members / 2 { replicas.max(members as u32 / 2 + 1) } else { replicas }

@@ -1,4 +1,5 @@
-//! The state that a node's tasks share, behind one lock, with notifications of its changes.
+//! The state that all tasks of one gossip node share. A single lock protects it, and tasks can wait for it to
+//! change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -32,23 +33,26 @@ use crate::transfer::{Transfers, swarm};
 use crate::transport::{Class, Frame, Transport, TransportError};
 use crate::wire;
 
-/// Maximum number of rival aggregator pairs that are remembered, so that each is reported once.
+/// When two nodes lead at the same time, the pair is remembered so that it is reported only once. This is the
+/// maximum number of remembered pairs.
 const RIVALS_REMEMBERED: usize = 64;
 
-/// Maximum number of small messages in flight. Further ones are dropped; gossip delivers their content later.
+/// Basis of the limits on concurrent background tasks, most of which send one small message. Messages beyond
+/// the limits are dropped, which is safe because gossip delivers their content later.
 const MAX_MESSAGES: usize = 256;
 
-/// Maximum number of probes in flight per peer, in addition to [`MAX_MESSAGES`].
+/// Each peer raises the limits on background tasks by this number, so that a node of a large cluster can
+/// probe all its peers at once.
 const PROBES_PER_PEER: usize = 4;
 
-/// Timeout of a small message.
+/// How long to wait for the reply to a message that carries no checkpoint bytes.
 pub(super) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What this node knows of a peer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Peer {
     pub(super) connected: bool,
-    /// Whether it was ever connected, or known from gossip. Only such a peer can count as alive.
+    /// Whether the peer was ever connected or has appeared in gossip. Until then, it does not count as alive.
     pub(super) seen: bool,
     pub(super) health: Health,
     /// When it last answered a ping.
@@ -57,8 +61,8 @@ pub(super) struct Peer {
     pub(super) missed_probe: bool,
     /// The peer's restart counter, and the last version of its gossip state that was read.
     pub(super) version: (u64, u64),
-    /// The last [`RumourResponse::pulled`] value from the peer. A change shows that the peer is receiving
-    /// bytes.
+    /// The download progress counter that the peer last reported ([`RumourResponse::pulled`]). If the counter
+    /// changes, the peer is still receiving checkpoint bytes.
     pub(super) pulled: u8,
 }
 
@@ -91,7 +95,8 @@ pub(super) struct State {
     pub(super) probe_failed_at: Option<Instant>,
     /// This node's restart counter, and the version of its gossip state.
     pub(super) version: (u64, u64),
-    /// A hash of the versions of all gossip state.
+    /// A hash of the versions of all live members' gossip states. Pings carry it, so that two nodes notice
+    /// when they need to exchange state.
     pub(super) fingerprint: [u8; 4],
     /// When this node last learned something that its peers may not know yet.
     pub(super) news_at: Option<Instant>,
@@ -101,8 +106,8 @@ pub(super) struct State {
     pub(super) confirmed: BTreeMap<NodeId, Place>,
     /// The newest configuration that is known to be committed.
     pub(super) committed: Option<Place>,
-    /// The global checkpoint from which this node resumes as aggregator. Its writes must not go back before
-    /// it.
+    /// The global checkpoint from which this node resumed as aggregator. The node may not write global
+    /// checkpoints of an earlier round or phase.
     pub(super) base: Option<CheckpointId>,
     pub(super) fetching: BTreeSet<Digest>,
     pub(super) rng: ChaCha8Rng,
@@ -127,7 +132,7 @@ pub(super) struct Core {
     pub(super) changes: Changes,
     /// Notified when a peer answers a ping. Separate from `changes`, so that an idle node wakes few tasks.
     pub(super) answers: Changes,
-    /// Wakes the task that probes.
+    /// Wakes the probe task when a node becomes suspected or a suspicion changes.
     pub(super) suspicions_changed: Notify,
     /// Queue of the peers to exchange gossip state with, because their state differs from this node's.
     pub(super) exchanges: mpsc::Sender<NodeId>,
@@ -143,9 +148,9 @@ pub(super) struct Core {
 impl State {
     /// Returns the checkpoints of `slot` that may have been acknowledged, newest first.
     ///
-    /// On an aggregator that a majority elected, this skips checkpoints of earlier epochs that the node does
-    /// not hold. The node fetched the newest acknowledged checkpoint during its election, so a later one was
-    /// only announced, and its bytes may exist nowhere.
+    /// An aggregator that a majority elected skips checkpoints of earlier epochs that it does not hold. It
+    /// fetched the newest acknowledged checkpoint during its election, so any later one was never
+    /// acknowledged, and its bytes may exist nowhere.
     pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
         let inherited = self.election.is_linear()
             && self.election.is_aggregator()
@@ -171,9 +176,10 @@ impl State {
         live.map(|(node, _)| *node).chain([local]).collect()
     }
 
-    /// Returns the live nodes without the [doubted](Health::Doubted) ones. Used to decide on a promise: the
-    /// timers of the nodes expire at slightly different times, and a candidate should not be refused just
-    /// because it declared the aggregator dead first.
+    /// Returns the live nodes, except those that are [about to be declared dead](Health::Doubted). A node
+    /// uses this stricter view to decide whether to vote for a candidate. Timers expire at slightly different
+    /// times on different nodes, and a candidate should not be refused just because it was the first to
+    /// declare the aggregator dead.
     pub(super) fn undoubted(&self, local: NodeId) -> BTreeSet<NodeId> {
         let mut live = self.live(local);
         live.retain(|node| self.peers.get(node).is_none_or(|peer| peer.health != Health::Doubted));
@@ -188,7 +194,7 @@ impl State {
         reachable.map(|(node, _)| *node).collect()
     }
 
-    /// The nodes among `nodes` that can answer a request.
+    /// Returns those of `nodes` that are connected and not considered dead.
     pub(super) fn reachable_of(&self, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let crashed = self.crashed();
         nodes.retain(|node| Some(*node) != crashed && self.peers.get(node).is_some_and(Peer::reachable));
@@ -322,7 +328,8 @@ impl Core {
         });
     }
 
-    /// Records a checkpoint, and a node that holds it.
+    /// Records that a checkpoint exists, along with its `metadata` and a peer that holds it (`replica`), if
+    /// given. Releases the bytes of any older checkpoint that this evicts.
     pub(super) fn learn(
         self: &Arc<Self>,
         announced: Announcement,
@@ -408,8 +415,8 @@ impl Core {
                 tracing::warn!(%error, %id, "not kept");
                 return;
             }
-            // Acknowledge only if no later epoch is promised. This is safe against a later promise, because
-            // the promise will tell its candidate that this node holds the checkpoint.
+            // Acknowledge only if this node has promised no later epoch. A promise made after this check does
+            // no harm, because it tells the candidate that this node holds the checkpoint.
             if core.state().election.fences(id.epoch).is_none() {
                 let members = core.state().members.place();
                 let have = Frame::new(wire::GOSSIP_HAVE, wire::encode(&Have { id, digest, members }));
@@ -440,9 +447,9 @@ impl Core {
     /// Sends a rumour (the announcement of a new checkpoint) to random connected peers that are not in
     /// `without`.
     pub(super) fn spread(self: &Arc<Self>, rumour: &Rumour, without: &BTreeSet<NodeId>) {
-        // The writer of a large checkpoint whose bytes the caller delivers notifies all peers. A peer that
-        // missed the rumour would learn of the checkpoint by gossip, and fetch bytes that are already on
-        // their way to it.
+        // Normally only `fan_out` peers are told. But if the application itself is sending a large checkpoint
+        // to all nodes (`carried`), the writer tells every peer. A peer that heard of the checkpoint only by
+        // gossip would download bytes that are already on their way to it.
         let by_writer = rumour.announced.writer() == self.local;
         let is_large = rumour.announced.bytes >= swarm::LEAST_BYTES as u64;
         let tells_all = rumour.carried && by_writer && is_large;
@@ -473,8 +480,8 @@ impl Core {
         }
     }
 
-    /// Follows `epoch` if it is newer than the current one, and reports the change. Returns whether it is
-    /// newer.
+    /// Accepts `epoch` as the current epoch if it is newer, and reports the change of aggregator. Returns
+    /// whether the epoch was accepted.
     pub(super) fn follow(self: &Arc<Self>, epoch: Epoch) -> bool {
         let (followed, yields) = {
             let mut state = self.state();
@@ -485,8 +492,8 @@ impl Core {
             }
             let followed = state.election.follow(epoch);
             let Followed::New { previous } = followed else { return false };
-            // Give the new aggregator the full time to refute an old suspicion. Otherwise nodes that cannot
-            // reach each other yet would keep deposing each other.
+            // If the new aggregator is already suspected, restart its time to refute the suspicion. Otherwise
+            // nodes that cannot reach each other yet would keep deposing each other.
             state.suspicions.restart_timer(epoch.node, Instant::now());
             if epoch.node != self.local {
                 let peer = state.peers.entry(epoch.node).or_default();
@@ -513,8 +520,9 @@ impl Core {
         true
     }
 
-    /// Called when a peer reports its current epoch. If another node leads that epoch, follows it if it is
-    /// newer. A peer's report never makes this node the leader.
+    /// Handles the current epoch that a peer reports. If another node leads that epoch, this node adopts it
+    /// if it is newer. An epoch that names this node is only recorded, because a node becomes the aggregator
+    /// only by winning an election.
     pub(super) fn on_peer_epoch(self: &Arc<Self>, epoch: Epoch) {
         if epoch.node != self.local {
             self.follow(epoch);

@@ -1,13 +1,14 @@
-//! The state of the failure detector: which nodes are suspected, and since when. Pure; [`super::probe`]
-//! sends the messages.
+//! The state of the failure detector: which nodes are suspected, and since when. This module does no I/O;
+//! [`super::probe`] sends the messages.
 //!
-//! It follows SWIM (Das, Gupta and Motivala, 2002). Each node has an *incarnation* number, which is even
-//! while the node is trusted. A node whose probe fails makes the target's number odd, and the target refutes
-//! that by making it even again. Tables are merged by taking the larger number, so they converge in any order.
+//! The detector follows SWIM (Das, Gupta and Motivala, 2002). Every node keeps a table with an *incarnation*
+//! number for each node: even means trusted, and odd means suspected. When a probe fails, the prober raises
+//! the target's number to the next odd one. The target refutes the suspicion by raising it again. Tables are
+//! merged by taking the larger number, so they converge in any order.
 //!
-//! Unlike in SWIM, only suspicions are gossiped. Each node declares a peer dead by its own timer, and a
-//! refutation revives the peer at any time. Otherwise the two sides of a healed partition would declare each
-//! other's nodes dead, including a healthy aggregator.
+//! Unlike in SWIM, nodes gossip only suspicions, never that a node is dead. Each node declares a suspect dead
+//! by its own timer, and a refutation revives the suspect at any time. If deaths were gossiped, each side of
+//! a healed partition would convince the other that its nodes are dead, including a healthy aggregator.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,20 +23,21 @@ use crate::checkpoint::NodeId;
 /// With [`Detector::EventuallyPerfect`], a peer's timeout grows to at most this multiple of the initial one.
 pub const MAX_TIMEOUT_GROWTH: u32 = 32;
 
-/// The timeout of a direct or an indirect probe is the detection timeout divided by this number.
+/// The failure detection timeout is divided by this number to get the timeout of a single probe.
 const PROBES_PER_TIMEOUT: u32 = 6;
 
-/// How long a suspected node has to refute the suspicion.
+/// The kind of failure detector. It determines how long a suspected node has to show that it is alive before
+/// it is declared dead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Detector {
-    /// A fixed time.
+    /// The timeout is fixed, as in the SWIM protocol.
     #[default]
     #[serde(alias = "phi")]
     Swim,
-    /// A time that grows for a peer whenever it was wrongly declared dead (Chandra and Toueg, "Unreliable
-    /// failure detectors for reliable distributed systems", 1996). If delays are bounded, mistakes eventually
-    /// stop, at the price of slower detection.
+    /// A peer's timeout grows each time the peer is wrongly declared dead (Chandra and Toueg, "Unreliable
+    /// failure detectors for reliable distributed systems", 1996). If network delays are bounded, such
+    /// mistakes eventually stop, at the price of slower detection.
     EventuallyPerfect,
 }
 
@@ -63,7 +65,8 @@ pub(super) enum Health {
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     incarnation: u64,
-    /// When this node learned of the incarnation.
+    /// When this node learned of this incarnation number. If the number marks a suspicion, the time to refute
+    /// it runs from here.
     since: Instant,
     /// How often the node was wrongly declared dead.
     mistakes: u32,
@@ -113,7 +116,7 @@ impl Suspicions {
         Self { local, detector, interval, timeout, entries, fingerprint, checked_at: now, resumed_at: None }
     }
 
-    /// Sets the detection timeout, which grows with the round-trip times.
+    /// Sets the detection timeout. The caller lengthens it when round trips are slow.
     pub(super) fn set_timeout(&mut self, timeout: Duration) {
         self.timeout = timeout;
     }
@@ -127,15 +130,18 @@ impl Suspicions {
         (self.timeout / PROBES_PER_TIMEOUT).max(round_trip * 2)
     }
 
-    /// Returns how long a suspected node has to refute the suspicion. This is the detection timeout minus the
-    /// mean time until a probe has failed, plus one timeout for each time the node was wrongly declared dead.
+    /// Returns how long a suspected node has to refute the suspicion before it is declared dead.
+    ///
+    /// Probing has already used part of the detection timeout, so the mean time for that is subtracted. One
+    /// full timeout is added for each time the node was wrongly declared dead.
     fn time_to_refute(&self, entry: &Entry) -> Duration {
         let probing = self.interval * 3 / 4 + self.timeout * 2 / PROBES_PER_TIMEOUT;
         self.timeout.saturating_sub(probing) + self.timeout * entry.mistakes
     }
 
-    /// Returns false for one timeout after this process was paused, because its peers' silence during the
-    /// pause is no evidence of failure. Must be called at least once per interval.
+    /// Returns whether this node may suspect its peers. It may not for one detection timeout after its own
+    /// process was paused, because the peers' silence during the pause is no evidence of failure. Pauses are
+    /// detected from the gaps between calls, so call this at least once per probe interval.
     pub(super) fn is_awake(&mut self, now: Instant) -> bool {
         if now.duration_since(self.checked_at) > (self.timeout / 2).max(self.interval * 2) {
             self.resumed_at = Some(now);

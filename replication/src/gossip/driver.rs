@@ -1,8 +1,8 @@
-//! Keeps chitchat's state and this node's state in step: writes this node's values, exchanges state with the
-//! peers whose state [differs](super::probe), and reads their values.
+//! Connects this node's state to the gossip library chitchat. Publishes this node's values, starts exchanges
+//! with the peers whose gossip state [differs](super::probe), and applies the values that they published.
 //!
-//! chitchat's own schedule and failure detector are not used: both need a constant flow of messages that
-//! list every node.
+//! chitchat's own gossip schedule and failure detector are not used, because both need constant traffic in
+//! which every message lists every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +38,8 @@ const DEAD_NODE_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
 /// peers. Without a pause, a node of a large cluster would spend all its time reading.
 const PAUSE_PER_NODE: Duration = Duration::from_micros(500);
 
-/// With at most this many peers, a node probes each one as soon as it connects.
+/// In a cluster with at most this many peers, a node probes each peer as soon as it connects. In a larger
+/// cluster, it does so only for suspected peers.
 const MAX_GREETED: usize = 16;
 
 const RESIGNED: &str = "x";
@@ -148,7 +149,7 @@ impl Driver {
         let mut new = Vec::new();
         let mut state = self.core.state();
         for node in now {
-            // The node may be about to join.
+            // Track the node even if it is not a member, because it may be about to join.
             if self.addresses.learn(*node) {
                 state.peers.entry(*node).or_default();
             }
@@ -213,7 +214,8 @@ impl Driver {
         }
         let write = |chitchat: &mut chitchat::Chitchat| {
             for (key, value) in &values {
-                // Setting an unchanged value would create a new version.
+                // Skip unchanged values, because setting one would create a new version that has to be
+                // gossiped.
                 if chitchat.self_node_state().get(key).unwrap_or_default() != value {
                     chitchat.self_node_state().set(key, value);
                 }
@@ -231,7 +233,8 @@ impl Driver {
             self.core.state().peers.iter().map(|(node, peer)| (*node, peer.version)).collect();
         let read = |chitchat: &mut chitchat::Chitchat| {
             let named = |id| self.addresses.named(id);
-            // States are sorted by restart counter, so the latest incarnation replaces earlier ones.
+            // A restarted node has one state per start. chitchat sorts them by restart counter, so the newest
+            // is inserted last and overwrites the others.
             let mut news: BTreeMap<NodeId, PeerGossip> = BTreeMap::new();
             for (id, state) in chitchat.node_states() {
                 let Some((node, life)) = named(id).filter(|(node, _)| *node != self.core.local) else {

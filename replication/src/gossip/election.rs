@@ -1,11 +1,15 @@
 //! Leader election: when this node becomes a candidate, which epoch it promises, and which epoch is current.
 //!
-//! A candidate asks its peers to promise its epoch. A node that has promised an epoch accepts no writes of
-//! lower epochs. If more than half of the nodes hold every write (linear mode), every majority of promises
-//! includes a node that has seen each acknowledged write. With fewer replicas a candidate asks only the nodes
-//! that it can reach. A partition can then have two aggregators; when they meet, the higher epoch stays.
+//! A candidate asks its peers to *promise* its epoch, much like requesting votes in Raft. A node that has
+//! promised an epoch accepts no writes of lower epochs.
 //!
-//! This module is pure: liveness, fitness, time and randomness are inputs, decisions are outputs.
+//! In *linear mode*, writes and elections both need a majority. The winner therefore hears of every
+//! acknowledged write from at least one node. If writes need fewer replicas, a candidate asks only the nodes
+//! that it can reach. Each side of a partition can then elect an aggregator; when the partition heals, the
+//! higher epoch wins.
+//!
+//! This module does no I/O. The caller passes in the live nodes, their fitness, the time and a random
+//! generator, and carries out the decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,16 +22,17 @@ use tokio::time::Instant;
 use super::announce::Order;
 use crate::checkpoint::{Epoch, NodeId};
 
-/// Largest valid epoch counter. It leaves room to increment any counter that a peer sends.
+/// Largest epoch counter accepted from a peer, so that incrementing a counter cannot overflow.
 pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
 
-/// After it starts, a node waits up to this many intervals for its peers' suitability scores before the first
-/// election. A node also gives another candidate this many intervals to win.
+/// Length of two waits, in heartbeat intervals. After startup, a node waits at most this long for its peers'
+/// suitability scores, which determine who becomes a candidate first. It also waits this long for another
+/// candidate to win before it becomes a candidate itself.
 const START_INTERVALS: u32 = 4;
 
-/// The target of a leadership transfer retries its election for this many intervals, because requests for
-/// promises can be lost and connections can still be missing. Meanwhile the old aggregator starts no
-/// election, and cannot write once it has promised the new epoch.
+/// How many heartbeat intervals the target of a leadership transfer keeps retrying its election. Retries are
+/// needed because messages can be lost and connections may not be open yet. The old aggregator starts no
+/// election of its own during this time.
 const TRANSFER_INTERVALS: u32 = 8;
 
 /// The criteria by which candidates are ranked.
@@ -58,10 +63,11 @@ pub(super) enum Followed {
     NotNewer,
 }
 
-/// The state that has to survive a restart.
+/// The election state that is kept on disk, so that a restarted node neither breaks a promise nor reuses an
+/// epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Promises {
-    /// The node accepts no writes of lower epochs.
+    /// Highest epoch that the node has promised. It accepts no writes of lower epochs.
     pub(super) promised: Epoch,
     /// Highest epoch counter that the node has seen.
     pub(super) counter: u64,
@@ -78,11 +84,11 @@ pub(super) struct Election {
     promises: Promises,
     /// Highest epoch that a peer has promised. That peer refuses writes of lower epochs.
     fenced: Epoch,
-    /// Highest epoch with this node as aggregator that a peer follows. It may date from before this node
-    /// restarted.
+    /// Highest epoch in which a peer believes this node to be the aggregator. After a restart, this can be an
+    /// epoch that this node no longer leads.
     followed_in: Option<Epoch>,
     current: Option<Epoch>,
-    /// The epoch whose aggregator cannot reach a majority, and asks to be replaced.
+    /// Set to an epoch when its aggregator has lost contact with the majority and asks to be replaced.
     resigned: Option<Epoch>,
     /// Epoch of the aggregator that asked this node to take over, and when the request expires.
     transfer: Option<(Epoch, Instant)>,
@@ -94,7 +100,8 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Node `local` of a cluster of `nodes` nodes, with the promises that it made before a restart.
+    /// Creates the election state of node `local` in a cluster of `nodes` members. `linear` says whether
+    /// writes need a majority. `promises` is the state that the node saved before a restart.
     pub(super) fn new(
         local: NodeId,
         (nodes, linear): (usize, bool),
@@ -145,7 +152,8 @@ impl Election {
         self.resigned.is_some() && self.resigned == self.current
     }
 
-    /// Whether an election would replace an aggregator that did not ask this node to take over.
+    /// Whether an election now would be a failover, as opposed to the first election or a leadership transfer
+    /// to this node.
     pub(super) fn is_failover(&self, now: Instant) -> bool {
         self.current.is_some() && self.transfer(now).is_none()
     }
@@ -172,9 +180,9 @@ impl Election {
         Some(self.promises.promised).filter(|promised| self.outranks(*promised, epoch))
     }
 
-    /// Returns whether a promise of `later` forbids writes in `epoch`. In linear mode (writes need a
-    /// majority) only a higher counter does: each counter has at most one aggregator, so a promise with the
-    /// same counter went to a candidate that lost.
+    /// Returns whether a node that has promised `later` must refuse writes of `epoch`. If writes need a
+    /// majority (linear mode), only the counters are compared. Each counter then has at most one aggregator,
+    /// so a promise to another node with the same counter went to a candidate that lost.
     fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
         if self.linear { later.counter > epoch.counter } else { later > epoch }
     }
@@ -187,7 +195,7 @@ impl Election {
         self.current.is_some_and(|epoch| epoch.node == self.local)
     }
 
-    /// Records the counter of an epoch that a peer has promised or follows.
+    /// Records an epoch seen at a peer, so that this node's next election uses a higher counter.
     pub(super) fn observe(&mut self, epoch: Epoch) {
         self.promises.counter = self.promises.counter.max(epoch.counter.min(MAX_COUNTER));
     }
@@ -251,8 +259,8 @@ impl Election {
         let due = *self.due.get_or_insert_with(|| {
             let rank = ranked(live, fitness).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
             let own = self.current.is_some_and(|epoch| epoch.node == self.local);
-            // If this node is the aggregator, it first gives its successor time to win. Any other node waits
-            // two intervals for each node that ranks higher.
+            // Candidates take turns: a node waits two intervals for each node that ranks higher. If this node
+            // is the aggregator, it instead waits long enough for a would-be successor to win.
             let from = |earliest: Instant| self.back_off_until.map_or(earliest, |until| until.max(earliest));
             let turn = if own {
                 from(now + self.interval * START_INTERVALS)
@@ -266,8 +274,9 @@ impl Election {
         if now >= due { Decision::StartElection } else { Decision::WaitUntil(due) }
     }
 
-    /// Starts an election. Returns the new epoch that peers are asked to promise, and the current epoch if
-    /// its aggregator requested this election.
+    /// Starts an election. Returns the new epoch that peers are asked to promise. Also returns the current
+    /// epoch if its aggregator agrees to be replaced, because it is transferring leadership or is this node
+    /// itself.
     pub(super) fn start(&mut self, now: Instant) -> (Epoch, Option<Epoch>) {
         let before = self.current.map_or(0, |epoch| epoch.counter);
         let counter = self.promises.counter.max(self.promises.promised.counter).max(before) + 1;
@@ -276,9 +285,9 @@ impl Election {
         (epoch, self.transfer(now).or(self.current.filter(|epoch| epoch.node == self.local)))
     }
 
-    /// Gives up the election of `epoch` and restores the promise that was made `before` it. The next election
-    /// starts after a short random pause. Most elections fail only because peers have not yet noticed that
-    /// the aggregator is gone, which takes them an interval or two.
+    /// Gives up the election for `epoch`, and goes back to the previously promised epoch, `before`. The node
+    /// tries again after a random pause. The pause is short because most elections fail only while peers have
+    /// yet to notice that the aggregator is gone, which takes them an interval or two.
     pub(super) fn abandon(&mut self, epoch: Epoch, before: Epoch, now: Instant, rng: &mut ChaCha8Rng) {
         if self.promises.promised == epoch {
             self.promises.promised = before;
@@ -319,7 +328,7 @@ impl Election {
         }
         self.promises.promised = epoch;
         self.fenced_by(epoch);
-        // Gives the candidate time to win.
+        // Postpone this node's own election, to give the candidate time to win.
         self.back_off(self.interval * START_INTERVALS, now);
         true
     }
@@ -372,7 +381,8 @@ impl Election {
     }
 }
 
-/// Nodes by fitness, best first: the newest checkpoint, then the higher score, then the lower id.
+/// Sorts the `live` nodes so that the best candidate for aggregator comes first. The node with the newest
+/// checkpoint is best. Ties go to the higher suitability score, then to the lower id.
 pub(super) fn ranked(live: &BTreeSet<NodeId>, fitness: &BTreeMap<NodeId, Fitness>) -> Vec<NodeId> {
     let mut ranked: Vec<NodeId> = live.iter().copied().collect();
     ranked.sort_by_key(|node| {

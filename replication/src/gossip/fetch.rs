@@ -1,7 +1,9 @@
-//! Decides which replica to download a checkpoint from, and which peers' downloads to serve. No I/O.
+//! Decides which replica to download a checkpoint from, and which peers' downloads to serve. This module does
+//! no I/O.
 //!
-//! A fetch stays with one replica until that replica fails or is busy. The checkpoint's writer is asked last,
-//! and every node uploads only a limited number of copies (its share), so that the bytes spread along a tree.
+//! A download stays with one replica until that replica fails or is busy. Two rules make the bytes spread
+//! along a tree, instead of all coming from the checkpoint's writer. The writer is asked last, and each node
+//! uploads only a few copies of a checkpoint (its *upload share*).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,18 +18,20 @@ use crate::checkpoint::{Digest, NodeId};
 /// Maximum number of concurrent uploads per node.
 pub(super) const MAX_UPLOADS: usize = 2;
 
-/// A node's upload share, in tenths of a checkpoint's size: it uploads at most 2.9 copies of a checkpoint
-/// that other nodes can serve too.
+/// Limits how much of one checkpoint a node uploads, in tenths of the checkpoint's size. Beyond 2.9 copies,
+/// the node refers peers to other replicas if there are any.
 const MAX_SERVED_TENTHS: u64 = 29;
 
-/// An upload ends if the peer does not request its next piece within this time.
+/// An upload counts as abandoned if the peer requests no further bytes for this long. It then no longer
+/// counts towards [`MAX_UPLOADS`].
 const UPLOAD_LEASE: Duration = Duration::from_secs(2);
 
-/// Number of digests whose served bytes are counted.
+/// A node counts its uploaded bytes per checkpoint to enforce [`MAX_SERVED_TENTHS`]. It keeps these counts
+/// for this many recent checkpoints.
 const DIGESTS_REMEMBERED: usize = 64;
 
-/// After this many "busy" responses, a fetch asks replicas to serve it even if they have used up their upload
-/// share.
+/// After this many "busy" responses, a download asks replicas to ignore their upload limit for the
+/// checkpoint, so that it cannot be turned away forever.
 const MAX_DEFERRALS: u32 = 40;
 
 /// The next step of a fetch.
@@ -36,7 +40,8 @@ pub(super) enum Step {
     /// Pull from `peer`.
     Ask {
         peer: NodeId,
-        /// Ask the peer to serve the request even if it has used up its upload share.
+        /// Whether the peer should serve the request even if it has reached its upload limit for the
+        /// checkpoint.
         insist: bool,
     },
     /// Wait until this time, or until more replicas are known.
@@ -98,9 +103,9 @@ pub(super) struct Uploads {
 }
 
 impl Uploads {
-    /// Decides whether to serve a peer that still needs `left` of `total` bytes. `spare` means that other
-    /// nodes could serve the peer. `insist` means that the peer was turned away too often, so this node's
-    /// upload limit for the checkpoint is ignored.
+    /// Decides whether to upload a checkpoint to a peer that still needs `left` of its `total` bytes. The
+    /// limit on uploaded copies applies only if other nodes could serve the peer (`spare`). It is waived if
+    /// the peer has been turned away too often (`insist`).
     pub(super) fn admit(
         &mut self,
         upload: (NodeId, Digest),
@@ -114,8 +119,8 @@ impl Uploads {
             let at = self.served.iter().position(|(of, ..)| *of == digest);
             let served = at.map_or(0, |at| self.served[at].1) + left;
             let over = served.saturating_mul(10) > total.saturating_mul(MAX_SERVED_TENTHS);
-            // A peer that this node served recently counts as another source, even if it has not announced
-            // the bytes yet.
+            // If this node recently uploaded the checkpoint to another peer, count that peer as an
+            // alternative source, even though it has not announced the checkpoint yet.
             let spare = spare || at.is_some_and(|at| now < self.served[at].2 + UPLOAD_LEASE);
             if self.running.len() >= MAX_UPLOADS || (over && spare && !insist) {
                 return false;

@@ -1,4 +1,5 @@
-//! Decoders of this backend, for [`crate::fuzz`]: its messages and its values in gossip state.
+//! Exposes the gossip backend's decoders, for messages and for values in gossip state, to the fuzz tests in
+//! [`crate::fuzz`].
 
 use super::announce::{Announcement, MAX_VALUE_BYTES, epoch_to_text, parse_epoch};
 use super::messages::{
@@ -50,7 +51,8 @@ pub fn gossip_message(bytes: &[u8]) -> Result<(), Refusal> {
     Addresses::new(&(1..=4).map(NodeId).collect()).decode(bytes).map(drop)
 }
 
-/// Parses a value of gossip state as an announcement and as an epoch; true if it is one of them.
+/// Parses `text` both as a checkpoint announcement and as an epoch, and asserts that each result survives
+/// encoding and parsing again. Returns whether either parse succeeded.
 #[must_use]
 pub fn gossip_value(text: &str) -> bool {
     let announced = Announcement::parse(text);

@@ -108,8 +108,9 @@ impl Inbox {
     fn on_have(&self, from: NodeId, have: Have) -> Result<Frame, Refusal> {
         {
             let mut state = self.core.state();
-            // A worker counts an acknowledgement only from a replica with the same membership configuration.
-            // Workers write to the replicas directly, so a worker's configuration may be outdated.
+            // The aggregator counts every acknowledgement. A worker counts one only if the replica has the
+            // same membership configuration. The worker's own configuration may be outdated, and a quorum of
+            // outdated members would not make the write safe.
             if have.id.epoch.node == self.core.local || have.members == state.members.place() {
                 state.catalogue.acknowledged_by(have.id, have.digest, from);
             } else {
@@ -154,7 +155,7 @@ impl Inbox {
     fn on_claim(&self, from: NodeId, epoch: Epoch) -> Result<Frame, Refusal> {
         self.authenticate(from, epoch)?;
         self.core.follow(epoch);
-        // Send the current epoch to a node that announces an outdated one.
+        // If the sender claims an outdated epoch and this node is the aggregator, tell it the current epoch.
         self.core
             .announce_leadership(Some(from).filter(|_| self.core.state().election.current() > Some(epoch)));
         Ok(Frame::default())

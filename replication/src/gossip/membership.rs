@@ -4,24 +4,28 @@
 //! The rules are those of MongoDB's logless reconfiguration (Schultz, Dardik, Tripakis, "Design and Analysis
 //! of a Logless Dynamic Reconfiguration Protocol", 2021). They fit because this backend has no log either:
 //!
-//! 1. A configuration has a place (epoch, version). A node keeps the newest one that it receives, and makes
-//!    it durable before it confirms it.
-//! 2. A candidate counts only promises of members of its configuration. A node that knows a newer
-//!    configuration refuses. The winner renews the configuration in its own epoch, so that changes of a deposed
-//!    aggregator are older.
-//! 3. A configuration must be **committed** before another may follow it: as many members as a write needs
-//!    have it and have promised no later epoch, and every checkpoint that one of them holds is held by that
-//!    many. Consecutive configurations differ by one node. If too few members of the new configuration respond,
-//!    the previous one is restored.
+//! 1. Configurations (sets of members) are ordered by epoch and version; this pair is called their *place*. A
+//!    node keeps the newest configuration that it receives, and makes it durable before confirming it.
+//! 2. A candidate counts only promises (votes) from members of its configuration, and a node that knows a
+//!    newer configuration refuses to promise. The winner reissues the configuration under its own epoch, so
+//!    that it supersedes any change by a deposed aggregator.
+//! 3. A configuration must be **committed** before another may follow it. This takes two things. A write
+//!    quorum of its members has adopted it and has promised no later epoch. And every checkpoint that any of
+//!    them holds is held by a write quorum.
+//! 4. Consecutive configurations differ by one node. If too few members of the new configuration respond, the
+//!    previous one is restored.
 //!
-//! In linear mode any two majorities that can decide something therefore share a node, and a majority of the
-//! new members holds every acknowledged checkpoint. The number of replicas grows with the membership, so
-//! that it remains a majority. It never falls below the configured number, and a node that is needed for it
-//! cannot leave. With fewer replicas the steps are the same but the guarantees are weaker: two aggregators
+//! If writes need a majority (linear mode), these rules ensure that any two quorums share a node, and that a
+//! majority of the new members holds every acknowledged checkpoint. The write quorum grows with the
+//! membership, so that it remains a majority. It never falls below the configured number of replicas, and a
+//! node cannot leave if too few would remain for it.
+//!
+//! If writes need less than a majority, the steps are the same but the guarantees are weaker. Two aggregators
 //! may each change the members, and the configuration of the later epoch wins.
 //!
-//! An aggregator counts only responses to itself, so its own writes need no further check. A worker that
-//! writes its slot may have an older configuration: it counts the nodes whose configuration is its own.
+//! A worker that writes to its own slot may have an outdated configuration, so it counts only
+//! acknowledgements from nodes that have the same configuration. The aggregator needs no such check, because
+//! it makes the changes itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -142,7 +146,7 @@ impl Core {
         }
     }
 
-    /// The checkpoints that this node holds; none if there are more than [`MAX_REPORTED`].
+    /// Returns the checkpoints that this node holds, or `None` if there are more than [`MAX_REPORTED`].
     fn holds(&self) -> Option<Vec<Announcement>> {
         let state = self.state();
         let held = state.catalogue.entries().filter(|entry| entry.held).map(|entry| entry.announced);
@@ -150,8 +154,9 @@ impl Core {
         (held.len() <= MAX_REPORTED).then_some(held)
     }
 
-    /// Sends the current configuration to `peers`. Returns its place (epoch and version), the checkpoints
-    /// held by each peer that has adopted it, and all checkpoints that any peer reported.
+    /// Sends the current configuration to `peers`, and asks which checkpoints they hold if `with_holdings` is
+    /// set. Returns three things: the configuration's epoch and version, the checkpoints of each peer that
+    /// adopted it, and all checkpoints that any peer reported.
     async fn send_members(
         self: &Arc<Self>,
         epoch: Epoch,
@@ -244,8 +249,8 @@ impl Core {
         Commit::UnderWay
     }
 
-    /// Asks the members and returns those that respond, including this node. The failure detector is not
-    /// enough here, because it suspects a crashed node only after a while.
+    /// Contacts the members and returns those that respond, including this node. The failure detector would
+    /// be too slow for this, because it suspects a crashed node only after a while.
     async fn answering(self: &Arc<Self>, epoch: Epoch) -> BTreeSet<NodeId> {
         let peers = {
             let state = self.state();
@@ -255,10 +260,11 @@ impl Core {
         holdings.into_keys().chain([self.local]).collect()
     }
 
-    /// Checks that this aggregator may leave the cluster, before it transfers leadership.
+    /// Checks that enough live members for a write would remain if this aggregator left. Called before it
+    /// transfers leadership in order to leave.
     ///
     /// # Errors
-    /// [`StoreError::TooFewWouldBeLeft`].
+    /// [`StoreError::TooFewWouldBeLeft`] if too few members would remain.
     pub(super) async fn may_leave(self: &Arc<Self>, epoch: Epoch) -> Result<(), StoreError> {
         let living = self.answering(epoch).await;
         let needed = |members| self.config.replicas_among(members);
@@ -268,8 +274,8 @@ impl Core {
         }
     }
 
-    /// Records the checkpoints that members hold, so that this node fetches and announces them. Removes those
-    /// from `wanted` that are too old or conflict with a known checkpoint.
+    /// Records which members hold the `wanted` checkpoints, so that this node can fetch and announce them.
+    /// Drops a checkpoint from `wanted` if it is too old to keep or conflicts with a known one.
     fn learn_holdings(self: &Arc<Self>, wanted: &mut BTreeSet<Announcement>, holdings: &Holdings) {
         for (replica, held) in holdings {
             for announced in held.intersection(wanted) {
@@ -343,8 +349,8 @@ impl Core {
                 let next = before.become_of(nodes, 0);
                 self.commit_members(epoch, from).await == Commit::Done
                     && self.become_members(epoch, &before, next, from).await
-                    // Replacing a dead node takes two changes, so the request is done only if this change was
-                    // about `from`.
+                    // Replacing a dead node takes two changes, a removal and an addition. The request is
+                    // complete only after the change that adds or removes the sender, `from`.
                     && self.state().members.nodes().symmetric_difference(before.nodes()).any(|node| *node == from)
             }
         };
@@ -362,7 +368,8 @@ impl Core {
     }
 }
 
-/// Sends the members to every peer that has not confirmed them, as long as this node leads.
+/// While this node leads, keeps sending the membership configuration to every reachable peer that has not
+/// confirmed it.
 pub(super) async fn run(core: Arc<Core>) {
     loop {
         let (epoch, left) = core.changes.until(|| core.state().unconfirmed(core.local)).await;

@@ -8,21 +8,23 @@ use super::detector::Incarnations;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
 use crate::members::{Members, Place};
 
-/// Maximum size of the metadata sent with a rumour, in bytes.
+/// Maximum size of the checkpoint metadata in a [`Rumour`], in bytes. Receivers request larger metadata
+/// separately.
 pub(super) const MAX_RUMOUR_METADATA_BYTES: usize = 1024;
 
-/// Maximum number of replicas listed in a response.
+/// Maximum number of other replicas that a busy node suggests when it turns down a download.
 pub(super) const MAX_REFERRALS: usize = 16;
 
-/// A probe that checks that the receiver is alive. Its fingerprints let the receiver detect whether the two
-/// nodes' states differ.
+/// A probe that checks that the receiver is alive. It carries short hashes (fingerprints) of the sender's
+/// state, from which the receiver can tell whether the two nodes need to exchange updates.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Ping {
     /// Fingerprint of the sender's gossip state.
     pub(super) state: [u8; 4],
     /// Fingerprint of its table of suspicions.
     pub(super) suspicions: [u8; 4],
-    /// The sender's table of suspicions. Empty unless the receiver probably lacks part of it.
+    /// Which nodes the sender suspects or has suspected. To keep pings small, this is empty unless the table
+    /// has changed recently or is known to differ from the receiver's.
     pub(super) incarnations: Incarnations,
 }
 
@@ -30,28 +32,29 @@ pub(super) struct Ping {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Ack {
     pub(super) state_differs: bool,
-    /// The receiver's table of suspicions, if it differs.
+    /// The responding node's table of suspicions, if its fingerprint differs from the one in the ping.
     pub(super) incarnations: Option<Incarnations>,
 }
 
-/// Announces a new checkpoint.
+/// Announces a new checkpoint. Each node that hears of the checkpoint for the first time passes the rumour on
+/// to a few random peers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Rumour {
     pub(super) announced: Announcement,
     /// The checkpoint's metadata, if it is small. Otherwise the receiver requests it separately.
     pub(super) metadata: Option<Metadata>,
-    /// Whether the caller of `put` delivers the bytes to all nodes. If so, the receiver waits before it
-    /// fetches them.
+    /// Whether the application that writes the checkpoint sends its bytes to all nodes itself. If so, the
+    /// receiver downloads them only if they do not arrive in time.
     pub(super) carried: bool,
 }
 
-/// The response to a rumour. If the receiver refuses the epoch, it names the higher epoch that it has
-/// promised.
+/// The response to a [`Rumour`]. `fenced_by` is set if the receiver rejects the checkpoint because it has
+/// promised a later epoch, and names that epoch.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct RumourResponse {
     pub(super) fenced_by: Option<Epoch>,
-    /// A counter that changes while the receiver is downloading bytes. It shows the checkpoint's writer that
-    /// transfers between other nodes are making progress.
+    /// A counter that changes while the receiver is downloading bytes. The checkpoint's writer cannot see
+    /// downloads from other replicas, so this keeps it from timing out while they make progress.
     pub(super) pulled: u8,
 }
 
@@ -61,17 +64,19 @@ pub(super) struct RumourResponse {
 pub(super) struct Have {
     pub(super) id: CheckpointId,
     pub(super) digest: Digest,
-    /// The configuration of the sender.
+    /// Epoch and version of the sender's membership configuration.
     pub(super) members: Place,
 }
 
-/// A candidate requests a promise of its epoch.
+/// A candidate's request for a vote. By granting it, the receiver promises to accept no writes of epochs
+/// before `epoch`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PromiseRequest {
     pub(super) epoch: Epoch,
-    /// Epoch of the aggregator that requested this election.
+    /// The current epoch, if its aggregator asked for this election, as in a leadership transfer. Peers then
+    /// vote even though that aggregator is alive.
     pub(super) transfer: Option<Epoch>,
-    /// Configuration in which the election takes place.
+    /// The candidate's membership configuration. A receiver that knows a newer one refuses.
     pub(super) members: Members,
 }
 
@@ -93,7 +98,7 @@ pub(super) enum PromiseResponse {
     Refused { promised: Epoch, current: Option<Epoch>, members: Members },
 }
 
-/// The aggregator of an epoch sends the current members.
+/// The aggregator's message that tells a peer the current membership configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct MembersUpdate {
     pub(super) epoch: Epoch,
@@ -104,8 +109,8 @@ pub(super) struct MembersUpdate {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum MembersResponse {
-    /// The newest configuration of the receiver and, if requested, the checkpoints that it holds. Both are
-    /// durable if it has a disk.
+    /// The receiver has processed the update. Contains the epoch and version of its newest configuration and,
+    /// if requested, the checkpoints that it holds. If the receiver has a disk, it has flushed both.
     Accepted { members: Place, holds: Vec<Announcement> },
     /// The receiver has promised a later epoch.
     Refused { promised: Epoch },

@@ -1,10 +1,14 @@
 //! [`GossipStore`]: checkpoints replicated by gossip.
 //!
-//! chitchat disseminates small values: each node's fitness, the current epoch, and the ids of the checkpoints
-//! that it holds. It is silent while nothing changes; SWIM-style probes detect failures. Bytes are pulled from
-//! any replica. A write is acknowledged once it is on enough nodes that have promised no later epoch.
+//! The gossip library chitchat spreads a few small values per node: its suitability as aggregator, its
+//! current epoch, and the ids of the checkpoints that it holds. It is almost silent while nothing changes, so
+//! failures are detected by separate SWIM-style probes. Nodes download the bytes of a checkpoint from any
+//! replica.
 //!
-//! This module knows neither the workload nor how a transport reaches its peers.
+//! A write is acknowledged once enough nodes hold it. A node counts only if it has not promised a later epoch
+//! to a candidate, which is this backend's equivalent of voting in a later term.
+//!
+//! This module is independent of the workload and of the transport implementation.
 
 mod announce;
 #[cfg(feature = "bench")]
@@ -63,13 +67,14 @@ use crate::transfer::Transfers;
 use crate::transport::{Class, Frame, TransportError};
 use crate::wire;
 
-/// Maximum number of checkpoints that a node announces in its gossip state, excluding named slots.
+/// Maximum number of checkpoints that a node announces in its gossip state. The newest checkpoint of each
+/// named job is announced in addition.
 const MAX_ANNOUNCED: usize = 64;
 
-/// How long a leadership transfer may take, beyond two detection timeouts.
+/// A leadership transfer times out after twice the failure detection timeout plus this duration.
 const LEADERSHIP_TRANSFER_GRACE: Duration = Duration::from_secs(2);
 
-/// Maximum number of queued state exchanges.
+/// Capacity of the queue of peers with which this node still has to exchange gossip state.
 const MAX_EXCHANGES: usize = 16;
 
 /// The gossip backend on one node. Opened by [`crate::open`] with the settings in [`Gossip`].
@@ -106,8 +111,8 @@ impl GossipStore {
         let (local, mut config) = (transport.local(), config);
         config.validate(local)?;
         if joins {
-            // Remove the joining node, so that the configuration lists only the initial members. Their number
-            // determines whether `replicas` is a majority.
+            // Remove the joining node, so that the configuration lists only the initial members. Whether
+            // `replicas` counts as a majority depends on their number, and all nodes must agree on that.
             config.nodes.remove(&local);
         }
         let addresses = network::Addresses::new(&config.nodes);
@@ -215,8 +220,8 @@ impl GossipStore {
         Instant::now() + Duration::from_millis(self.core.config.min_put_timeout_ms)
     }
 
-    /// Waits before retrying a read: connections may come back, and other replicas may become known.
-    /// Fails after the deadline.
+    /// Pauses before a read is retried, because a replica may reconnect or become known meanwhile. Returns an
+    /// error if `deadline` has passed.
     async fn pause_until(&self, deadline: Instant, wanted: &Announcement) -> Result<(), StoreError> {
         if Instant::now() >= deadline || self.core.state().closed {
             return Err(if self.replicas_may_be_unreachable() {
@@ -231,15 +236,15 @@ impl GossipStore {
     }
 
     /// Returns whether so many members are down that they could include all replicas of an acknowledged
-    /// checkpoint. Always false if writes need less than a majority, because such a checkpoint then counts as
-    /// lost rather than unavailable.
+    /// checkpoint. A failed read then reports the checkpoint as unavailable rather than missing. Always false
+    /// if writes need less than a majority, because that configuration accepts the loss of checkpoints.
     fn replicas_may_be_unreachable(&self) -> bool {
         let state = self.core.state();
         let away = state.members.len() - state.live_members(self.core.local).len();
         self.core.config.linear() && away as u32 >= state.replicas(&self.core.config)
     }
 
-    /// The epoch of this node.
+    /// Returns the current epoch, provided that this node is its aggregator.
     ///
     /// # Errors
     /// [`StoreError::NotAggregator`] if this node is not the aggregator.
@@ -249,8 +254,8 @@ impl GossipStore {
         own.ok_or(StoreError::NotAggregator { current })
     }
 
-    /// The nodes to ask for a leadership transfer: `to` if it is given, else the reachable members, the fittest
-    /// first.
+    /// Returns the nodes to offer leadership to: `to` if it is given, otherwise all reachable members, best
+    /// candidate first.
     fn successors(&self, to: Option<NodeId>) -> Vec<NodeId> {
         let state = self.core.state();
         let others = || state.members.nodes().iter().copied().filter(|node| *node != self.core.local);
@@ -281,8 +286,9 @@ impl GossipStore {
         other.ok_or_else(|| unavailable("no other node took over".into()))
     }
 
-    /// Asks each of `successors` in turn to accept a leadership transfer. Never returns once one accepts. If
-    /// all refuse or are unreachable, returns the last error.
+    /// Asks each of `successors` in turn to take over leadership. Returns the last error if all refuse or are
+    /// unreachable. If one accepts, this future stays pending forever, while the caller waits for the new
+    /// epoch.
     async fn ask_to_lead(&self, epoch: Epoch, successors: &[NodeId]) -> String {
         let members = self.core.state().members.clone();
         let order = Frame::new(
@@ -304,7 +310,8 @@ impl GossipStore {
                 Ok(Err(error)) => Some(error),
                 Err(_) => None,
             };
-            // A broken or replaced connection does not mean that the node is dead.
+            // A broken connection does not mean that the node is dead, so retry for as long as the failure
+            // detector considers the node alive.
             let breaks = |error: &TransportError| {
                 matches!(error, TransportError::Unreachable { .. } | TransportError::Interrupted { .. })
             };
@@ -377,8 +384,7 @@ impl CheckpointStore for GossipStore {
         let state = self.core.state();
         let live = state.live(self.core.local);
         let of = |(node, peer): (&NodeId, &core::Peer)| {
-            // Report only members that were seen before. The silence of a node that has left is not a
-            // failure.
+            // Skip nodes that have left or were never seen, because their silence is not a failure.
             if !state.members.contains(*node) || !peer.seen {
                 return None;
             }

@@ -1,14 +1,20 @@
 //! Connects chitchat to a [`Transport`], in both directions.
 //!
-//! A Syn travels as a request, its SynAck as the response, and the Ack as a request of its own. chitchat
-//! replies to the address that a message came from, so each request in flight has an address of its own.
-//! chitchat also gossips occasionally with peers that it picks with an unseeded generator; those messages are
-//! dropped. Only messages to a [`gossip_address`](Addresses::gossip_address) are sent.
+//! chitchat expects a UDP socket, and gossips in three messages: Syn, SynAck and Ack. Here the Syn travels as
+//! a request, the SynAck as its response, and the Ack as a second request. chitchat replies to the address
+//! that a message came from. So each incoming Syn gets a virtual source address of its own, by which the
+//! reply is matched to the request.
 //!
-//! chitchat stays at 0.11: later versions do not let a custom transport encode their messages.
+//! chitchat also starts occasional exchanges with peers that it picks with an unseeded random generator.
+//! These would make runs irreproducible, so a Syn is dropped unless this backend requested it by using a
+//! [`gossip_address`](Addresses::gossip_address).
 //!
-//! chitchat accepts anything about any node, and nodes join while others run. So a message is refused if it
-//! names a node with a wrong address, or more nodes than a cluster can have.
+//! chitchat is pinned to version 0.11, because later versions do not let a custom transport encode their
+//! messages.
+//!
+//! chitchat adds every node that a message names, without any check. Messages cannot be checked against a
+//! fixed list of members, because nodes may join at any time. So a message is refused only if it gives a node
+//! the wrong address, or names more nodes than a cluster can have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -36,16 +42,18 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Port in the virtual address by which chitchat knows each node. Acks are sent to this port.
 const NODE_PORT: u16 = 5000;
-/// Virtual port for the Syn messages that this backend requests. A Syn to any other port is dropped.
+/// Virtual port that marks an exchange as started by this backend. chitchat sends the Syn messages of its own
+/// exchanges to another port, and those are dropped.
 const GOSSIP_PORT: u16 = 5001;
 /// First virtual port for incoming Syn requests. Each gets a port of its own (a ticket), so that chitchat's
 /// response can be matched to the request.
 const FIRST_TICKET: u16 = 10_000;
 
-/// Bytes of a node's heartbeat and versions in a digest.
+/// Size of the heartbeat and version numbers that follow each node id in a chitchat Syn or SynAck, in bytes.
 const NODE_DIGEST_BYTES: usize = 24;
 
-/// Maximum number of remembered node addresses. A cluster has far fewer, but nodes join and leave.
+/// Maximum number of remembered node addresses. This is far more than a cluster has members, because the
+/// addresses of nodes that have left are kept too.
 pub(super) const MAX_NODES: usize = 4096;
 
 /// Maps nodes to the virtual IPv4 addresses by which chitchat knows them. An address is the lower 32 bits of
@@ -91,17 +99,19 @@ impl Addresses {
         self.known().get(&u32::from(*addr.ip())).copied()
     }
 
-    /// Returns the id of a node in gossip state, for the restart counter `life`.
+    /// Returns the id by which chitchat knows `node`. It includes the node's restart counter, `life`, so it
+    /// changes when the counter does.
     pub(super) fn id(node: NodeId, life: u64) -> ChitchatId {
         ChitchatId::new(node.to_string(), life, Self::with_port(node, NODE_PORT))
     }
 
-    /// Returns the node and the restart counter of a gossip id.
+    /// Returns the node and the restart counter in a chitchat id, or `None` if the id is invalid.
     pub(super) fn named(&self, id: &ChitchatId) -> Option<(NodeId, u64)> {
         let (name, life) = (&id.node_id, id.generation_id);
         let node = NodeId(name.parse().ok()?);
-        // Accept only the canonical spelling of a node id. Formatting the id and comparing would be too slow,
-        // because a chitchat digest names every node.
+        // Reject spellings such as "+7" or "07", so that each node has only one name. Formatting the number
+        // and comparing the strings would be too slow, because this runs for every node in every Syn and
+        // SynAck.
         let as_written = &**name == "0" || !name.starts_with(['+', '0']);
         let addressed = id.gossip_advertise_addr == Self::with_port(node, NODE_PORT);
         (as_written && addressed && self.learn(node)).then_some((node, life))
@@ -124,9 +134,11 @@ impl Addresses {
         }
     }
 
-    /// Checks that all node ids in the message's digest are valid, because chitchat adds every node that a
-    /// digest names. Only Syn (type 0) and SynAck (type 1) have a digest. It follows the magic number,
-    /// version and type, and consists of a count and the ids, each with its heartbeat and versions.
+    /// Checks that all node ids in the message's digest (chitchat's list of known nodes and their versions)
+    /// are valid, because chitchat adds every node that it finds there.
+    ///
+    /// Only Syn (type 0) and SynAck (type 1) have a digest. It starts after four bytes of magic number,
+    /// version and type. It consists of a count and the ids, each followed by a heartbeat and versions.
     fn names_nodes_only(&self, bytes: &[u8]) -> Option<()> {
         let (head, mut rest) = bytes.split_at_checked(4)?;
         if head[3] > 1 {
@@ -168,7 +180,8 @@ pub(super) struct Bridge {
     processed: Arc<Notify>,
 }
 
-/// The other ends of the queues of a [`Bridge`].
+/// The channel ends that [`start`] needs to connect a [`Bridge`] to chitchat's socket and to the task that
+/// sends chitchat's messages.
 #[derive(Debug)]
 pub(super) struct Ends {
     inbox: mpsc::Receiver<Inbound>,

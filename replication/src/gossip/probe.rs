@@ -1,13 +1,14 @@
 //! Probes peers, to detect failures and to find out whether gossip state has to be exchanged.
 //!
-//! A node pings one peer per interval, so its idle traffic does not depend on the size of the cluster. It
-//! alternates between its successor by id, which bounds the time until a crash is noticed, and a random peer.
-//! If there is no answer, it asks other peers to try. If they fail too, it suspects the target and notifies
-//! all peers; see [`super::detector`].
+//! An idle node pings one peer per interval, so its traffic does not depend on the size of the cluster. It
+//! alternates between a random peer and the live node with the next higher id. The second choice ensures that
+//! every node is probed regularly, which bounds the time until a crash is noticed. If the target does not
+//! answer, the node asks other peers to ping it (an indirect probe). If they fail too, it suspects the target
+//! and notifies all peers; see [`super::detector`].
 //!
-//! Indirect probes keep an aggregator alive that only a few nodes can reach. So, as with Raft's check-quorum
-//! and pre-vote, an aggregator resigns while it cannot reach a majority directly, and a candidate checks that
-//! it can.
+//! Because of indirect probes, an aggregator counts as alive even if only a few nodes can reach it, too few
+//! for it to write. So an aggregator resigns while it cannot reach a majority directly, like Raft's
+//! check-quorum. Likewise, a candidate first checks that it can reach a majority, like Raft's pre-vote.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,11 +30,12 @@ use crate::wire;
 /// Number of peers that are asked to ping a node that did not answer a direct probe.
 const HELPERS: usize = 3;
 
-/// Whether a ping that finds different gossip state starts an exchange of it.
+/// Whether to exchange gossip state with a peer when a ping shows that the peer's state differs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StateSync {
     IfDifferent,
-    /// Do not start an exchange. Used when pinging many peers at once, which would all send the same updates.
+    /// Do not start an exchange. Used when pinging many peers at once, because they would all send the same
+    /// updates.
     Never,
 }
 
@@ -90,7 +92,8 @@ pub(super) async fn check_quorum(core: Arc<Core>) {
 }
 
 impl State {
-    /// Up to `count` peers to probe. A dead peer is probed only while it is connected.
+    /// Chooses up to `count` peers to probe. They are random, except that `with_successor` includes the live
+    /// peer with the next higher id. A peer that is considered dead is chosen only if it is still connected.
     fn probe_targets(&mut self, local: NodeId, count: usize, with_successor: bool) -> BTreeSet<NodeId> {
         let peers = self.peers.iter().filter(|(_, peer)| peer.connected || peer.lives());
         let peers: Vec<NodeId> = peers.map(|(node, _)| *node).collect();
@@ -113,7 +116,8 @@ impl State {
         self.peers.get(&peer).is_some_and(|peer| peer.answered_at >= Some(since))
     }
 
-    /// Random peers other than `target` that answered their last probe.
+    /// Chooses the peers that are asked to ping `target` on this node's behalf. They are picked at random
+    /// among those that did not miss their last probe.
     fn helpers(&mut self, target: NodeId) -> Vec<NodeId> {
         let helpers = self.peers.iter().filter(|(node, peer)| **node != target && peer.is_direct());
         let helpers: Vec<NodeId> = helpers.map(|(node, _)| *node).collect();
@@ -215,7 +219,8 @@ impl Core {
         }
     }
 
-    /// Pings `peer` and reconciles the tables of suspicions. Returns whether it answered.
+    /// Pings `peer`, and exchanges tables of suspicions with it if they differ. Returns whether the peer
+    /// answered.
     async fn ping(self: &Arc<Self>, peer: NodeId, exchange: StateSync) -> bool {
         let is_recent = |state: &State| {
             state.suspicions_changed_at.is_some_and(|at| at.elapsed() < state.suspicions.timeout())

@@ -31,7 +31,8 @@ impl Core {
         }
     }
 
-    /// The known checkpoints that this node neither holds nor fetches, and that a reachable node holds.
+    /// Returns the checkpoints that this node should start to download: those that it lacks, is not fetching
+    /// yet, and can get from a reachable node.
     pub(super) fn missing(&self) -> Vec<Announcement> {
         let state = self.state();
         let reachable = state.reachable();
@@ -44,8 +45,8 @@ impl Core {
     }
 
     /// Starts to fetch a checkpoint, unless its bytes are held or being fetched. `carried` means that the
-    /// caller of `put` sends the bytes to all nodes. The fetch then downloads them only if that delivery is
-    /// overdue.
+    /// application sends the bytes to all nodes itself. They are then downloaded only if they do not arrive
+    /// in time.
     pub(super) fn fetch(self: &Arc<Self>, announced: Announcement, carried: bool) {
         let digest = announced.digest;
         {
@@ -76,7 +77,8 @@ impl Core {
         });
     }
 
-    /// Returns the reachable nodes that are reported to hold the bytes, and the writer.
+    /// Returns the reachable nodes from which a checkpoint can be downloaded: its writer, and the nodes that
+    /// are reported to hold it.
     pub(super) fn sources(&self, announced: &Announcement) -> BTreeSet<NodeId> {
         let state = self.state();
         let mut replicas = state.catalogue.replicas(announced.digest);
@@ -94,7 +96,8 @@ impl Core {
         }
     }
 
-    /// Requests the metadata of a checkpoint if it is unknown; false if no node has it.
+    /// Fetches the metadata of a checkpoint from its replicas, unless it is already known. Returns false if
+    /// no replica provides it.
     async fn describe(&self, announced: &Announcement) -> bool {
         let known = |core: &Self| {
             core.state().catalogue.find(announced.id).is_some_and(|entry| entry.metadata.is_some())
@@ -142,7 +145,8 @@ impl Core {
         let is_replaced = || self.state().catalogue.find(id).is_none().then_some(());
         tokio::select! {
             biased;
-            // The bytes may arrive first by another route: from a swarm transfer or from the caller of `put`.
+            // Stop if the bytes arrive by another route first: from the application itself, or from a swarm
+            // transfer, in which peers exchange chunks.
             blob = self.blobs.arrival(digest) => Some(blob),
             () = self.changes.until(is_replaced) => None,
             pulled = pulling => pulled,
@@ -164,8 +168,8 @@ impl Core {
         if error != PullError::Unanswered {
             state.catalogue.not_held_by(announced.digest, peer);
         }
-        // Report a false claim only if no newer checkpoint is known. Otherwise the peer may just have evicted
-        // this one.
+        // The peer claimed to hold the checkpoint but does not. Report that only if no newer checkpoint is
+        // known, because otherwise the peer may simply have evicted this one.
         let newest =
             state.catalogue.newest_first(announced.id.slot).next().map(|newest| newest.announced.order());
         drop(state);
@@ -205,7 +209,8 @@ impl Core {
         Ok(Frame::new(0, wire::encode(&metadata)))
     }
 
-    /// The bytes of a checkpoint, fetched if necessary; none if that fails.
+    /// Returns the bytes of a checkpoint, after fetching them if necessary. Returns `None` if the fetch
+    /// fails.
     pub(super) async fn bytes(self: &Arc<Self>, announced: &Announcement) -> Option<PinnedBlob> {
         self.fetch(*announced, false);
         self.changes

@@ -1,6 +1,7 @@
-//! Recovers a node's state from disk when it starts: promises, members and checkpoints.
+//! Saves a node's state to disk and restores it at startup: its election promises (votes), the cluster's
+//! members, and the checkpoints that it holds.
 //!
-//! This module knows neither the network nor the meaning of a promise.
+//! This module does not use the network, and stores the promises without interpreting them.
 
 use std::collections::VecDeque;
 
@@ -14,7 +15,7 @@ use crate::checkpoint::{NodeId, Slot};
 use crate::members::{self, Members};
 use crate::storage::{Storage, StorageError};
 
-/// Key of the promises on disk.
+/// Database key under which the node's election promises (votes) are stored.
 pub(super) const PROMISES: &str = "promises";
 /// Key of the restart counter on disk.
 const LIFE: &str = "life";
@@ -26,7 +27,8 @@ pub(super) struct Recovered {
     pub(super) catalogue: Catalogue,
     pub(super) promises: Promises,
     pub(super) members: Members,
-    /// The restart counter: unique for each start, from 1. Always 0 without a storage.
+    /// The restart counter, by which peers tell this node's new gossip state from that of an earlier start.
+    /// It begins at 1 and grows with every start. Always 0 if the node has no disk.
     pub(super) life: u64,
 }
 
@@ -45,9 +47,9 @@ impl Recovered {
         let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();
         // This label is compared with the one on disk, so its wording must not change.
         let cluster = format!("gossip among nodes {} with {} holders", nodes.join(", "), config.replicas);
-        // A store that was refilled from its peers has lost its restart counter, but the peers remember the
-        // old values. The counter then starts from the storage's incarnation number, shifted above those
-        // values.
+        // A store that was rebuilt from its peers has lost its restart counter, but the peers remember the
+        // old values. To stay above them, the new counter starts with the number of rebuilds (`incarnation`)
+        // in its upper 32 bits.
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
         let mut catalogue = Catalogue::new(config.retained);
@@ -79,12 +81,12 @@ pub(super) fn keep_promises(archive: &Archive, promises: Promises) {
     archive.save_state(PROMISES, &promises);
 }
 
-/// Writes the members. They are durable after the next flush.
+/// Queues the membership configuration for writing to disk. It is durable after the next flush.
 pub(super) fn keep_members(archive: &Archive, members: &Members) {
     archive.save_state(members::STATE_KEY, members);
 }
 
-/// Writes the checkpoints of a slot that this node holds.
+/// Updates the on-disk list of the checkpoints that this node holds in `slot`.
 pub(super) fn keep_slot(archive: &Archive, catalogue: &Catalogue, slot: Slot) {
     if archive.is_durable() {
         let records: VecDeque<_> = catalogue.held(slot).collect();

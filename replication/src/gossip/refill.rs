@@ -1,5 +1,6 @@
-//! Rebuilds a lost store from the stores of other nodes (the donors), taking their highest promise and their
-//! newest checkpoints.
+//! Rebuilds a node's lost store from the stores of its peers (the *donors*). The new store gets their newest
+//! checkpoints. It also gets the highest epoch that any of them has promised, so that the node cannot break a
+//! promise that it has forgotten.
 
 use std::collections::BTreeSet;
 
@@ -37,8 +38,9 @@ impl Refill for GossipConfig {
 
         let members = seed.keep_members(donors, &self.nodes)?;
         let quorum = majority_of(members.len()).min(self.replicas_among(members.len()) as usize);
-        // If writes need less than a majority, the leader alone suffices as a donor, because the job resumes
-        // from the leader's checkpoints in any case.
+        // Normally every quorum must include a donor, so that no acknowledged write is missed. If writes need
+        // less than a majority, it is enough that the leader is a donor, because the job resumes from the
+        // leader's checkpoints in any case.
         seed.complete = intersects_quorums(donors, &members, quorum)
             || (!self.linear() && includes_leader(donors, seed.epoch_counter));
         Ok(seed)

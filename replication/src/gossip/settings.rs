@@ -9,7 +9,8 @@ use crate::settings::{
     Setting, Shared, StorageMedium, exact_ms, majority_of,
 };
 
-/// Minimum silence before a node may be suspected, in thousandths of the heartbeat interval.
+/// Lower bound of `--suspicion`, in thousandths of the heartbeat interval. With a shorter detection time, one
+/// late probe would get a node declared dead.
 const MIN_SUSPICION_MILLI: u32 = 2000;
 
 /// Name, options and defaults of the gossip backend.
@@ -58,7 +59,8 @@ pub const GOSSIP: Description = Description {
     stores_signatures: false,
 };
 
-/// The middle of the election timeout range in thousandths of the heartbeat interval, or 0 without an interval.
+/// Returns the default of `--suspicion`: the middle of the election timeout range, in thousandths of the
+/// heartbeat interval. Returns 0 if the interval is zero.
 fn middle_milli(shared: &Shared) -> u32 {
     let doubled = u128::from(shared.election_timeout_lo_ns) + u128::from(shared.election_timeout_hi_ns);
     let milli = (doubled * 1000).checked_div(2 * u128::from(shared.heartbeat_ns)).unwrap_or(0);
@@ -67,19 +69,21 @@ fn middle_milli(shared: &Shared) -> u32 {
 
 /// Settings of the gossip backend.
 ///
-/// With a majority of replicas it gives the same guarantees as Raft. With fewer it continues after losing a
-/// majority of the nodes, but a network partition can then lose acknowledged checkpoints.
+/// If `replicas` is a majority of the nodes, the backend gives the same guarantees as Raft. With fewer
+/// replicas, it keeps working after a majority of the nodes has failed, but a network partition can lose
+/// acknowledged checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gossip {
-    /// Nodes, the writer included, that hold a checkpoint before it is acknowledged.
+    /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer.
     #[serde(alias = "holders")]
     pub replicas: u32,
-    /// Peers that a node passes news to per heartbeat interval.
+    /// Number of peers to which a node passes on updates, such as a new checkpoint, in each heartbeat
+    /// interval.
     pub fan_out: u32,
     /// Mean time to detect a failure, in thousandths of the heartbeat interval; at least 2000.
     #[serde(alias = "phi_milli")]
     pub suspicion_milli: u32,
-    /// How long a suspected node has to refute the suspicion.
+    /// Whether the failure detection timeout is fixed, or grows for a peer that was wrongly declared dead.
     #[serde(default)]
     pub detector: Detector,
 }

@@ -1,4 +1,5 @@
-//! Writes one checkpoint: keeps it here, announces it, and waits until enough nodes have acknowledged it.
+//! Writes one checkpoint: stores it locally, announces it to the peers, and waits until enough nodes have
+//! acknowledged it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -144,8 +145,8 @@ impl Core {
         }
         loop {
             let receipt = self.receipt(id, digest);
-            // Repeats the rumour to nodes that have not acknowledged. Nodes that no rumour reaches learn of
-            // the checkpoint by gossip.
+            // Announce the checkpoint to a few random nodes that have not acknowledged it yet. Nodes that
+            // these announcements miss learn of it through the regular gossip.
             self.spread(&rumour, &self.acknowledged(id));
             if let Some(receipt) = receipt {
                 return Ok(receipt);
@@ -155,8 +156,8 @@ impl Core {
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {
                 return Ok(receipt);
             }
-            // If the caller's delivery has stalled, tell the peers to fetch the bytes themselves. Peers keep
-            // waiting for a large checkpoint, which is expensive to transfer twice.
+            // If the application was to deliver the bytes (`carried`) and that has stalled, tell the peers to
+            // fetch them instead. Large checkpoints are exempt, because transferring them twice is expensive.
             rumour.carried &=
                 announced.bytes >= swarm::LEAST_BYTES as u64 || self.timers.progress(None) != progress;
         }
@@ -201,8 +202,8 @@ fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId
     }
     let before = if id.slot == Slot::Global { state.base? } else { newest.id };
     let later = place > (before.round, before.phase);
-    // A new epoch may rewrite the parts of the same round and phase, which the previous epoch may not have
-    // finished.
+    // For part and worker slots, a new epoch may write the same round and phase again, because the previous
+    // epoch may have ended before all of these slots were written.
     let again = !id.slot.is_state() && place == (before.round, before.phase);
     let same_bytes =
         state.catalogue.find(before).is_some_and(|entry| entry.announced.digest == announced.digest);

@@ -1,8 +1,9 @@
 //! Fetches missing blocks from peers, for members that fell behind and for joining nodes.
 //!
-//! Each block comes with the signatures of the quorum that decided it. If the peers have discarded the
-//! blocks, a snapshot is used instead. It is trusted only if more than a third of the members report the
-//! same one, so that at least one of them is correct.
+//! Each block comes with the signatures of the quorum that decided it, so any single peer can supply it. If
+//! the peers have discarded the blocks, the node downloads a snapshot instead. It trusts a snapshot only if
+//! more than a third of the members report the same one, because at least one of those members is not
+//! Byzantine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -64,7 +65,8 @@ async fn fetch(node: &Node, from: NodeId, caught: &mpsc::Sender<Caught>) -> bool
             return false;
         }
     }
-    // The driver ignores blocks without a valid certificate, so this wait may time out.
+    // Wait until the consensus task has appended the blocks. It ignores blocks that a quorum has not signed,
+    // so this wait needs a timeout.
     tokio::time::timeout(node.suspicion_timeout(), heights.wait_for(|height| *height >= wanted)).await.is_ok()
 }
 
@@ -76,8 +78,9 @@ async fn ask(node: &Node, peer: NodeId, frame: Frame) -> Option<Frame> {
 /// Downloads the newest snapshot that more than a third of the members report.
 async fn snapshot(node: &Node) -> Option<(Snapshot, Chain)> {
     let connected = node.transport.connected().borrow().clone();
-    // Base the threshold on the number of known members or of connected peers, whichever is larger. In a
-    // partition the few connected peers may all be Byzantine, and the known members may be outdated.
+    // Require reports from more than a third of the known members or of the connected peers, whichever number
+    // is larger. Neither count is safe alone: in a partition the few connected peers may all be Byzantine,
+    // and this node's member list may be outdated.
     let peers = node.state().chain.members().len().saturating_sub(1).max(connected.len());
     let needed = peers / 3 + 1;
     let name = |peer| async move {

@@ -1,8 +1,8 @@
 //! The block chain as a pure state machine: validates the next block and applies it.
 //!
-//! A block contains the digest of its predecessor, the epoch from then on, and either checkpoints to
-//! acknowledge or a new member set. Its author signs it, so that a proposer cannot write in another node's
-//! name. This module is independent of votes and of checkpoint bytes.
+//! A block contains the digest of its predecessor and the epoch that applies from this block on. It may also
+//! contain either checkpoints to acknowledge or a new member set. Its author signs it, so that a proposer
+//! cannot write in another node's name. This module handles neither votes nor the bytes of checkpoints.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,8 @@ impl Content {
     }
 }
 
-/// Whether one block can hold these checkpoints. A single one always fits.
+/// Returns whether these checkpoints stay within a block's limits on their number and on the size of their
+/// metadata. Callers do not apply the limits to a block with a single checkpoint.
 pub(super) fn fits(puts: &[Record]) -> bool {
     let metadata =
         |record: &Record| record.metadata.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
@@ -64,7 +65,8 @@ pub(super) fn fits(puts: &[Record]) -> bool {
     puts.len() <= MAX_PUTS && bytes as u64 <= MAX_METADATA_BYTES
 }
 
-/// The state after the newest block.
+/// The state that results from applying all decided blocks: the epoch, the members and the acknowledged
+/// checkpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chain {
     height: u64,
@@ -76,7 +78,7 @@ pub(crate) struct Chain {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// Whether each of the block's checkpoints was admitted, in order.
+    /// For each checkpoint of the block, in order, whether the order rules accepted it.
     pub(super) admissions: Vec<Admission>,
     /// Digests that no retained checkpoint refers to any more.
     pub(super) released: Vec<Digest>,
@@ -197,5 +199,6 @@ impl Chain {
     }
 }
 
-/// The height, the digest of the last block, the epoch and the members.
+/// The state of a chain without its checkpoints: the height, the digest of the last block, the epoch and the
+/// members.
 pub(super) type Position = (u64, Digest, Option<Epoch>, BTreeSet<NodeId>);

@@ -4,8 +4,9 @@ use super::Everyone;
 use super::chain::LEAST_MEMBERS;
 use crate::config::{ConfigError, Resolved};
 
-/// The resolved configuration. The node with the lowest id is the first aggregator. Members always use the
-/// minimum election timeout: the order of proposers is fixed, so a random timeout would gain nothing.
+/// The ledger's configuration, with all defaults filled in. The node with the lowest id is the first
+/// aggregator. Members always use the minimum election timeout instead of a random one: they propose in a
+/// fixed order, so they cannot split the vote.
 pub(super) type LedgerConfig = Resolved<Everyone>;
 
 impl LedgerConfig {

@@ -111,7 +111,8 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-/// A vote for a block, or for none.
+/// A member's prevote or precommit. It names a block, or is nil if the member supports no block in this
+/// round.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Vote {
     pub(crate) height: Height,
@@ -172,7 +173,8 @@ pub(crate) struct Proposal {
     pub(crate) height: Height,
     pub(crate) round: Round,
     pub(crate) value: Value,
-    /// The earlier round in which a quorum voted for the block, if it is proposed again.
+    /// The proof-of-lock round: if the block is proposed again, the earlier round in which a quorum prevoted
+    /// for it. Nil for a new block.
     pub(crate) pol_round: Round,
     pub(crate) node: NodeId,
 }
@@ -228,8 +230,8 @@ impl core::Validator<Ledger> for Member {
     }
 }
 
-/// The members in the order in which they propose: the aggregator first, then its successors by their ids, wrapping
-/// around.
+/// The members in the order in which they propose: the aggregator first, then the other members in ascending
+/// order of id, wrapping around after the highest id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Turns(Arc<[Member]>);
 
@@ -262,8 +264,8 @@ impl core::ValidatorSet<Ledger> for Turns {
     }
 }
 
-/// The signature scheme of the transport's signer. Node ids stand in for public keys, which the signer looks
-/// up.
+/// Describes this project's signatures to Malachite. Node ids take the place of public keys, because the
+/// transport's signer looks up each node's key by its id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Signing;
 
@@ -290,8 +292,8 @@ impl core::SigningScheme for Signing {
     }
 }
 
-/// Placeholder for Malachite's proposal parts, which are unused because each proposal carries its whole
-/// block.
+/// A placeholder type that Malachite requires for streaming a block in parts. The ledger never uses it,
+/// because each proposal carries its whole block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NoPart;
 

@@ -1,5 +1,5 @@
-//! Wraps the consensus core (Malachite) as a function from an input to an ordered list of actions. Pure,
-//! apart from signing.
+//! Wraps the consensus library Malachite as a state machine that turns each input into an ordered list of
+//! actions. This module does no I/O: the task in `driver` performs the actions.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use super::message::{Certificate, Certified, Entry, Message, counted};
 use crate::checkpoint::NodeId;
 use crate::transport::signer::Signer;
 
-/// Messages for future heights are buffered, for at most this many heights and `EARLY_MESSAGES` per height.
+/// Number of future block heights for which the core buffers messages that arrive early. It buffers at most
+/// `EARLY_MESSAGES` messages per height.
 const EARLY_HEIGHTS: usize = 8;
 const EARLY_MESSAGES: usize = 1024;
 
@@ -87,8 +88,8 @@ impl Core {
             actions.extend(self.step(input));
         }
         self.state.reset_entries_index();
-        // Drop the replayed log writes and sends, which were done before the restart. A timer resends the
-        // last votes.
+        // Drop the replayed log writes and sends, because they were done before the restart. If a send was
+        // lost, Malachite's rebroadcast timer sends the last votes again.
         actions.retain(|action| !matches!(action, Action::Log(_) | Action::Send(_)));
         actions
     }
@@ -167,7 +168,8 @@ fn answer(
             actions.push(Action::Propose(round));
             then.resume_with(())
         }
-        // Nothing to resend separately: the proposal that Malachite sends next carries the whole block.
+        // Malachite asks to send the block again. Ignore this, because the proposal that it sends next
+        // carries the whole block.
         Effect::RestreamProposal(_, _, _, _, _, then) => then.resume_with(()),
         Effect::SignVote(vote, then) => {
             let signature = signer.sign(&vote.signed_bytes());
@@ -184,7 +186,7 @@ fn answer(
             };
             then.resume_with(signer.verifies(node, &bytes, &signed.signature))
         }
-        // The certificate was built locally from votes that were verified on arrival.
+        // No check is needed, because this node built the certificate from votes that it verified on arrival.
         Effect::VerifyCommitCertificate(_, _, _, then) => then.resume_with(Ok(())),
         Effect::VerifyPolkaCertificate(polka, turns, _, then) => {
             let (height, round, value) = (polka.height, polka.round, NilOrVal::Val(polka.value_id));

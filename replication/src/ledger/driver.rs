@@ -31,9 +31,9 @@ pub(super) struct Driver {
     timers: Vec<(Timeout, Instant)>,
     /// The round in which this node is the proposer, while it has nothing to propose yet.
     turn: Option<Round>,
-    /// Number of entries in the write-ahead log for the current height.
+    /// Number of entries in the write-ahead log for the block that is being voted on.
     logged: u64,
-    /// Whether something was written since the last flush.
+    /// Whether the write-ahead log has entries that must be flushed before the next message is sent.
     unflushed: bool,
 }
 
@@ -57,7 +57,8 @@ impl Driver {
         }
     }
 
-    /// Votes until the store closes. `log` is the write-ahead log for the next block from before a restart.
+    /// Takes part in consensus until the store closes. After a restart, `log` holds the write-ahead log of
+    /// the block that this node was voting on.
     pub(super) async fn run(mut self, log: Vec<Entry>) -> Result<(), StorageError> {
         self.logged = log.len() as u64;
         let mut connected = self.node.transport.connected();
@@ -181,7 +182,8 @@ impl Driver {
     }
 
     /// If `entry` is a proposal or a vote, sets or extends the deadline for deciding the block. After the
-    /// deadline, the aggregator's heartbeats no longer prevent a failover.
+    /// deadline, heartbeats no longer reset the election timeout, so an aggregator that sends heartbeats but
+    /// gets no block decided is replaced.
     fn note_vote(&self, entry: &Entry) {
         let (timeout, now) = (self.node.suspicion_timeout(), Instant::now());
         let due = match entry {
@@ -196,7 +198,8 @@ impl Driver {
         state.decision_due = state.decision_due.max(Some(due));
     }
 
-    /// Validates a proposed block. If its bytes have not arrived yet, waits for them in the background.
+    /// Validates a proposed block. If the bytes of its checkpoints are missing or must be flushed first, a
+    /// background task waits for them and reports the result later.
     fn check(&mut self, proposal: Proposal) -> Vec<Action> {
         let local = self.node.local();
         let height = self.core.height();

@@ -1,4 +1,5 @@
-//! The aggregator's heartbeats. The replies show which members follow it and whether it still leads.
+//! Sends and answers the aggregator's heartbeats. The replies tell the aggregator which members follow it,
+//! and so whether it still leads.
 
 use std::sync::Arc;
 
@@ -26,7 +27,8 @@ pub(super) struct Heartbeat {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct HeartbeatAnswer {
     pub(super) height: u64,
-    /// The receiver has not voted to replace the aggregator at the current height, and knows no later epoch.
+    /// Whether the responding node is in the heartbeat's epoch and has not voted to replace the aggregator at
+    /// the current height.
     pub(super) follows: bool,
 }
 
@@ -65,8 +67,8 @@ impl Node {
         self.hear_of(peer, height);
         let mut state = self.state();
         state.answered.insert(peer, Instant::now());
-        // The peer gave up on this aggregator while no block was being proposed. Propose an empty block,
-        // because the peer follows the aggregator again at the next height.
+        // The peer suspected this aggregator while no block was being proposed. A peer follows the aggregator
+        // again only after the next block is decided, so propose an empty block.
         if !follows && height == state.chain.height() && state.decided.elapsed() >= self.suspicion_timeout() {
             state.renew = true;
             drop(state);
@@ -75,8 +77,8 @@ impl Node {
         Some(answer)
     }
 
-    /// Returns whether `peer` follows this node. Retries while the peer lacks this node's newest block, as
-    /// happens right after an election.
+    /// Returns whether `peer` accepts this node as the aggregator. Retries while the peer lacks this node's
+    /// newest block, because right after an election the peer may not know the new epoch yet.
     async fn is_followed_by(&self, peer: NodeId, epoch: Epoch) -> bool {
         loop {
             let Some(HeartbeatAnswer { height, follows }) = self.ask(peer, epoch).await else { return false };
@@ -87,8 +89,8 @@ impl Node {
         }
     }
 
-    /// Chooses a connected member for a leadership transfer: `to`, or else the one that answered most
-    /// recently.
+    /// Chooses the target of a leadership transfer among the connected members: `to` if it is given,
+    /// otherwise the member that answered a heartbeat most recently.
     pub(super) fn successor(&self, to: Option<NodeId>) -> Option<NodeId> {
         let (mut peers, connected) = (self.peers(), self.transport.connected().borrow().clone());
         let state = self.state();
@@ -96,8 +98,8 @@ impl Node {
         peers.into_iter().max_by_key(|node| state.answered.get(node))
     }
 
-    /// Confirms that a quorum still follows this node, so that no later epoch can have started before this
-    /// call.
+    /// Confirms that a quorum still follows this node. Success proves that no later epoch had started when
+    /// this function was called.
     ///
     /// # Errors
     /// [`StoreError::NotAggregator`] if this node does not lead in `epoch`, [`StoreError::Unavailable`]

@@ -1,7 +1,8 @@
 //! Recent blocks and a snapshot, kept for members that fell behind. Performs no I/O.
 //!
-//! All members take snapshots at the same heights. A node that needs discarded blocks can therefore ask
-//! several members, and trust a snapshot if more of them report it than can be Byzantine.
+//! All members take snapshots at the same heights, so their snapshots are identical. A node that needs
+//! discarded blocks can therefore compare the snapshots of several members. It trusts a snapshot that more
+//! than a third of the members report.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +17,12 @@ use crate::wire;
 /// Blocks between two snapshots.
 const SNAPSHOT_BLOCKS: u64 = 64;
 
-/// Limit on the block bytes in one response. A response always has room for one block.
+/// Size limit of a response to a member that is catching up, in bytes. The last block may exceed the limit,
+/// so that even a very large block can be sent.
 const MAX_ANSWER_BYTES: usize = 512 * 1024;
 
-/// The encoded state after a block.
+/// The encoded [`Chain`] at one height. A member installs it if its peers no longer have the blocks that it
+/// lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(super) height: u64,
@@ -46,8 +49,8 @@ impl History {
         Self { blocks: blocks.into_iter().map(|block| (block.height(), block)).collect(), snapshot }
     }
 
-    /// Adds the newest block, after which the state is `chain`. Returns the heights that are discarded, and the snapshot if
-    /// there is a new one.
+    /// Adds the newest block. `chain` must already include that block. If a snapshot is due, takes it and
+    /// discards old blocks. Returns the heights of the discarded blocks, and the new snapshot.
     pub(super) fn add(&mut self, block: Certified, chain: &Chain) -> (Vec<u64>, Option<Snapshot>) {
         let height = block.height();
         self.blocks.insert(height, block);

@@ -7,8 +7,9 @@
 //!   ledger_log        votes and proposals for the next block
 //! ```
 //!
-//! The rows of a block are written together. A member flushes its log before it sends a message, or it could
-//! contradict that message after a restart. Without storage nothing is persisted.
+//! All changes that one block causes in these tables are written in one batch. A member flushes its log
+//! before it sends a message, because it could otherwise contradict that message after a restart. On a node
+//! without a disk, nothing is persisted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -31,7 +32,7 @@ const SNAPSHOT_KEY: &[u8] = b"snapshot";
 /// Key of the epoch, which disaster recovery reads to seed a new cluster from one survivor.
 const EPOCH_KEY: &[u8] = b"epoch";
 
-/// A member's persistent state, if it has storage.
+/// Reads and writes a member's persistent state. Does nothing if the member has no disk.
 #[derive(Debug, Clone)]
 pub(super) struct Journal(Option<Storage>);
 
@@ -114,8 +115,9 @@ impl Journal {
         }
     }
 
-    /// Writes the state after the newest block, whose checkpoints are in `slots`, and removes the `logged`
-    /// entries from the write-ahead log.
+    /// Persists the state of `chain` after a new `block` or `snapshot`, including the checkpoints of the
+    /// changed `slots`. Also deletes the blocks at the `discarded` heights, and the `logged` entries of the
+    /// write-ahead log.
     pub(super) fn commit(
         &self,
         chain: &Chain,
@@ -150,7 +152,7 @@ impl Journal {
         storage.flush_then(drop);
     }
 
-    /// Flushes the queue and releases the file.
+    /// Flushes the pending writes and closes the database file.
     pub(super) async fn close(&self) {
         if let Some(storage) = &self.0 {
             storage.close().await;

@@ -13,8 +13,8 @@ use crate::checkpoint::{Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::members::{self, Answer, Members, Request, Step, step};
 
-/// Returns how many members must be alive: a quorum, or [`LEAST_MEMBERS`] if the ledger would become too
-/// small.
+/// Returns how many members must be alive for a change to a ledger of `members` nodes. This is normally a
+/// quorum. For a ledger below the minimum size it is [`LEAST_MEMBERS`], so that the change is refused.
 fn needed(members: usize) -> u32 {
     if members < LEAST_MEMBERS { LEAST_MEMBERS as u32 } else { quorum_of(members) as u32 }
 }
@@ -59,10 +59,10 @@ impl Node {
         }
     }
 
-    /// On the aggregator, performs the next step of the request of node `from` to join or leave. Any other
-    /// node answers with the current epoch, so that the sender can ask the aggregator.
+    /// Handles the request of node `from` to join or leave. The aggregator performs the next step of the
+    /// change. Any other node answers with the current epoch, so that the sender can ask the aggregator.
     pub(super) async fn on_membership(&self, from: NodeId, request: Request) -> Answer {
-        // One change at a time; other nodes repeat their request.
+        // Allow only one membership change at a time. A node that is turned away repeats its request.
         let Ok(_changing) = self.changing.try_lock() else { return Answer::UnderWay };
         let Some(epoch) = self.led() else { return Answer::Elsewhere(self.current()) };
         match self.next_step(epoch, from, request).await {
@@ -95,7 +95,7 @@ impl Node {
     }
 }
 
-/// Asks to join, whenever this node is not a member.
+/// Sends join requests to the aggregator whenever this node is not a member.
 pub(super) async fn join(node: Arc<Node>, replaces: Option<NodeId>) {
     let (aggregator, pause) = (node.aggregator.subscribe(), node.heartbeat());
     members::join(node.transport.as_ref(), aggregator, pause, || node.join_request(replaces)).await;

@@ -29,7 +29,7 @@ const MAX_ROUND: u32 = 1 << 30;
 pub(crate) enum Message {
     Vote(Vote, Signature),
     Proposal(Proposal, Signature),
-    /// A quorum of prevotes for one block.
+    /// Proof that a quorum has prevoted for one block (a "polka" in Tendermint's terms).
     Polka {
         height: Height,
         round: Round,
@@ -46,7 +46,8 @@ pub(crate) enum Message {
     },
 }
 
-/// A vote inside a certificate. The certificate states the height and round once for all its votes.
+/// A vote inside a [`Message::NextRound`]. It omits the height and round, which the message states once for
+/// all its votes.
 pub(crate) type RoundVote = (VoteType, NilOrVal<Digest>, NodeId, Signature);
 
 impl Message {
@@ -205,7 +206,7 @@ impl From<Entry> for Input<Ledger> {
     }
 }
 
-/// Precommits of a quorum for one block.
+/// Proof that a block was decided: the signatures of a quorum's precommits for that block.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Certificate {
     pub(super) round: Round,
@@ -229,7 +230,7 @@ impl Certified {
         &self.value
     }
 
-    /// Returns whether a quorum of the members at this height, `turns`, has signed the block.
+    /// Returns whether a quorum has signed the block. `turns` must list the members at the block's height.
     pub(super) fn is_proven(&self, turns: &Turns, signer: &dyn Signer) -> bool {
         let (height, value) = (Height(self.height), NilOrVal::Val(self.value.id()));
         let (kind, round) = (VoteType::Precommit, self.certificate.round);

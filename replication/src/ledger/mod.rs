@@ -15,14 +15,15 @@
 //!   membership             nodes that join and leave
 //! ```
 //!
-//! The members agree on one block at a time. Each block names the aggregator, which proposes first at the
-//! next height. If the aggregator is silent, the others vote nil, and the next proposer proposes a block that
-//! starts its own epoch. Checkpoint bytes are sent separately from the blocks, and a member votes only for a
-//! block whose bytes it has.
+//! The members agree on one block at a time. Each block names the aggregator, which is the first member to
+//! propose the next block. If the aggregator is silent, the other members vote for no block ("nil"). The next
+//! member in order then proposes a block that makes itself the aggregator of a new epoch. Checkpoint bytes
+//! are sent separately from the blocks, and a member votes for a block only once it has those bytes.
 //!
-//! More than two thirds of the members sign each block, so fewer than a third may be Byzantine: they may sign
-//! conflicting votes, propose different blocks to different nodes, or serve wrong bytes. The ledger does not
-//! detect an aggregator that writes an incorrect model average.
+//! More than two thirds of the members sign each block, so the ledger stays correct while fewer than a third
+//! are Byzantine. Such members may sign conflicting votes, propose different blocks to different nodes, or
+//! serve wrong bytes. The ledger does not check what a checkpoint contains, so it cannot detect an aggregator
+//! that averages the models incorrectly.
 
 mod byzantine;
 mod catching_up;
@@ -104,10 +105,11 @@ impl fmt::Display for LedgerStore {
 }
 
 impl LedgerStore {
-    /// Opens this node's store. The lowest node becomes the first aggregator, once a quorum is connected.
+    /// Opens this node's store. The node with the lowest id becomes the first aggregator, once a quorum is
+    /// connected.
     ///
     /// # Errors
-    /// An invalid configuration, a node that is not among the configured ones, or a storage that cannot be used.
+    /// Fails if the configuration is invalid or does not list this node, or if the storage cannot be used.
     pub(crate) fn open_with(config: LedgerConfig, site: Site) -> Opening<Arc<Self>> {
         Box::pin(Self::start(config, site))
     }
@@ -258,8 +260,8 @@ impl CheckpointStore for LedgerStore {
             .collect()
     }
 
-    /// Confirms leadership by asking a quorum, even if the caller would accept a lease. Byzantine nodes could
-    /// end a lease early.
+    /// Confirms leadership by asking a quorum, even if the caller would accept a leader lease. A lease would
+    /// be unsafe, because Byzantine nodes could vote for a new aggregator before it expires.
     async fn confirm(&self, epoch: Epoch, _by: Confirmation) -> Result<(), StoreError> {
         self.node.confirm_lead(epoch).await
     }
@@ -336,7 +338,7 @@ impl CheckpointStore for LedgerStore {
         self.node.distribution.close();
         let mut background = std::mem::take(&mut *self.node.background());
         background.shutdown().await;
-        // Dropping the senders fails the pending writes.
+        // Fail the pending writes by closing the channels on which they wait.
         self.node.state().waiting.clear();
         self.node.journal.close().await;
     }

@@ -15,7 +15,8 @@ use crate::transfer::Transfers;
 use crate::transport::{Frame, Handler, Refusal};
 use crate::wire;
 
-/// Largest message of the consensus core: a block with the metadata of its checkpoints.
+/// Size limit of a consensus message, in bytes. The largest messages are proposals, which contain a block
+/// with the metadata of its checkpoints.
 const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
 pub(super) struct Inbox(pub(super) Arc<Node>);

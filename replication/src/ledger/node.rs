@@ -55,21 +55,24 @@ pub(super) struct Waiting {
 pub(super) struct State {
     pub(super) chain: Chain,
     pub(super) history: History,
-    /// Whether this node leads the current epoch. False if it has restarted since the epoch started.
+    /// Whether this node leads the current epoch. A restart or a resignation clears this flag, even though
+    /// the chain still names this node as the aggregator.
     pub(super) leads: bool,
-    /// The last epoch that this node has proposed for itself since it started.
+    /// The last epoch in which this node has proposed to become the aggregator. Not kept across restarts.
     claimed: Option<Epoch>,
-    /// Whether voting on the next block is in its first round and this node does not suspect the aggregator.
+    /// Whether this node still accepts the aggregator. Becomes false when this node suspects the aggregator
+    /// or voting moves past the first round, and true again when a block is decided.
     pub(super) follows: bool,
-    /// Time of the last heartbeat or decided block.
+    /// When the last heartbeat arrived or the last block was decided. The election timeout runs from this
+    /// time.
     pub(super) contact: Instant,
     /// Deadline for deciding a proposed block. After it, heartbeats no longer reset the election timeout.
     pub(super) decision_due: Option<Instant>,
     /// When the last block was decided.
     pub(super) decided: Instant,
     pub(super) waiting: VecDeque<Waiting>,
-    /// Whether the aggregator should propose an empty block. A member that has timed out at the current
-    /// height follows the aggregator again only at the next height.
+    /// Whether the aggregator should propose an empty block. This wins back a member whose election timeout
+    /// has expired, because such a member follows the aggregator again only after the next block.
     pub(super) renew: bool,
     /// The target of a leadership transfer in progress.
     pub(super) leadership_transfer: Option<NodeId>,
@@ -91,7 +94,8 @@ pub(super) struct Node {
     pub(super) journal: Journal,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
-    /// The greatest height that a peer has reported, and that peer.
+    /// The greatest chain height that a peer has reported, and that peer. If this node's chain is shorter, it
+    /// fetches the missing blocks from that peer.
     pub(super) tip: watch::Sender<(u64, NodeId)>,
     /// The height of this member's chain.
     pub(super) heights: watch::Sender<u64>,
@@ -101,9 +105,9 @@ pub(super) struct Node {
     pub(super) changed: Notify,
     /// Serializes membership changes.
     pub(super) changing: tokio::sync::Mutex<()>,
-    /// This node wants to leave.
+    /// Whether this node has asked to leave the cluster.
     pub(super) leaves: AtomicBool,
-    /// The consensus task waits for the disk.
+    /// Whether the consensus task is waiting for a flush of the write-ahead log.
     pub(super) flushing: AtomicBool,
     pub(super) background: Mutex<JoinSet<()>>,
 }
@@ -129,7 +133,8 @@ impl State {
         }
     }
 
-    /// Records a heartbeat from the aggregator, unless a decision is overdue.
+    /// Restarts the election timeout after a heartbeat from the aggregator. Does nothing if a proposed block
+    /// is overdue, so that an aggregator that makes no progress is replaced.
     pub(super) fn hear_aggregator(&mut self, now: Instant) {
         if self.decision_due.is_none_or(|due| now < due) {
             self.contact = now;
@@ -231,7 +236,8 @@ impl Node {
         });
     }
 
-    /// Publishes the chain's current epoch. Called under the lock, so that epochs are published in order.
+    /// Announces the chain's current epoch to subscribers. The caller holds the state lock, so that epochs
+    /// are announced in order.
     pub(super) fn publish(&self, state: &State) {
         // Publish no epoch if the chain names this node as aggregator but it has since restarted or resigned.
         let epoch = state.chain.epoch().filter(|epoch| epoch.node != self.local() || state.leads);
@@ -313,14 +319,15 @@ impl Node {
         self.heights.send_replace(state.chain.height());
     }
 
-    /// Drops the pending writes and changes of an ended epoch. Waiting writers see their channel close.
+    /// Drops the pending writes, leadership transfer and membership change of an epoch that has ended. The
+    /// writes fail, because the channels on which they wait are closed.
     fn forget_writes(&self, state: &mut State) {
         state.waiting.clear();
         state.answered.clear();
         (state.leadership_transfer, state.members) = (None, None);
     }
 
-    /// Fetches the bytes of an acknowledged checkpoint, unless a push delivers them first.
+    /// Fetches the bytes of an acknowledged checkpoint, unless another node sends them to this node first.
     fn complete(self: &Arc<Self>, record: Record) -> impl Future<Output = ()> + use<> {
         let (node, queued) = (self.clone(), self.transfers.enqueue(self.local(), record.id, record.bytes));
         async move {
@@ -336,7 +343,8 @@ impl Node {
         self.transfers.bytes_of(record, self.peers(), self.current(), self.config.seed).await
     }
 
-    /// Keeps the bytes of a proposed block until it is decided. Returns whether this node has all of them.
+    /// Protects the checkpoint bytes of a proposed block from garbage collection until the block is decided.
+    /// Returns whether this node has all of those bytes.
     pub(super) fn stage(&self, content: &Content) -> bool {
         let stage = |record: &Record| {
             self.transfers.blobs().get(record.digest).map(|blob| blob.stage(Some(record.id)))
@@ -344,7 +352,8 @@ impl Node {
         content.puts.iter().all(|record| stage(record).is_some())
     }
 
-    /// Obtains and flushes the bytes of a proposed block, then notifies the consensus task.
+    /// Obtains the checkpoint bytes of a proposed block and flushes them to disk. Then tells the consensus
+    /// task that it may vote for the block.
     pub(super) async fn obtain(self: Arc<Self>, proposal: Proposal, height: u64) {
         let missing = |record: &&Record| !self.transfers.blobs().holds(record.digest);
         let content = &proposal.value.block().content;

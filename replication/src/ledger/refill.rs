@@ -1,8 +1,9 @@
-//! Rebuilds a lost store from the stores of other nodes (the donors). It uses the newest state that enough
-//! donors agree on for at least one of them to be correct.
+//! Rebuilds a node's lost store from the stores of other nodes (the donors). It copies the newest state that
+//! enough donors agree on: more donors than can be Byzantine.
 //!
-//! The new write-ahead log gets all the donors' signed messages about the next block, including this node's
-//! own earlier votes. If the node still contradicts an earlier vote, it counts as one of the Byzantine nodes
+//! The node must not contradict the votes that it cast before it lost its store. Its new write-ahead log
+//! therefore gets all signed messages about the next block that the donors have, including this node's own
+//! votes. If the node still contradicts an earlier vote, it counts as one of the tolerated Byzantine nodes
 //! for that block.
 
 use std::collections::BTreeSet;
@@ -62,9 +63,9 @@ impl Refill for LedgerConfig {
     }
 }
 
-/// Collects the donors' messages about the block at `height`, and adds the validation results and timeouts
-/// that led `local` to its prevotes. Malachite does not replay logged votes: it derives them again from these
-/// inputs.
+/// Builds the write-ahead log of node `local` for the block at `height`, from the messages that the donors
+/// have logged. Malachite does not replay a node's own votes but derives them again from their causes. So
+/// this function also adds the validation results and timeouts that led to the prevotes of `local`.
 fn log(local: NodeId, donors: &Donors, height: u64) -> Result<Vec<Entry>, Refusal> {
     let rows: BTreeSet<_> = donors.values().flat_map(|donor| donor.rows(LOG)).map(|(_, row)| row).collect();
     let mut messages = Vec::new();

@@ -1,4 +1,5 @@
-//! One write on the aggregator: sends the bytes to a quorum, then commits the record in a block.
+//! Performs a write on the aggregator: sends the checkpoint's bytes to a quorum, then commits its record in a
+//! block.
 
 use std::collections::BTreeSet;
 

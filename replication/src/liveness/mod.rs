@@ -35,7 +35,7 @@ pub trait Liveness: fmt::Debug + Send + Sync + 'static {
         LivenessCount::default()
     }
 
-    /// Closes the incoming liveness connections. Idempotent.
+    /// Closes the incoming liveness connections. Calling it again has no effect.
     fn close(&self);
 }
 
@@ -44,9 +44,9 @@ pub trait Liveness: fmt::Debug + Send + Sync + 'static {
 pub(crate) const ELECTION_ATTEMPTS: u32 = 3;
 /// Minimum delay between the times at which two candidates start their elections.
 const MIN_STAGGER: Duration = Duration::from_millis(10);
-/// The delay between the elections of two candidates, in round trips. A candidate needs one round trip to
-/// query its peers, one for the election and one for its first message as leader. The fourth is a safety
-/// margin.
+/// The delay between the elections of two candidates, in round trips, chosen so that the first candidate can
+/// win before the second starts. A candidate needs one round trip to query its peers, one for the election
+/// and one for its first message as leader. The fourth is a safety margin.
 const ROUND_TRIPS_PER_STAGGER: u32 = 4;
 
 /// Returns how long each candidate waits after the previous candidate before it starts an election, so that

@@ -13,7 +13,8 @@ use crate::checkpoint::NodeId;
 #[derive(Debug, Clone, Default)]
 pub struct SimulatedLiveness(Arc<Mutex<Vec<Made>>>);
 
-/// The watching node, the watched node, and the sender that closes the connection.
+/// One simulated connection: the node that opened it, the node that it watches, and the channel that reports
+/// its closing.
 type Made = (NodeId, NodeId, oneshot::Sender<()>);
 
 impl SimulatedLiveness {
@@ -42,7 +43,7 @@ impl SimulatedLiveness {
         let mut all = self.made();
         for (by, to, end) in std::mem::take(&mut *all) {
             if ends(by, to) {
-                // Fails if the watching node has stopped waiting.
+                // Sending fails if the watching node has stopped waiting, which is harmless.
                 let _ = end.send(());
             } else if !end.is_closed() {
                 all.push((by, to, end));
@@ -67,7 +68,7 @@ impl Liveness for End {
         let (end, ended) = oneshot::channel();
         self.all.made().push((self.node, node, end));
         if ended.await.is_err() {
-            // This node itself has crashed.
+            // This node itself has crashed, so it must not report a closed connection.
             std::future::pending::<()>().await;
         }
     }

@@ -33,7 +33,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(100);
 /// Limit on concurrent incoming handshakes.
 const MAX_HANDSHAKES: usize = 64;
-/// Sent by the accepting node once the connection is established.
+/// The byte with which the accepting node confirms that it has verified the peer's certificate.
 const ESTABLISHED: u8 = 1;
 
 /// An error of [`TcpLiveness::bind`].
@@ -163,7 +163,7 @@ impl Liveness for TcpLiveness {
         self.counters.snapshot()
     }
 
-    /// Closes incoming connections and stops listening. Idempotent.
+    /// Closes incoming connections and stops listening. Calling it again has no effect.
     fn close(&self) {
         self.listening.abort();
         for connection in std::mem::take(&mut *lock(&self.held)).into_values() {

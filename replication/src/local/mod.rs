@@ -1,9 +1,10 @@
 //! The backends without replication: the node with the lowest id is always the aggregator and stores
 //! everything.
 //!
-//! Without storage, the job is lost when the aggregator fails (self-recovery level 0). With storage, the
-//! aggregator resumes from its own disk after a restart, in a new epoch (level 1). The other nodes learn the
-//! epoch from the aggregator and forward their reads to it. There are no elections and no failover.
+//! With the `none` backend, checkpoints are only in memory, so the job is lost when the aggregator fails.
+//! With the `local` backend, a restarted aggregator resumes from its own disk, in a new epoch. These are
+//! recovery levels 0 and 1 in `docs/RECOVERY.md`. The other nodes learn the epoch from the aggregator and
+//! forward their reads and writes to it. There are no elections and no failover.
 
 mod settings;
 
@@ -34,11 +35,11 @@ use crate::transfer::{Transfers, stall_timeout};
 use crate::transport::{Class, Frame, Handler, Refusal, Transport, TransportError};
 use crate::wire;
 
-/// The aggregator announces its epoch to each new connection immediately, and to all peers at this multiple
-/// of the heartbeat interval.
+/// Number of heartbeat intervals between the aggregator's announcements of its epoch to all peers. A newly
+/// connected peer gets an announcement immediately.
 const ANNOUNCE_HEARTBEATS: u32 = 4;
 
-/// Key of the last epoch counter that the aggregator used.
+/// Database key under which the aggregator stores its last epoch counter.
 const COUNTER: &str = "counter";
 
 /// The configuration of this backend. The heartbeat interval doubles as the delay before a request is
@@ -47,7 +48,8 @@ type LocalConfig = Resolved<Alone>;
 
 struct State {
     acknowledged: Acknowledged,
-    /// Checkpoints that are not yet on disk: neither acknowledged nor readable.
+    /// Checkpoints that have not been flushed to disk yet. Until then they are not acknowledged, and reads
+    /// ignore them.
     pending: BTreeSet<CheckpointId>,
     closed: bool,
 }
@@ -63,7 +65,8 @@ struct Node {
     state: Mutex<State>,
 }
 
-/// The store of one node without replication.
+/// One node's checkpoint store without replication. The node with the lowest id stores all checkpoints, and
+/// the other nodes forward their reads and writes to it.
 pub struct LocalStore {
     node: Arc<Node>,
     tasks: tokio::sync::Mutex<JoinSet<()>>,
@@ -83,7 +86,8 @@ impl fmt::Display for LocalStore {
 }
 
 impl LocalStore {
-    /// Opens this node's store. The lowest node starts an epoch that is later than all epochs in its storage.
+    /// Opens this node's store. The node with the lowest id becomes the aggregator, in an epoch that is later
+    /// than any that it used before a restart.
     ///
     /// # Errors
     /// Fails if the settings are invalid, the node is not in the configuration or tries to join, or the
@@ -228,7 +232,7 @@ impl Node {
         }
     }
 
-    /// On the aggregator: stores and acknowledges a write of `from`.
+    /// Stores and acknowledges a checkpoint that node `from` has written. Called only on the aggregator.
     async fn put(&self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
         checkpoint.within_limits()?;
         let record = checkpoint.record().clone();

@@ -3,7 +3,7 @@
 use crate::config::Payload;
 use crate::settings::{Description, Membership, Quorum, QuorumRule, Replicas, Rules, Shared, StorageMedium};
 
-/// The `none` backend (self-recovery level 0): a fixed aggregator that keeps checkpoints in memory.
+/// Describes the `none` backend: a fixed aggregator keeps checkpoints only in memory, so a crash loses them.
 pub const NONE: Description = Description {
     name: "none",
     about: "No replication (level 0): checkpoints are only in the aggregator's memory, and lost with it.",
@@ -19,7 +19,8 @@ pub const NONE: Description = Description {
     stores_signatures: false,
 };
 
-/// The `local` backend (self-recovery level 1): a fixed aggregator that keeps checkpoints on its own disk.
+/// Describes the `local` backend: a fixed aggregator keeps checkpoints on its own disk, and resumes from them
+/// after a restart.
 pub const LOCAL: Description = Description {
     name: "local",
     about: "No replication (level 1): the aggregator resumes from disk (`--fault restart@aggregator,...`).",
@@ -27,8 +28,8 @@ pub const LOCAL: Description = Description {
     ..NONE
 };
 
-/// The rules of both backends: only the lowest node stores checkpoints. They differ only in whether the store
-/// has storage.
+/// The quorum rules of the `none` and `local` backends, in which only the node with the lowest id stores
+/// checkpoints. The two backends differ only in whether that node uses its disk.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Alone;
 

@@ -56,7 +56,8 @@ pub struct NodeConfig {
     pub carries_checkpoints: bool,
     /// Receives the events of admission and of the store.
     pub observer: Arc<dyn Observer>,
-    /// A number that is unique to this start of the node. `None` uses a random one; simulations set it to be
+    /// A number that must differ at every start of the node. Admission uses it to identify an empty store and
+    /// to derive a new cluster id. `None` picks a random number; simulations set it so that they are
     /// reproducible.
     pub nonce: Option<u64>,
 }
@@ -94,7 +95,7 @@ impl fmt::Debug for NodeConfig {
 /// Where a node persists its state.
 #[derive(Debug, Clone)]
 pub enum Disk {
-    /// The path for [`Storage::open`]. Its parent directory must exist.
+    /// The path of the database file; see [`Storage::open`]. Its parent directory must exist.
     File(PathBuf),
     /// A disk in memory, for simulations.
     Simulated(SimulatedDisk),
@@ -162,13 +163,15 @@ pub struct Node {
 impl Node {
     /// Starts a node, and returns once it is admitted to its cluster and its store is open.
     ///
-    /// There is no timeout: [`StoreEvent::Admission`](crate::StoreEvent::Admission) reports what the node waits for. To use the
-    /// network meanwhile, or to stop waiting gracefully, call [`Node::bind`] and [`Starting::open_unless`] instead.
+    /// There is no timeout; the event [`StoreEvent::Admission`](crate::StoreEvent::Admission) reports what
+    /// the node is waiting for. To use the network during that wait, or to cancel the wait cleanly, call
+    /// [`Node::bind`] and [`Starting::open_unless`] instead.
     ///
     /// # Errors
     /// See [`NodeError`].
     pub fn start(config: NodeConfig) -> BoxFuture<'static, Result<Self, NodeError>> {
-        // Boxed for the same reason as `Opening`.
+        // Box the future to save compile time: otherwise every crate that awaits it would compile its body
+        // again.
         Box::pin(async {
             let starting = Self::bind(config).await?;
             let site = starting.admit(starting.site().await?).await?;
@@ -216,22 +219,23 @@ impl Node {
         })
     }
 
-    /// Returns a [`Courier`] on this node's learning plane, for blobs that share chunks with the checkpoints
-    /// of `slot`.
+    /// Returns a [`Courier`], which transfers the application's own blobs over the learning plane. The
+    /// courier shares this node's chunk store, so chunks that a receiver already has from the checkpoints of
+    /// `slot` are not sent again.
     #[must_use]
     pub fn courier(&self, slot: Slot) -> Courier {
         Courier::beside(self.transfers.clone(), slot, self.planes.learning.clone())
     }
 
-    /// Waits until a task that the store depends on has failed, and returns the reason. The store is then closed, and the
-    /// process should exit.
+    /// Waits until a task that the store depends on has failed, and returns the reason. The store is then
+    /// closed, and the process should exit.
     pub async fn failure(&self) -> String {
         // `None` would mean that all supervisors were dropped, which cannot happen while `self` holds one.
         self.supervisor.failure().await.unwrap_or_default()
     }
 
-    /// Flushes the disk. A store stops when its disk fails, so call this to find the cause of an unexpected
-    /// stop.
+    /// Checks that the disk still works, by flushing it. A store stops when its disk fails, so call this to
+    /// find out whether the disk caused an unexpected stop.
     ///
     /// # Errors
     /// Returns the disk's error if it has failed.

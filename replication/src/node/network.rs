@@ -18,9 +18,9 @@ use crate::transport::{IdleTimeouts, Transport};
 /// Minimum time without any packet from a peer before a connection on the replication plane is closed. The
 /// time can be long, because stores detect failures with their own heartbeats.
 const STORES_SILENCE: Duration = Duration::from_secs(7);
-/// Used instead of [`STORES_SILENCE`] if the workload needs no fast failure detection. The longer timeout
-/// needs fewer keep-alive packets, which suits workloads whose rounds take minutes and whose links may be
-/// metered.
+/// Used instead of [`STORES_SILENCE`] if the workload does not need fast failure detection. The longer
+/// timeout needs fewer keep-alive packets. That suits training jobs whose rounds take minutes and whose links
+/// may be metered.
 const STORES_SILENCE_BESIDE_JOBS: Duration = Duration::from_secs(20);
 /// Lower bound of all idle timeouts, so that a busy machine is not mistaken for a dead one.
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
@@ -49,14 +49,15 @@ pub struct QuicNetwork {
     pub identity: Identity,
     /// The addresses of every node, including those that may join later. This node binds its own.
     pub hosts: BTreeMap<NodeId, Addresses>,
-    /// The hosts to connect to at startup. Change them later with [`Planes::set_peers`].
+    /// Which of the `hosts` to connect to at startup. Change the set later with [`Planes::set_peers`].
     pub peers: BTreeSet<NodeId>,
     /// Nodes that are not peers but may connect to this node on the learning plane. This node never connects
     /// to them itself.
     pub guests: BTreeSet<NodeId>,
     /// The workload's requirements for the learning plane.
     pub learning: LearningPlane,
-    /// See [`QuicConfig::bulk_unused_after`].
+    /// How long an unused bulk connection stays open in a large cluster; see
+    /// [`QuicConfig::bulk_unused_after`].
     pub bulk_unused_after: Option<Duration>,
     /// Faults to inject; none by default.
     pub faults: Faults,
@@ -246,7 +247,8 @@ impl Planes {
         Self { learning, replication, liveness, sockets: None }
     }
 
-    /// Connects to those [`QuicNetwork::hosts`] that are among `nodes`, and to no others. Has no effect on provided transports.
+    /// Changes the peers: this node connects to `nodes` and disconnects from all others. Nodes without an
+    /// address in [`QuicNetwork::hosts`] are ignored. Has no effect with [`Network::Provided`].
     ///
     /// # Errors
     /// See [`QuicTransport::set_peers`].
@@ -254,8 +256,8 @@ impl Planes {
         self.reconfigure(|network| network.peers = nodes.iter().copied().collect())
     }
 
-    /// Applies a `change` of the identity, the hosts, the peers or the guests to the running network. Connections to nodes
-    /// that remain stay open. Has no effect on provided transports.
+    /// Lets `change` edit the identity, hosts, peers or guests of the running network, and applies the
+    /// result. Connections to nodes that are still peers stay open. Has no effect with [`Network::Provided`].
     ///
     /// # Errors
     /// See [`QuicTransport::reconfigure`].
@@ -306,7 +308,8 @@ impl IdleTimeouts {
             Plane::Replication if !learning.detects_failures => STORES_SILENCE_BESIDE_JOBS,
             _ => STORES_SILENCE,
         });
-        // The last packet may be up to one keep-alive interval old when the peer fails.
+        // A failed peer is noticed after up to one keep-alive interval plus the idle timeout, so the two must
+        // add up to `silence`.
         let keep_alive = silence / 4;
         let quiet_keep_alive =
             MIN_QUIET_KEEP_ALIVE.max(QUIET_KEEP_ALIVE_PER_NODE * nodes as u32).max(keep_alive);
@@ -318,7 +321,7 @@ impl IdleTimeouts {
 /// at least `LEAST_SILENCE`, and at least `TIMEOUT_PER_NODE` for each node.
 fn silence(store: &Settings, nodes: u64) -> Duration {
     let suspected_ns = match store.detection_ns() {
-        // This backend has no failure detector.
+        // The backend has no failure detector, so fall back on the configured election timeout.
         (_, 0) => store.shared.election_timeout_hi_ns,
         (_, latest_ns) => latest_ns,
     };

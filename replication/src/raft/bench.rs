@@ -15,7 +15,8 @@ use crate::transport::{Frame, Refusal};
 pub struct Proposal(Append);
 
 impl Proposal {
-    /// Builds a request with one entry per checkpoint. With `inline`, the entries carry the bytes.
+    /// Builds a request with one log entry per checkpoint. If `inline` is set, each entry also carries the
+    /// bytes of its checkpoint.
     #[must_use]
     pub fn of(checkpoints: &[Checkpoint], inline: bool) -> Self {
         let entry = |(index, checkpoint): (u64, &Checkpoint)| {

@@ -1,8 +1,9 @@
 //! Bootstraps the Raft group, coordinated by the node with the lowest id.
 //!
-//! If all nodes vote, that node initializes the group itself; if it is absent, the next lowest does. If only
-//! the most suitable nodes vote, the coordinator collects the resources of all nodes and chooses the voters.
-//! It then asks the first voter to initialize the group, since only a member can.
+//! If all nodes vote, this coordinator initializes the group itself. If it is absent, the node with the next
+//! lowest id takes over. If only the most suitable nodes vote, the coordinator asks every node for its
+//! resources (CPU, memory, bandwidth, power) and chooses the voters. It then asks the best voter to
+//! initialize the group, because only a member can do that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,11 +38,11 @@ pub(crate) struct Report {
     pub(crate) applied: Option<u64>,
     /// Whether it has the bytes of every acknowledged checkpoint.
     pub(crate) complete: bool,
-    /// Whether it is leaving, so that it must not be chosen as a voter.
+    /// Whether the node is leaving the cluster. A leaving node must not be chosen as a voter.
     pub(crate) leaving: bool,
 }
 
-/// Collects the reports of `peers`, omitting peers that do not answer in time.
+/// Asks each of `peers` for its [`Report`]. Peers that do not answer in time are left out.
 pub(crate) async fn reports(
     transport: &Arc<dyn Transport>,
     peers: impl IntoIterator<Item = NodeId>,
@@ -118,7 +119,8 @@ async fn initialize(raft: &RaftCore, voters: &BTreeSet<NodeId>) {
     }
 }
 
-/// Chooses the most suitable nodes, best first; `None` if a group exists.
+/// Chooses the initial voters: the `voters` most suitable nodes, best first. Returns `None` if a group
+/// already exists.
 async fn choose(proposer: &Proposer, voters: usize) -> Option<Vec<NodeId>> {
     loop {
         let began = Instant::now();
@@ -141,8 +143,8 @@ async fn choose(proposer: &Proposer, voters: usize) -> Option<Vec<NodeId>> {
     }
 }
 
-/// Asks the first chosen node that answers to initialize the group. Retrying with another one is safe:
-/// initializing two members with the same set creates one group.
+/// Asks the `chosen` voters in turn to initialize the group, until one answers. It is safe if several of them
+/// act on the request, because nodes that are initialized with the same voters form a single group.
 async fn initialize_remotely(proposer: &Proposer, chosen: &[NodeId]) {
     let voters: BTreeSet<NodeId> = chosen.iter().copied().collect();
     loop {

@@ -10,8 +10,9 @@ use crate::config::{ConfigError, Resolved};
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
 pub(super) const ENTRIES_KEPT: u64 = 4;
 
-/// The leader lease that openraft is configured with, in milliseconds. It must exceed two round trips. Its
-/// length does not delay a failover, because [`super::lease`] ends the lease early.
+/// Length of openraft's leader lease, in milliseconds. It is long because a leader accepts writes only if the
+/// lease exceeds two round trips. A long lease does not delay a failover, because [`super::lease`] ends it
+/// early when the leader falls silent.
 const OPENRAFT_LEASE_MS: u64 = 30_000;
 
 pub(super) type RaftConfig = Resolved<Voting>;
@@ -26,8 +27,9 @@ pub(crate) struct Voting {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Electorate {
     Everyone,
-    /// The most suitable nodes ([`crate::suitability`]). The others are not members of the Raft group, not
-    /// even learners: they store nothing, and the leader informs them about the group.
+    /// Only the nodes with the best resources vote ([`crate::suitability`]). The other nodes are not members
+    /// of the Raft group, not even learners. They store nothing, and the leader tells them who leads and who
+    /// votes.
     MostSuitable {
         voters: u32,
         /// How long a voter may be unreachable before the next most suitable node replaces it, in
@@ -60,8 +62,8 @@ impl RaftConfig {
         }
     }
 
-    /// Returns how long a follower rejects candidates after the last contact with its leader. This is shorter
-    /// than the minimum election timeout, or the first candidate would be rejected.
+    /// Returns how long a follower rejects candidates after the last contact with its leader. This must be
+    /// shorter than the minimum election timeout, or the first node to time out would get no votes.
     pub(super) fn lease(&self) -> Duration {
         Duration::from_millis(self.election_timeout.from_ms * 3 / 4)
     }
@@ -70,8 +72,8 @@ impl RaftConfig {
         let lease_ms = OPENRAFT_LEASE_MS.max(self.election_timeout.to_ms);
         let config = openraft::Config {
             cluster_name: "checkpoints".into(),
-            // openraft uses this value only as the timeout of a heartbeat, since `send_heartbeats` triggers
-            // the heartbeats.
+            // Despite its name, this value is only the timeout of a heartbeat request. openraft's own
+            // heartbeat timer is disabled, and `send_heartbeats` triggers the heartbeats instead.
             heartbeat_interval: lease_ms - 2,
             enable_heartbeat: false,
             // Used only as the vote request timeout, since openraft's own elections are disabled.
@@ -81,8 +83,8 @@ impl RaftConfig {
             // A restarted aggregator must start a new epoch.
             enable_leader_restore: Some(false),
             enable_pre_vote: Some(true),
-            // Allow a follower's log to shrink, which happens when its lost store is refilled from its peers.
-            // Only stores on disk are refilled.
+            // Allow a follower's log to shrink, which can happen when the follower loses its store and
+            // rebuilds it from its peers. Only stores on disk are rebuilt.
             allow_log_reversion: Some(durable),
             // An unreachable node is retried at every heartbeat.
             backoff: format!("{0}ms {0}ms {0}ms", self.heartbeat_ms),

@@ -1,12 +1,13 @@
-//! The election timeout: a pure timer, and the task that runs it.
+//! Decides when this node starts an election: the election timer, and the task that acts on it.
 //!
-//! openraft's own election timer cannot express most timeout ranges: its elections start between max + min
-//! and 2 * max after the last contact. It is therefore disabled, and this task triggers elections. openraft
-//! still handles votes, terms and log comparison.
+//! openraft's own election timer is disabled, because it cannot express most timeout ranges: given `min` and
+//! `max`, it fires between `max + min` and `2 * max` after the last contact. This module triggers elections
+//! instead. openraft still handles votes, terms and log comparison.
 //!
-//! When the liveness connection reports a leader crash, a voter releases its lease and starts an election
-//! after a staggered delay instead of the election timeout. A candidate still needs a majority of voters to
-//! have released their leases, so one broken liveness connection cannot depose a healthy leader.
+//! When the liveness connection reports that the leader has crashed, a voter does not wait for the election
+//! timeout. It releases its lease, so that it can vote again, and starts an election after a short delay that
+//! differs per voter. A candidate wins only if a majority has released its leases, so one broken liveness
+//! connection cannot depose a healthy leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,8 @@ use crate::event::{Observer, StoreEvent};
 use crate::liveness::{self, ELECTION_ATTEMPTS, Follower};
 use crate::transport::Transport;
 
-/// The election timeout, sampled from the configured range after every contact.
+/// The election timer. After every contact with the leader, it draws a new random timeout from the configured
+/// range.
 #[derive(Debug)]
 pub(crate) struct Deadline {
     election_timeout: ElectionTimeout,
@@ -57,8 +59,8 @@ impl Deadline {
         self.since = now;
     }
 
-    /// Sets the deadline to the last reset plus the sampled timeout times `scale`. Returns whether that has
-    /// passed.
+    /// Stretches the current timeout by `scale`, to allow for slow round trips. Returns whether the stretched
+    /// timeout has expired.
     fn expires_with(&mut self, scale: f64, now: Instant) -> bool {
         self.at = self.since + self.drawn.mul_f64(scale);
         self.at <= now
@@ -82,8 +84,8 @@ pub(crate) struct Voter {
     pub(crate) observer: Arc<dyn Observer>,
 }
 
-/// Publishes the current epoch and triggers elections, until `raft` stops. Notifies `changed` of every change
-/// of the Raft state.
+/// Publishes the current epoch on `aggregator` and triggers elections, until openraft stops. Signals
+/// `changed` whenever the Raft state changes.
 pub(crate) async fn run(
     voter: Voter,
     changed: Arc<Notify>,
@@ -178,14 +180,15 @@ struct Attempts {
     epoch: Epoch,
     /// Time of the next election, if there is one.
     next: Option<Instant>,
-    /// Number of further elections.
+    /// How many more elections this voter starts after the next one.
     remaining: u32,
     /// Time between this voter's elections.
     interval: Duration,
 }
 
 impl Attempts {
-    /// Schedules the elections of the voter with index `rank` among `voters`.
+    /// Schedules the elections of one voter. The `voters` take turns, `stagger` apart, and `rank` is this
+    /// voter's position in that order.
     fn new(epoch: Epoch, rank: u32, voters: u32, stagger: Duration, now: Instant) -> Self {
         Self {
             epoch,
@@ -213,7 +216,8 @@ impl Voter {
     }
 }
 
-/// Publishes a changed epoch. Epochs only grow: a delayed metric never replaces a newer one.
+/// Publishes `epoch` if it has changed. An epoch older than the published one is ignored, because openraft's
+/// metrics can lag behind.
 fn publish(aggregator: &watch::Sender<Option<Epoch>>, epoch: Option<Epoch>, observer: &dyn Observer) {
     let changed = aggregator.send_if_modified(|known| {
         let changes = *known != epoch && (epoch.is_none() || epoch > *known);

@@ -1,4 +1,4 @@
-//! Decoders of the Raft backend, for [`crate::fuzz`].
+//! Exposes the Raft backend's message decoders to the fuzz tests in [`crate::fuzz`].
 
 use std::collections::BTreeSet;
 

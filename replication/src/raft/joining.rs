@@ -32,10 +32,11 @@ use crate::settings::majority_of;
 use crate::transport::{Class, Frame, Refusal, TransportError};
 use crate::wire;
 
-/// How many heartbeat intervals a removal waits for the remaining voters to catch up before it is postponed.
+/// Before a voter is removed, the leader waits up to this many heartbeat intervals for the remaining voters
+/// to catch up. If they do not, it postpones the removal.
 const CATCH_UP_HEARTBEATS: u32 = 10;
 
-/// A request to the leader.
+/// A node's request to the leader to join or leave the group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
     Join {
@@ -57,7 +58,7 @@ pub(crate) enum Answer {
     UnderWay,
     /// The receiver is not the leader. Contains the current epoch, if known.
     Elsewhere(Option<Epoch>),
-    /// The remaining live voters would not be a majority. Nothing was done.
+    /// The node may not leave, because the remaining live voters would not be a majority.
     TooFew {
         /// Live voters that would be left.
         left: u32,
@@ -77,7 +78,7 @@ struct Members {
     committed: bool,
 }
 
-/// The next step of a request.
+/// What the leader does next to fulfil a request to join or leave.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Done,
@@ -86,7 +87,7 @@ enum Step {
     Change(ChangeMembers<u64, EmptyNode>),
     /// Have a spare node replace the leaving voter, instead of just removing the voter; see `membership`.
     Replace,
-    /// As [`Answer::TooFew`].
+    /// Refuse to remove the node, because the remaining live voters would not be a majority.
     TooFew {
         left: u32,
         needed: u32,
@@ -108,8 +109,8 @@ impl Members {
         let gone = gone.filter(|gone| *gone != node && self.votes(*gone));
         let votes = self.votes(node);
         if votes && applied.is_none() {
-            // A voter that lost its state may already have voted in this term, and could vote again for
-            // another candidate.
+            // Refuse a voter that has lost its state. It may already have voted in this term, and could vote
+            // again for another candidate.
             return Step::Refuse(format!("node {node} is already a member but has lost its state"));
         }
         if !self.settled() {
@@ -182,7 +183,8 @@ impl Proposer {
         }
     }
 
-    /// Whether `node` is connected. A failed node stays connected until the idle timeout.
+    /// Whether `node` is connected. This does not prove that it is alive, because a crashed node stays
+    /// connected until the connection's idle timeout.
     fn is_connected(&self, node: NodeId) -> bool {
         node == self.transport.local() || self.transport.connected().borrow().contains(&node)
     }
@@ -203,8 +205,8 @@ impl Proposer {
     /// Returns the next step for a leaving `node`.
     async fn leaving(&self, node: NodeId) -> Step {
         let connected = self.transport.connected().borrow().clone();
-        // Ask every peer for a report to find out which are alive, because a failed node stays connected for
-        // a while.
+        // Being connected does not prove that a peer is alive, so ask every peer for its status and count
+        // those that answer.
         let reports = reports(&self.transport, connected).await;
         let members = self.members();
         let chosen = self.config.electorate != Electorate::Everyone;
@@ -213,10 +215,11 @@ impl Proposer {
         members.leaving(node, &living, chosen && spare)
     }
 
-    /// Checks that this leader can leave, before it transfers leadership.
+    /// Checks that a majority of live voters would remain if this leader left. Called before the leader
+    /// transfers leadership in order to leave.
     ///
     /// # Errors
-    /// [`StoreError::TooFewWouldBeLeft`].
+    /// [`StoreError::TooFewWouldBeLeft`] if no majority would remain.
     pub(crate) async fn may_leave(&self) -> Result<(), StoreError> {
         match self.leaving(self.transport.local()).await {
             Step::TooFew { left, needed } => Err(StoreError::TooFewWouldBeLeft { left, needed }),
@@ -226,7 +229,7 @@ impl Proposer {
 
     /// Performs the next step of a request from node `from`.
     pub(super) async fn advance(&self, from: NodeId, request: Request) -> Result<Answer, Refusal> {
-        // One change at a time: concurrent requests are repeated later.
+        // Make only one membership change at a time. If another is running, the sender will ask again.
         let Ok(_changing) = self.changing.try_lock() else { return Ok(Answer::UnderWay) };
         let chosen = self.config.electorate != Electorate::Everyone;
         let step = match request {
@@ -241,8 +244,8 @@ impl Proposer {
         };
         let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
         match step {
-            // Reply with the current leader and voters. A removed node cannot learn of its removal from its
-            // own log.
+            // Reply with the current leader and voters, because a removed node may never see its removal in
+            // its own log.
             Step::Done => {
                 return Ok(self.group.notice().map_or(Answer::UnderWay, |(now, _)| Answer::Done(now)));
             }
@@ -289,7 +292,8 @@ impl Proposer {
         asked.filter_map(std::future::ready).take(needed).count().await == needed
     }
 
-    /// Changes the membership. A failure is only logged, because the requests are repeated.
+    /// Changes the membership. Removes a voter only if a majority of the remaining voters has all checkpoint
+    /// bytes. A failure is only logged, because the change is tried again later.
     pub(super) async fn change(&self, change: ChangeMembers<u64, EmptyNode>) {
         let timeout = Duration::from_millis(self.config.min_put_timeout_ms);
         let voters: BTreeSet<u64> = self.group.voters().iter().map(|voter| voter.0).collect();
@@ -345,7 +349,8 @@ impl Proposer {
     }
 }
 
-/// Joins the running group, in place of `replaces` if given. Returns once this node votes or leaves.
+/// Asks the leader repeatedly to add this node to the group, in place of the node `replaces` if given.
+/// Returns once this node is a voter, is rejected or starts to leave.
 pub(crate) async fn run(proposer: Arc<Proposer>, replaces: Option<NodeId>) {
     if proposer.group.votes() {
         // The node was restarted and is a member already.

@@ -1,9 +1,9 @@
 //! The follower lease: a follower does not vote while it hears from its leader.
 //!
-//! openraft 0.10.0-alpha.37 uses one fixed duration both for this lease and as the maximum age of the
-//! heartbeat replies that a leader needs to accept writes. The first must be short for a fast failover, and
-//! the second must exceed two round trips. So openraft is configured with a long lease, and this module ends
-//! it early.
+//! openraft 0.10.0-alpha.37 uses one fixed duration for two purposes. It is the length of this lease, which
+//! must be short for a fast failover. It is also how recently a leader must have heard from its followers to
+//! accept writes, which must exceed two round trips. So openraft is configured with a long duration, and this
+//! module ends the lease early.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::machine::RaftCore;
 use super::types::TypeConfig;
 
-/// An id that no voter has.
+/// Target of the fake leadership transfer that ends a lease. No voter has this id.
 const NO_NODE: u64 = u64::MAX;
 
 pub(crate) struct Lease {

@@ -1,12 +1,14 @@
-//! The Raft log and vote, in memory and, with storage, on disk.
+//! The Raft log and vote. They are kept in memory, and also on disk if the node has storage.
 //!
-//! Reads are served from memory. With storage, changes are written in order, and flushed where openraft
-//! relies on it: an entry before its callback, a vote before it is answered. The bytes of `inline` entries
-//! are pinned in the chunk store, which the state machine shares, so they are stored only once.
-//! They are written before their entry and removed after it.
+//! Reads are served from memory. Changes are written to disk in order, and flushed where Raft requires it: an
+//! entry before it is reported as stored, and a vote before it is sent.
 //!
-//! The log counts the bytes of its entries. When there are too many, [`super::RaftStore`] triggers a
-//! snapshot, after which openraft purges the log.
+//! An `inline` entry carries the bytes of its checkpoint. On disk, these bytes live in the chunk store, which
+//! the state machine also uses, so they are stored only once. They are written before their entry and removed
+//! after it, so an entry on disk never lacks its bytes.
+//!
+//! The log tracks its size. When it grows too large, [`super::RaftStore`] triggers a snapshot, after which
+//! openraft purges the old entries.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -25,7 +27,8 @@ use crate::storage::{Batch, Storage, StorageError};
 
 /// Limit on the checkpoint bytes in one replication message. A message always has at least one entry.
 const READ_LIMIT_BYTES: usize = 4 * 1024 * 1024;
-/// Limit on all other bytes in one replication message, well below the limit of a frame's head.
+/// Limit on the encoded entries in one replication message, not counting checkpoint bytes. The entries travel
+/// in the head of a transport frame, so this is well below the maximum size of a head.
 const READ_LIMIT_HEAD_BYTES: usize = 512 * 1024;
 
 #[derive(Debug, Default)]
@@ -58,9 +61,9 @@ fn head_bytes(entry: &Entry) -> usize {
     }
 }
 
-/// Table of entries, by index as 8 bytes in network order.
+/// Database table of the log entries. The key is the log index, as 8 big-endian bytes.
 pub(super) const ENTRIES: &str = "raft_log";
-/// Table of the vote and the last purged position.
+/// Database table that holds this node's vote and the position of the last purged log entry.
 pub(super) const STATE: &str = "raft_state";
 pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const PURGED: &[u8] = b"purged";
@@ -153,7 +156,8 @@ impl RaftLog {
         drop(removed);
     }
 
-    /// Inserts an entry whose bytes are `pinned`. Returns the bytes of the entry that it replaces.
+    /// Inserts an entry, together with the pin that keeps its checkpoint bytes in the chunk store. If it
+    /// overwrites an entry at the same index, returns that entry's pin.
     fn insert(
         &self,
         content: &mut Content,
@@ -171,7 +175,8 @@ impl RaftLog {
         replaced
     }
 
-    /// Removes entries, and returns their bytes.
+    /// Removes the entries at `indexes`. Returns the pins on their checkpoint bytes, which the caller must
+    /// keep until it has written `batch`.
     fn remove(content: &mut Content, indexes: impl RangeBounds<u64>, batch: &mut Batch) -> Vec<PinnedBlob> {
         let indexes: Vec<u64> = content.entries.range(indexes).map(|(index, _)| *index).collect();
         let removed: Vec<Entry> =
@@ -247,8 +252,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // Do not wait for room in the disk queue here, because that would block openraft's core. The code
-        // that proposes or receives entries has already waited, and has written the chunks of large
+        // Do not wait for the disk queue to drain here, because that would block openraft's main task. The
+        // code that proposes or receives entries has already waited, and has written the chunks of large
         // checkpoints.
         let mut prepared = Vec::new();
         for entry in entries {

@@ -1,7 +1,9 @@
-//! The Raft state machine: applying committed entries acknowledges checkpoints.
+//! The Raft state machine, which holds the list of acknowledged checkpoints. Applying a committed entry adds
+//! its checkpoint to the list.
 //!
-//! With storage, the changes of every applied entry are written to disk and become durable with the next
-//! flush. After a restart, openraft applies the later entries of the log again.
+//! If the node has storage, the changes of every applied entry are written to disk and become durable with
+//! the next flush. Changes that a crash loses are recovered, because openraft applies those log entries again
+//! after the restart.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -19,18 +21,21 @@ use crate::checkpoint::{Blob, MAX_CHUNK_BYTES, Record, Slot};
 use crate::event::{Observer, StoreEvent};
 use crate::storage::{Batch, Storage, StorageError};
 
-/// Table of checkpoints, by slot.
+/// Database table of the acknowledged checkpoints, with one row per slot.
 pub(super) const CHECKPOINTS: &str = "raft_ledger";
-/// Table of the applied position.
+/// Database table with a single row, which holds the position of the last applied entry and the membership at
+/// that position.
 pub(super) const APPLIED: &str = "raft_applied";
 
-/// Limit on the checkpoint bytes in a snapshot, which is one frame. The receiver pulls the rest.
+/// Limit on the checkpoint bytes sent with a snapshot, because a snapshot is a single message. The receiver
+/// fetches the remaining checkpoints separately.
 const MAX_SNAPSHOT_BYTES: usize = 32 * 1024 * 1024;
 
 pub(crate) type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, Image>;
 pub(crate) type RaftCore = openraft::Raft<TypeConfig, Machine>;
 
-/// The content of a snapshot: the state machine at one log position. Bytes are shared, not copied.
+/// The content of a snapshot: the state machine at one log position. It shares the checkpoint bytes with the
+/// chunk store instead of copying them.
 #[derive(Debug, Clone)]
 pub(crate) struct Image {
     pub(crate) acknowledged: Acknowledged,
@@ -56,8 +61,8 @@ pub(crate) struct Machine {
     state: Arc<Mutex<State>>,
     blobs: Blobs,
     observer: Arc<dyn Observer>,
-    /// Queue of acknowledged checkpoints whose bytes this node still has to fetch. The channel is unbounded,
-    /// but gets at most one message per log entry between snapshots.
+    /// Queue of acknowledged checkpoints whose bytes this node still has to fetch. The channel can be
+    /// unbounded, because applying a log entry adds at most one message.
     missing: mpsc::UnboundedSender<Record>,
     storage: Option<Storage>,
 }
@@ -82,7 +87,7 @@ impl Machine {
     /// Restores the acknowledged checkpoints from `storage` and writes later changes to it.
     ///
     /// # Errors
-    /// Invalid content.
+    /// The stored rows cannot be read or decoded.
     pub(crate) fn resume(mut self, storage: Storage, retained: usize) -> Result<Self, StorageError> {
         self.load(&storage, retained)?;
         self.storage = Some(storage);
@@ -92,7 +97,7 @@ impl Machine {
     /// Restores the acknowledged checkpoints from `storage`.
     ///
     /// # Errors
-    /// Invalid content.
+    /// The stored rows cannot be read or decoded.
     pub(super) fn load(&self, storage: &Storage, retained: usize) -> Result<(), StorageError> {
         let mut rows: Vec<(Slot, VecDeque<Record>)> = Vec::new();
         for (slot, records) in storage.load(CHECKPOINTS)? {
@@ -151,7 +156,8 @@ impl Machine {
         answer
     }
 
-    /// Writes the applied position and the changed slots.
+    /// Writes the position of the last applied entry to disk, together with the checkpoint lists of the
+    /// `changed` slots.
     fn save(&self, state: &State, changed: impl IntoIterator<Item = Slot>) {
         let Some(storage) = &self.storage else { return };
         let mut batch = Batch::default();
@@ -226,8 +232,9 @@ impl Machine {
     }
 }
 
-/// Returns whether `blob` can be sent inside a Raft message. The receiver expects a manifest exactly if the
-/// blob is larger than one chunk, so a blob that breaks this rule must be sent separately.
+/// Returns whether `blob` can be sent inside a Raft message. The receiver infers from the size alone whether
+/// a manifest (list of chunks) precedes the bytes: it expects one only for blobs larger than a chunk. A blob
+/// that does not fit this rule must be sent separately.
 pub(super) fn fits_inline(blob: &Blob) -> bool {
     blob.manifest().is_some() == (blob.bytes().len() > MAX_CHUNK_BYTES)
 }

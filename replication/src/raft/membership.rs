@@ -1,11 +1,11 @@
 //! Maintains the set of voters: completes changes that an earlier leader left unfinished, and, if only the
 //! most suitable nodes vote, replaces voters that are unreachable or leave.
 //!
-//! [`Monitor`] decides, from the state that the leader sees; [`run`] acts on the leader. A replacement has
-//! three steps: the next most suitable connected node becomes a learner, catches up until it has the bytes of
-//! every retained checkpoint, and then replaces the lost voter (a joint configuration change; Ongaro's
-//! dissertation, section 4.3). If the leader fails in between, the next one removes the learner or completes
-//! the joint change.
+//! [`Monitor`] decides what to do, and [`run`] carries it out on the leader. A voter is replaced in three
+//! steps. First, the most suitable connected non-voter becomes a learner. Then it catches up until it has the
+//! bytes of every retained checkpoint. Finally it takes the voter's place in a joint configuration change
+//! (Ongaro's dissertation, section 4.3). If the leader fails in between, the next leader removes the learner
+//! or completes the joint change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
@@ -22,7 +22,8 @@ use crate::checkpoint::NodeId;
 use crate::event::StoreEvent;
 use crate::suitability::ranked;
 
-/// How long a learner may make no progress before another node is tried.
+/// How long the learner that is to replace a voter may make no progress in catching up. After that, the
+/// leader tries another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader's view of its group.
@@ -55,11 +56,12 @@ enum Step {
 #[derive(Debug)]
 struct Monitor {
     local: NodeId,
-    /// How long a voter may be unreachable. If `None`, voters are never replaced, and any learner is a
-    /// joining node.
+    /// How long a voter may be unreachable before it is replaced. `None` if all nodes vote. Voters are then
+    /// never replaced, and learners are left alone because they are nodes that are joining.
     grace: Option<Duration>,
     term: u64,
-    /// When this leader first saw each voter. A voter counts as reachable at that time.
+    /// When this leader first saw each voter in the membership. A voter's grace period starts no earlier than
+    /// this, so a new leader does not replace voters that have had no time to answer it.
     seen: BTreeMap<NodeId, Instant>,
 }
 
@@ -68,7 +70,8 @@ impl Monitor {
         Self { local, grace, term: 0, seen: BTreeMap::new() }
     }
 
-    /// Voters that are unreachable for longer than the grace period, the longest first.
+    /// Returns the voters that have been unreachable for longer than the grace period, starting with the one
+    /// that has been silent longest.
     fn unreachable(&mut self, state: &GroupState, now: Instant) -> Vec<NodeId> {
         if state.term != self.term {
             self.term = state.term;
@@ -119,8 +122,8 @@ fn difference(before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> (Option<No
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let grace = match proposer.config.electorate {
         Electorate::Everyone => None,
-        // Raise the grace period to the maximum election timeout. The leader hears from a healthy voter only
-        // once per heartbeat, so a very short period would replace healthy voters.
+        // Make the grace period at least as long as the maximum election timeout. The leader hears from a
+        // healthy voter only once per heartbeat, so a very short period would replace healthy voters.
         Electorate::MostSuitable { grace_ms, .. } => {
             Some(Duration::from_millis(grace_ms.max(proposer.config.election_timeout.to_ms)))
         }
@@ -139,7 +142,8 @@ struct VoterManager {
     monitor: Monitor,
     /// The last committed voters that this node saw.
     known_voters: BTreeSet<NodeId>,
-    /// Nodes that failed to catch up.
+    /// Nodes that were chosen to replace a voter but failed to catch up. They are skipped until all other
+    /// non-voters have been tried.
     failed: BTreeSet<NodeId>,
 }
 
@@ -217,12 +221,12 @@ impl VoterManager {
         state.leaving.contains(&lost) || self.monitor.unreachable(&state, Instant::now()).contains(&lost)
     }
 
-    /// Replaces `lost` with the most suitable connected node. After a failure, a later step cleans up and
-    /// tries again.
+    /// Replaces the voter `lost` with the most suitable connected non-voter. If this fails midway, a later
+    /// `tick` removes the leftover learner and tries again.
     async fn replace(&mut self, lost: NodeId, state: &GroupState) {
         let Some(voters) = state.configurations.first() else { return };
-        // Without a successor, a leaving voter repeats its request and is removed without a replacement, if a
-        // majority remains.
+        // Do nothing if no node can take over. A leaving voter then repeats its request, and is removed
+        // without a replacement if a majority remains.
         let Some(successor) = self.successor(voters).await else { return };
         let timeout = Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let adding = self.proposer.raft.add_learner(successor.0, EmptyNode {}, false);
@@ -255,8 +259,9 @@ impl VoterManager {
         ranked(candidates.map(|(node, report)| (*node, report.resources.score()))).first().copied()
     }
 
-    /// Waits until `successor` has applied entry `added` and has all bytes. Returns false if it fails to, if
-    /// `lost` is reachable again, or if this node no longer leads.
+    /// Waits until `successor` has applied log entry `added`, which made it a learner, and has the bytes of
+    /// all checkpoints. Returns false if `successor` stalls, `lost` is reachable again, or this node no
+    /// longer leads.
     async fn caught_up(&mut self, successor: NodeId, lost: NodeId, added: u64) -> bool {
         let (mut deadline, mut seen) = (Instant::now() + CATCH_UP_TIMEOUT, 0);
         while self.must_replace(lost) {

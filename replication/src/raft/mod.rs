@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   RaftStore      implements `CheckpointStore`
-//!   proposer       one write: push the bytes (payload digest), propose, wait for the commit
+//!   proposer       one write: send the bytes to the voters, propose the entry, wait for the commit
 //!   election       election timeout                   types        log entries and their results
 //!   lease          when a follower may vote           validate     validation of peer messages
 //!   runtime        supervises openraft's tasks
@@ -130,8 +130,8 @@ impl fmt::Display for RaftStore {
 }
 
 impl RaftStore {
-    /// Opens this node's store. The lowest node bootstraps the group once a majority is connected. A node
-    /// that has a log on disk resumes from it immediately.
+    /// Opens this node's store. In a new cluster, the node with the lowest id bootstraps the Raft group once
+    /// a majority is connected. A node that has a log on disk resumes from that log immediately.
     ///
     /// # Errors
     /// The timers or the number of voters are invalid, this node is not in the configuration, or the storage
@@ -263,7 +263,8 @@ impl RaftStore {
             .await
     }
 
-    /// Transfers leadership if this node leads, and asks the leader until this node is no longer a member.
+    /// Removes this node from the group. Transfers leadership first if this node leads, then repeats its
+    /// request to the leader until the removal is committed.
     async fn leave_group(&self) -> Result<(), StoreError> {
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
@@ -274,8 +275,8 @@ impl RaftStore {
             } else {
                 match self.proposer.ask_leader(joining::Request::Leave).await {
                     Ok(joining::Answer::Done(notice)) => {
-                        // The leader no longer replicates to this node, which learns its removal from the
-                        // notice.
+                        // The leader no longer replicates to this node, so the removal may never reach its
+                        // log. Take the new voters from the leader's reply instead.
                         self.proposer.group.update(notice);
                         return Ok(());
                     }
@@ -307,8 +308,8 @@ impl RaftStore {
         let policy = LinearizerOption::new(Some(max_age), true)
             .with_wait_timeout(self.proposer.timers.reply_timeout(lease));
         let confirmed = async {
-            // Wait until a majority is connected. Confirming sends heartbeats, which would keep the remaining
-            // followers from electing a new leader.
+            // Confirming leadership sends heartbeats, so wait until a majority is connected. Heartbeats from
+            // a leader without a majority would keep its followers from electing a new leader.
             while self.proposer.has_lost_quorum() {
                 tokio::time::sleep(Duration::from_millis(self.proposer.config.heartbeat_ms)).await;
             }
@@ -333,7 +334,8 @@ impl RaftStore {
         self.proposer.config.electorate == Electorate::Everyone || self.proposer.group.votes()
     }
 
-    /// Reads locally if this node has the required state, otherwise from a voter. Retries until the timeout.
+    /// Reads a checkpoint locally if this node stores checkpoints and is recent enough, otherwise from a
+    /// voter. Retries a failed remote read until the timeout.
     async fn read_anywhere(&self, query: Query) -> Result<Option<Checkpoint<PinnedBlob>>, StoreError> {
         let deadline = Instant::now() + Duration::from_millis(self.proposer.config.min_put_timeout_ms);
         let pause = Duration::from_millis(self.proposer.config.heartbeat_ms);
@@ -343,8 +345,8 @@ impl RaftStore {
                 Query::Named(_) => None,
             };
             let local = self.proposer.find(query);
-            // A new voter's log may still lack a checkpoint that it read from another voter before it joined.
-            // It then keeps reading remotely, so that reads stay monotonic.
+            // Before it became a voter, this node may have returned a checkpoint that its own log still
+            // lacks. In that case it keeps reading remotely, so that it never returns an older checkpoint.
             let behind = local.as_ref().map(|record| record.id) < newest;
             if self.holds_state() && !behind {
                 return self.read(local).await;
@@ -470,8 +472,8 @@ impl CheckpointStore for RaftStore {
     }
 
     async fn confirm(&self, epoch: Epoch, by: Confirmation) -> Result<(), StoreError> {
-        // The returned term is that of the read index. It equals the leader's current term, because the read
-        // index is never before the first entry of that term.
+        // `caught_up` returns the term of the entry at the read index. That is the leader's current term,
+        // because the read index is never before the leader's first entry.
         if epoch.node == self.local() && self.caught_up(by).await? == epoch.counter {
             return Ok(());
         }
@@ -578,8 +580,8 @@ impl CheckpointStore for RaftStore {
     }
 }
 
-/// Resigns if this node still leads in `epoch` one election timeout after it started a leadership transfer.
-/// openraft cannot cancel a transfer, and refuses writes until the term ends.
+/// Ends a failed leadership transfer: resigns if this node still leads in `epoch` after one election timeout.
+/// Resigning is necessary because openraft cannot cancel a transfer, and refuses writes until the term ends.
 async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Epoch>, successor: NodeId) {
     tokio::time::sleep(proposer.election_timeout()).await;
     let Some(epoch) = epoch.filter(|_| *proposer.aggregator.borrow() == epoch) else { return };
@@ -629,8 +631,9 @@ async fn complete(proposer: Arc<Proposer>, mut missing: mpsc::UnboundedReceiver<
 
 /// Sends heartbeats while this node leads.
 ///
-/// openraft 0.10.0-alpha.37 checks five times per interval whether a heartbeat is due. The check often runs a
-/// few microseconds early, which delays its own heartbeats by up to a fifth of the interval.
+/// This replaces the heartbeat timer of openraft 0.10.0-alpha.37, which is often late by up to a fifth of the
+/// interval. That timer checks five times per interval whether a heartbeat is due, and a check that runs a
+/// few microseconds early leaves the heartbeat to the next check.
 async fn send_heartbeats(proposer: Arc<Proposer>) {
     let mut ticks = tokio::time::interval(Duration::from_millis(proposer.config.heartbeat_ms));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

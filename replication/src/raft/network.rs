@@ -1,7 +1,8 @@
 //! openraft's network over a [`Transport`], in both directions: [`Peer`] sends, [`Inbox`] answers.
 //!
-//! Checkpoint bytes are body segments beside the encoded message, so they are never copied into it. Votes and
-//! heartbeats use the control connection, messages with checkpoint bytes the bulk connection.
+//! A message is sent as a frame: the encoded Raft message is its head, and checkpoint bytes are attached as
+//! its body, so they need not be copied. Votes and heartbeats use the control connection. Messages with
+//! checkpoint bytes use the bulk connection, so that they do not delay votes and heartbeats.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -48,7 +49,8 @@ use crate::wire;
 
 pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
-/// Log size in bytes above which a slow follower may no longer delay compaction.
+/// Log size in bytes above which the leader compacts its log even if a slow follower is still receiving the
+/// old entries. That follower then gets a snapshot instead.
 const MAX_PINNED_LOG_BYTES: usize = 32 * 1024 * 1024;
 
 /// Creates the [`Peer`]s through which openraft sends messages. Creating one opens no connection: the
@@ -60,7 +62,7 @@ pub(crate) struct Peers {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timers: Timers,
     pub(crate) heartbeat_interval: Duration,
-    /// Minimum timeout for a small message.
+    /// Minimum time to wait for the reply to a heartbeat or an election message.
     pub(crate) reply_timeout: Duration,
 }
 
@@ -121,9 +123,9 @@ impl Peer {
         }
     }
 
-    /// Returns once sending entry `index` holds up compaction: the log is too large and the entry is due to
-    /// be purged. openraft keeps entries while it is sending them. The caller therefore fails the request,
-    /// after which openraft purges the entries and sends a snapshot instead.
+    /// Completes when sending entry `index` prevents compaction: the log is too large, and the entry is due
+    /// to be purged. openraft does not purge entries while it is sending them. So the caller aborts the
+    /// request, after which openraft purges the entries and sends a snapshot instead.
     async fn blocks_compaction(&self, index: u64) {
         let Peers { log, machine, heartbeat_interval, .. } = &self.peers;
         while log.size().1 <= MAX_PINNED_LOG_BYTES || machine.snapshot_index() <= Some(index + ENTRIES_KEPT) {
@@ -277,8 +279,8 @@ pub(super) fn decode_append(frame: Frame) -> Result<Append, Refusal> {
     Ok(rpc)
 }
 
-/// The head of a snapshot message. The list of checkpoints may be too long for a head, so it is the first
-/// segment of the body.
+/// The head of a snapshot message: the leader's vote, the snapshot's metadata, and the length in bytes of the
+/// list of checkpoints. The list itself is at the start of the body, because it may be too long for a head.
 type SnapshotHead = (Vote, SnapshotMeta, u64);
 type SnapshotIndex = (Acknowledged, Vec<(Digest, u64)>);
 
@@ -317,7 +319,8 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    /// Authenticates a message: its vote must name the node in the sender's certificate.
+    /// Checks that the sender does not impersonate another node. The leader or candidate named in `vote` must
+    /// be `from`, the node in the sender's certificate. Also checks that the term is in range.
     fn authentic(&self, vote: &Vote, from: NodeId) -> Result<(), Refusal> {
         let claimed = NodeId(vote.leader_id.voted_for);
         let reason = if claimed != from {
@@ -330,9 +333,9 @@ impl Inbox {
         Err(self.refuse(from, reason))
     }
 
-    /// Checks that the log `positions` sent by the leader of `vote` are consistent with what this node has
-    /// applied. They can conflict if a node whose store was restored from a backup helped to elect that
-    /// leader.
+    /// Checks that the log `positions` in a leader's message agree with the entries that this node has
+    /// applied. Raft normally guarantees this. It can fail if a node was restored from a backup, thereby
+    /// forgot entries or votes, and then helped to elect this leader.
     fn fits_log(&self, vote: &Vote, positions: impl IntoIterator<Item = LogId>) -> Result<(), Refusal> {
         let applied = self.raft.data_metrics().borrow_watched().last_applied;
         let own = self.raft.server_metrics().borrow_watched().vote;
@@ -378,7 +381,8 @@ impl Inbox {
         if !rpc.entries.is_empty() {
             self.transfers.blobs().room().await;
         }
-        // Chunks are written here, so that openraft's core does not wait for them.
+        // Store the chunks of large checkpoints before passing the entries on, so that openraft's main task
+        // does not have to wait for these writes.
         let mut pinned = Vec::new();
         for blob in rpc.entries.iter().filter_map(inline).filter(|blob| blob.manifest().is_some()) {
             pinned

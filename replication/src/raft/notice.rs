@@ -1,9 +1,9 @@
 //! A node's view of the Raft group, and the notices that inform nodes outside the group.
 //!
-//! A member learns the membership from its own log. Other nodes learn the leader and the voters from notices
-//! that the leader sends. If log and notice differ, the later log position wins. So a voter that was replaced
-//! while unreachable learns of its removal from a notice, and a voter that rejoins learns of that from its
-//! log.
+//! A member of the group learns the membership from its own log. Other nodes have no log, so the leader sends
+//! them *notices* that name the leader and the voters. If a node's log and a notice disagree, the membership
+//! with the later log position wins. So a voter that was replaced while unreachable learns of its removal
+//! from a notice. If it becomes a voter again, its log overrides that notice.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::checkpoint::{Epoch, NodeId};
 use crate::transport::{Class, Frame};
 use crate::wire;
 
-/// Notices are repeated after this many heartbeats, in case one was lost.
+/// The leader repeats its [`Notice`] after this many heartbeat intervals, in case it was lost.
 const REPEATED_AFTER_HEARTBEATS: u64 = 10;
 
 /// The leader's message to nodes outside the Raft group, which names the current leader and voters.
@@ -34,8 +34,9 @@ pub(crate) struct Notice {
 }
 
 impl Notice {
-    /// Merges two notices, taking the newer epoch and the newer membership independently. A new leader's
-    /// notice may have an older membership, if the leader does not know yet that the newest one is committed.
+    /// Merges two notices, taking the newer epoch and the newer membership independently. They can come from
+    /// different notices, because a new leader announces an older membership until it knows that the newest
+    /// one is committed.
     fn merged(known: Option<&Self>, received: Self) -> Self {
         let Some(known) = known else { return received };
         let newer = if received.since > known.since { &received } else { known };
@@ -55,8 +56,9 @@ fn newest_voters(own: &StoredMembership, notice: Option<&Notice>) -> BTreeSet<No
     }
 }
 
-/// Returns the current epoch, from this node's Raft state (`own`, in `term`) or from a notice. A voter in a
-/// later term ignores the notice, because that epoch has ended.
+/// Returns the current epoch: the newer of the epoch in this node's Raft state (`own`) and the one that a
+/// leader last announced to it (`notified`). A voter ignores `notified` if its own `term` is later, because
+/// that epoch has then ended.
 pub(crate) fn current_epoch(
     own: Option<Epoch>,
     term: u64,
@@ -66,11 +68,13 @@ pub(crate) fn current_epoch(
     own.max(notified.filter(|notified| !votes || notified.counter >= term))
 }
 
-/// This node's view of the group. Clones share it.
+/// Who leads and who votes, as far as this node knows from its own log and from the leader's messages. Clones
+/// share their state.
 #[derive(Clone)]
 pub(crate) struct GroupView {
     raft: RaftCore,
-    /// The merged notices. Only the election task waits for changes.
+    /// The newest epoch and voters that leaders have sent to this node. The election task watches this for
+    /// changes.
     received: watch::Sender<Option<Notice>>,
 }
 
@@ -79,7 +83,8 @@ impl GroupView {
         Self { raft, received: watch::Sender::new(None) }
     }
 
-    /// Merges a notice whose sender was authenticated.
+    /// Records the epoch and the voters in `received`, if they are newer than the known ones. The caller must
+    /// have authenticated the sender.
     pub(crate) fn update(&self, received: Notice) {
         self.received.send_if_modified(|known| {
             let merged = Some(Notice::merged(known.as_ref(), received));
@@ -89,7 +94,7 @@ impl GroupView {
         });
     }
 
-    /// The epoch of the newest notice.
+    /// The newest epoch that a leader has announced to this node in a [`Notice`].
     pub(crate) fn notified_epoch(&self) -> Option<Epoch> {
         self.received.borrow().as_ref().map(|notice| notice.epoch)
     }
@@ -105,8 +110,8 @@ impl GroupView {
         newest_voters(&metrics.membership_config, self.received.borrow().as_ref())
     }
 
-    /// Returns the number of voters: that of the smaller set in a joint configuration, 0 before the
-    /// bootstrap.
+    /// Returns the number of voters, or 0 before the bootstrap. In a joint configuration, returns the size of
+    /// the smaller set.
     pub(crate) fn size(&self) -> u32 {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -154,8 +159,9 @@ impl GroupView {
     }
 }
 
-/// While this node leads, sends notices to all connected nodes outside the group: at once when the notice
-/// changes (`changed`) or a node connects, and again periodically.
+/// While this node leads, sends a [`Notice`] of the leader and voters to all connected nodes outside the
+/// group. It is sent when its content changes, when a node connects, and periodically. `changed` signals that
+/// the Raft state has changed.
 pub(crate) async fn run(proposer: Arc<Proposer>, changed: Arc<Notify>) {
     let heartbeat = Duration::from_millis(proposer.config.heartbeat_ms);
     let again = Duration::from_millis(proposer.config.heartbeat_ms * REPEATED_AFTER_HEARTBEATS);

@@ -1,4 +1,5 @@
-//! One write on the leader: push the bytes (payload mode `digest`), propose the entry, wait for the commit.
+//! Writes a checkpoint on the leader: proposes a log entry and waits until it is committed. If the entry does
+//! not carry the checkpoint's bytes (payload mode `digest`), they are first sent to a majority of the voters.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicBool;
@@ -44,13 +45,13 @@ pub(crate) struct Proposer {
     pub(super) background: Mutex<JoinSet<()>>,
     /// Serializes changes of the membership on this leader.
     pub(super) changing: tokio::sync::Mutex<()>,
-    /// Voters that want to leave and are to be replaced first.
+    /// Voters that have asked to leave, and are waiting for another node to replace them.
     pub(super) leaving_voters: Mutex<BTreeSet<NodeId>>,
     /// Whether this node is leaving or has left.
     pub(super) leaving: AtomicBool,
-    /// A write holds the read lock from when a majority has its bytes until it is committed. Removing voters
-    /// takes the write lock. This keeps a write from being acknowledged based on replicas that no longer
-    /// vote.
+    /// Keeps voters from being removed during a write, which could otherwise be acknowledged based on
+    /// replicas that no longer vote. A write holds the read lock from the moment a majority has its bytes
+    /// until it is committed. Removing a voter takes the write lock.
     pub(super) voters_stay: tokio::sync::RwLock<()>,
 }
 
@@ -185,7 +186,8 @@ impl Proposer {
         Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
     }
 
-    /// Sends the bytes to the voters until a majority has them. Returns the nodes that do.
+    /// Sends the checkpoint's bytes to the voters until a majority has them. Returns the nodes that have
+    /// them.
     async fn distribute(
         &self,
         checkpoint: &Checkpoint<PinnedBlob>,
@@ -224,9 +226,9 @@ impl Proposer {
         self.background().abort_all();
     }
 
-    /// Proposes `command` and waits until it is applied. Retries while openraft rejects proposals without
-    /// logging them, which it does while the leader's lease has expired or a leadership transfer is in
-    /// progress. The caller must apply a timeout.
+    /// Proposes `command` and waits until it is applied. openraft temporarily rejects proposals while the
+    /// leader's lease has expired or a leadership transfer is in progress. Such proposals never reach the
+    /// log, so they are retried. There is no limit on retries, so the caller must apply a timeout.
     async fn propose(&self, command: Command) -> Result<(Answer, LogId), StoreError> {
         loop {
             match self.raft.client_write(command.clone()).await {
@@ -247,8 +249,8 @@ impl Proposer {
         }
     }
 
-    /// Returns the voters that hold a committed entry. Waits for openraft's metrics, which are updated only
-    /// after the writer gets its response.
+    /// Returns the voters that hold the committed entry `log_id`. They are read from openraft's metrics,
+    /// which lag behind the commit, so this waits briefly until the metrics show a majority.
     async fn majority_of(&self, log_id: LogId) -> Vec<NodeId> {
         let mut metrics = self.raft.data_metrics();
         loop {

@@ -1,10 +1,10 @@
 //! Disaster recovery: creates a new group from one node's storage after the old group has permanently lost
 //! its majority.
 //!
-//! The recovered state is everything the node had applied plus the later entries of its log. Those entries
-//! may have been acknowledged; if not, their writers were told that the outcome is unknown. Checkpoints that
-//! were acknowledged without this node are lost. This module reads no other node and cannot detect that loss,
-//! so the caller has to accept the risk.
+//! The recovered state is everything the node had applied, plus the later entries of its log. Keeping those
+//! entries is safe: each was either acknowledged, or its writer was told that the outcome is unknown.
+//! Checkpoints that were acknowledged without this node are lost. This module reads no other node and cannot
+//! detect that loss, so the caller has to accept the risk.
 //!
 //! Every node of the new group starts with the recovered state, so any elected leader has it.
 
@@ -38,7 +38,8 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Reads `storage` without writing to it. Returns `None` if it never belonged to a group.
+    /// Reads the surviving node's `storage` without changing it. Returns `None` if the node never belonged to
+    /// a group.
     ///
     /// # Errors
     /// [`StorageError`]: the content is invalid.
@@ -125,7 +126,7 @@ impl Survivor {
     /// Writes the initial state of `node` in the new group to the empty `storage`, and flushes it.
     ///
     /// # Errors
-    /// [`StorageError`]: it is not empty, or cannot be written.
+    /// [`StorageError`] if `storage` is not empty or cannot be written.
     pub async fn seed(&self, storage: &Storage, node: NodeId) -> Result<(), StorageError> {
         if !storage.load(STATE)?.is_empty() || !storage.load(APPLIED)?.is_empty() {
             return Err(storage.damaged("it should be empty, but holds a group's state".into()));

@@ -1,5 +1,6 @@
-//! Rebuilds a lost store from the most up-to-date log among the other nodes (the donors). Also writes a vote,
-//! so that the node cannot vote again in any term known to the donors.
+//! Rebuilds a node's lost store by copying the most up-to-date log among its peers (the *donors*). The node
+//! may have voted before it lost the store. So the rebuilt store records a vote in the donors' highest term,
+//! which keeps the node from voting twice in one term.
 
 use std::collections::BTreeSet;
 
@@ -59,8 +60,8 @@ impl Refill for RaftConfig {
         let mut seed = Seed { epoch_counter: term, ..Seed::default() };
         let best = logs.into_iter().max_by_key(|log| (log.last(), log.applied));
         let Some(best) = best.filter(|log| log.last().is_some()) else {
-            // No donor has a log, so the voters are unknown. Check the donors against all configured nodes
-            // instead.
+            // No donor has a log, so the voters are unknown. Assume that any configured node could be a voter
+            // when checking that every majority includes a donor.
             seed.complete =
                 intersects_quorums(donors, &self.nodes, majority_of(self.initial_voters() as usize));
             return Ok(seed);

@@ -1,4 +1,5 @@
-//! Reads on a node that stores nothing: it asks the leader, or another voter if the leader does not answer.
+//! Serves reads on a node that stores no checkpoints because it does not vote. Such a node asks the leader,
+//! or another voter if the leader does not answer.
 
 use std::time::Duration;
 
@@ -15,7 +16,9 @@ use crate::transport::{Class, Frame, Refusal};
 use crate::wire;
 
 impl Query {
-    /// Returns whether a node may return `found` after having returned `newest`. Reads must be monotonic.
+    /// Returns whether `found` is an acceptable answer to this query. An answer for the newest checkpoint
+    /// must not be older than `newest`, which an earlier read returned. An answer for a specific id must have
+    /// that id, or be empty.
     fn is_met_by(self, found: Option<CheckpointId>, newest: Option<CheckpointId>) -> bool {
         match self {
             Self::Newest(_) => found >= newest,

@@ -22,8 +22,9 @@ pub(super) async fn restore(
 ) -> Result<(RaftLog, Machine), StorageError> {
     let machine = Machine::new(config.retained, blobs.clone(), observer, missing);
     let Some(storage) = storage else { return Ok((RaftLog::default(), machine)) };
-    // The storage is bound to this description of the group. If the cluster has a name and all nodes vote,
-    // omit the node list, so that the storage stays valid when the configured nodes change.
+    // The storage records this description of the group, and refuses to open later under a different one. If
+    // the cluster has a name and all nodes vote, omit the node list, so that the storage stays usable when
+    // the configured nodes change.
     let group = if config.electorate == Electorate::Everyone && storage.has_cluster_name()? {
         "a Raft group of all nodes".into()
     } else {

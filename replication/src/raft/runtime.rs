@@ -1,5 +1,5 @@
-//! A Tokio runtime for openraft that runs each spawned task under the [`Supervisor`] of the spawning task.
-//! This is needed because some of openraft's tasks can die without openraft noticing.
+//! A Tokio runtime for openraft that runs every spawned task under the node's [`Supervisor`], which stops the
+//! node if a task dies. This is needed because some of openraft's tasks can die without openraft noticing.
 
 use std::time::Duration;
 

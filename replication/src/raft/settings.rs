@@ -10,7 +10,8 @@ use crate::settings::{
     Rules, Setting, Shared, StorageMedium, exact_ms, majority_of,
 };
 
-/// Lower bound of the default voter grace period, in nanoseconds.
+/// The default of `--voter-grace` (how long a voter may be unreachable before it is replaced) is at least
+/// this many nanoseconds.
 const LEAST_GRACE_NS: u64 = 10_000_000_000;
 
 /// Describes the `raft` backend, in which every node votes and stores checkpoints. It has no options of its
@@ -81,8 +82,8 @@ pub struct Subset {
 }
 
 impl Subset {
-    /// Builds the settings from the given options. By default, a majority of the voters survives the
-    /// configured number of losses.
+    /// Builds the settings from the given options. By default there are just enough voters that a majority
+    /// remains after `--survive` nodes have failed.
     pub(crate) fn with(given: &GivenOptions, shared: &Shared, conditions: &Conditions) -> Self {
         // Leave time for an election before a voter is replaced.
         let grace_ns = LEAST_GRACE_NS.max(2 * shared.election_timeout_hi_ns);

@@ -13,7 +13,8 @@ use crate::checkpoint::{Blob, Record};
 pub(crate) type Seeded = openraft_rt::deterministic_rng::DeterministicRng<Supervised>;
 
 openraft::declare_raft_types!(
-    /// Standard Raft: at most one leader per term, so a term is an epoch.
+    /// The types that openraft is instantiated with. They select standard Raft, which has at most one leader
+    /// per term, so that a term can serve as an epoch.
     pub(crate) TypeConfig:
         D = Command,
         R = Answer,
@@ -29,19 +30,20 @@ pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// The command of a log entry: acknowledge this checkpoint.
+/// The payload of a log entry: a checkpoint, which counts as acknowledged once the entry is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Command {
     pub(crate) record: Record,
-    /// Whether the entry carries the bytes (payload mode `inline`).
+    /// Whether the entry carries the checkpoint's bytes (payload mode `inline`) or only their digest.
     pub(crate) inline: bool,
-    /// The bytes. They are sent and stored beside the encoded entry, without being copied into it.
+    /// The checkpoint's bytes, if `inline` is set. To avoid copying them, they are not serialized with the
+    /// entry, but sent and stored next to it.
     #[serde(skip)]
     pub(crate) parameters: Option<Blob>,
 }
 
 impl Command {
-    /// Bytes of the checkpoint in the entry.
+    /// Returns how many checkpoint bytes the entry carries; 0 if it has only the digest.
     pub(crate) fn inline_bytes(&self) -> usize {
         self.parameters.as_ref().map_or(0, |blob| blob.bytes().len())
     }

@@ -1,4 +1,4 @@
-//! Checks that a peer's message could have come from a correct Raft node, which openraft assumes of its
+//! Rejects messages that no correct Raft node would send. These checks are needed because openraft trusts its
 //! input.
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -28,7 +28,8 @@ fn position(log_id: Option<&LogId>, vote: &Vote) -> Result<(), Refusal> {
     require(log_id.is_none_or(possible), "a log position is out of range")
 }
 
-/// Checks that two positions can be in one log, where terms never decrease.
+/// Checks that positions `a` and `b` could belong to the same log: terms must not decrease as the index
+/// grows, and one index has only one term.
 pub(super) fn same_log(a: Option<&LogId>, b: Option<&LogId>) -> Result<(), Refusal> {
     let consistent = a.zip(b).is_none_or(|(a, b)| a.cmp(b) == a.index.cmp(&b.index));
     require(consistent, "two log positions contradict each other")
@@ -71,7 +72,7 @@ pub(super) fn append_response(
 ) -> Result<(), Refusal> {
     let fits = match response {
         AppendEntriesResponse::Success => true,
-        // Our followers append all entries or none.
+        // Followers in this backend append all entries or none, so a partial success is never valid.
         AppendEntriesResponse::PartialSuccess(_) => false,
         AppendEntriesResponse::Conflict => request.prev_log_id.is_some(),
         AppendEntriesResponse::HigherVote(higher) => {

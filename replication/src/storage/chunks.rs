@@ -1,6 +1,7 @@
 //! The chunk file: one sparse file next to the database that holds the bytes of all large checkpoints.
 //!
-//! This module only does the IO. [`crate::blobs`] maintains the rows that locate each chunk.
+//! This module only reads and writes byte ranges. [`crate::blobs`] records in the database where each chunk
+//! is in the file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -16,15 +17,15 @@ use tokio::time::Instant;
 
 use super::error::StorageError;
 
-/// Disk space reserved for the database, in bytes. Chunks must not use it, because even deleting a checkpoint
-/// needs a commit.
+/// Free disk space that is kept for the database, in bytes. Chunks must not use it: even deleting a
+/// checkpoint writes to the database, so a completely full disk could not be cleaned up.
 pub const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug)]
 enum Backing {
     File(File),
     Simulated(Box<dyn StorageBackend>),
-    /// A store that is only inspected may have no chunk file.
+    /// There is no chunk file. This happens only when a store is opened read-only, with `Storage::inspect`.
     Absent,
 }
 
@@ -39,7 +40,7 @@ pub(crate) struct ChunkFile {
     /// runs, so setting the error waits for running changes.
     unwritable: RwLock<Option<StorageError>>,
     full: AtomicBool,
-    /// Start times of the changes in progress.
+    /// Start times of the writes and syncs in progress, from which the watchdog detects an unresponsive disk.
     running: Mutex<Vec<Instant>>,
 }
 
@@ -56,7 +57,7 @@ fn explain(file: &str, error: &io::Error) -> StorageError {
 
 fn require_reserve(file: &File) -> io::Result<()> {
     let space = fstatvfs(file)?;
-    // Some file systems report no sizes at all.
+    // Some file systems report a total size of 0. Do not treat them as full.
     let is_full = space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES;
     if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
 }
@@ -141,7 +142,8 @@ impl ChunkFile {
         Ok(buffer)
     }
 
-    /// Writes `bytes`, and extends the file if necessary. They are durable after the next [`sync`](Self::sync).
+    /// Writes `bytes`, and extends the file if necessary. They are durable after the next
+    /// [`sync`](Self::sync).
     pub(crate) fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
         let end = offset + bytes.len() as u64;
         let written = self.change(|| match &self.backing {
@@ -210,7 +212,8 @@ impl ChunkFile {
         });
     }
 
-    /// Waits for running changes and refuses later ones, so that the next owner of the store has the file to itself.
+    /// Waits for running changes and refuses later ones, so that the next owner of the store has the file to
+    /// itself.
     pub(super) fn close(&self) {
         self.refuse_changes(StorageError::Closed { file: self.name.clone() });
     }

@@ -1,9 +1,11 @@
 //! One redb file: opening, integrity check, reads and commits. Translates redb's errors and panics into
 //! [`StorageError`].
 //!
-//! redb (copy-on-write B-trees, one fsync per transaction, a checksum per page) recovers from a power loss by
-//! itself. Other damage is detected by checking every page when the file is opened. A new file is renamed to
-//! its final name only when it is complete, so an empty file is damage, never a new database.
+//! redb uses copy-on-write B-trees with one fsync per transaction, so it recovers from a power loss by
+//! itself. Other damage is detected when the file is opened, by verifying the checksum of every page.
+//!
+//! A new database is created under a temporary name and renamed once it is complete. An empty file is
+//! therefore reported as damaged, and never mistaken for a new database.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,7 +33,7 @@ const OLD_FORMAT: u32 = 1;
 /// needed.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The table that holds the format.
+/// Name of the table with facts about the file itself, such as its format version and its owner.
 pub(super) const META: &str = "meta";
 const FORMAT_KEY: &[u8] = b"format";
 
@@ -85,7 +87,8 @@ fn explain(file: &str, error: impl Into<redb::Error>) -> StorageError {
 }
 
 impl Database {
-    /// Opens the file, or creates it. Returns the medium too, so that the database can be reopened.
+    /// Opens the file, or creates it. Also returns a handle to the underlying file, with which the database
+    /// can be reopened after a full disk.
     pub(super) fn open(path: &Path) -> Result<(Self, SharedBackend), StorageError> {
         Self::make(path)?;
         let opened = Self::open_with(path, |file| Ok(SharedBackend::of_file(file)?))?;
@@ -133,7 +136,7 @@ impl Database {
         let mut unfinished = path.as_os_str().to_owned();
         unfinished.push(".new");
         let unfinished = PathBuf::from(unfinished);
-        // A file left over from an interrupted start holds no data.
+        // Remove the temporary file if an interrupted start left it behind. It holds no data.
         match fs::remove_file(&unfinished) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(io(error)),
             _ => {}
@@ -145,7 +148,8 @@ impl Database {
         super::sync_parent(path).map_err(io)
     }
 
-    /// Opens the database on `medium`; initializes an empty medium.
+    /// Opens the database that is stored in `medium`, a file or a simulated disk. If `medium` is empty,
+    /// creates a new database in it.
     pub(super) fn on(medium: SharedBackend, file: String) -> Result<Self, StorageError> {
         let name = file.clone();
         guarded(&name, || {

@@ -2,7 +2,7 @@
 
 use crate::checkpoint::NodeId;
 
-/// An error of a [`Storage`](super::Storage). A write that failed with one may not be durable.
+/// An error of a [`Storage`](super::Storage). After such an error, a write may not be on disk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
     /// Another process, or another store of this process, has the file open.
@@ -18,8 +18,8 @@ pub enum StorageError {
          start with an empty file"
     )]
     OtherFormat { file: String, found: String, expected: u32 },
-    /// The store predates the chunk store. It was not changed, and can still be
-    /// [inspected](super::Storage::inspect).
+    /// The store has the previous file format, which has no chunk file. It was not changed, and can still be
+    /// read with [`Storage::inspect`](super::Storage::inspect).
     #[error(
         "{file} was written by an earlier version: save its checkpoints with `harness export {file} FILE --raw --job NAME`, then \
          move it away"
@@ -32,7 +32,7 @@ pub enum StorageError {
         file: String,
         found: NodeId,
         found_cluster: String,
-        /// The node that opened it.
+        /// The node that tried to open the file.
         node: NodeId,
         cluster: String,
     },

@@ -1,4 +1,5 @@
-//! The medium of a database: a file that preallocates disk space when it grows, or a test backend.
+//! What a database is stored in: a file that preallocates disk space when it grows, or a simulated disk for
+//! tests.
 //!
 //! A sparse file would hit a full disk in the middle of a write. With preallocation, a full disk is detected
 //! when the file grows, before anything is written, and free pages inside the file can always be written.
@@ -54,8 +55,8 @@ impl StorageBackend for SharedBackend {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        // After a failed sync, earlier writes may be lost. So the error is permanent, even if the disk is
-        // only full.
+        // After a failed sync, earlier writes may be lost. So hide the "disk full" error kind: the writer
+        // would treat it as temporary and retry, but this error must be permanent.
         self.backend.sync_data().map_err(|error| match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => io::Error::other(error),
             _ => error,

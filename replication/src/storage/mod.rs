@@ -10,10 +10,12 @@
 //!   simulated   an in-memory disk with power cuts
 //! ```
 //!
-//! The file always holds a prefix of the writes, in their order, so a row can rely on every row that was
-//! written before it. A full disk loses nothing: changes that do not fit stay queued, in order, until there
-//! is space. Only *priority* writes may overtake them: small rows that rely on no other row (votes, promises)
-//! and often still fit. This module knows neither Raft nor gossip, nor what a row means.
+//! Writes become durable in order: if a row is on disk, so is every row that was written before it. A full
+//! disk loses nothing, because changes that do not fit stay queued, in order, until there is space.
+//!
+//! Only *priority* writes may overtake queued changes. They are for small rows that depend on no other row,
+//! such as votes, and often still fit on a full disk. This module does not interpret rows, so it is the same
+//! for every backend.
 
 mod chunks;
 mod database;
@@ -68,7 +70,8 @@ impl Batch {
         self.0.extend(later.0);
     }
 
-    /// Sets [`Storage::incarnation`].
+    /// Records how many times this node's store has been rebuilt from its peers; see
+    /// [`Storage::incarnation`].
     pub(crate) fn set_incarnation(&mut self, incarnation: u32) {
         self.put(META, INCARNATION_KEY, wire::encode(&incarnation));
     }
@@ -79,7 +82,7 @@ impl Batch {
     }
 }
 
-/// A disk that is not the file system, for simulations and tests.
+/// A replacement for the file system in simulations and tests. It provides the two files of a [`Storage`].
 pub trait Device {
     /// The database file and the chunk file.
     fn files(self) -> [Box<dyn StorageBackend>; 2];
@@ -115,7 +118,8 @@ pub(crate) struct Backlog {
     pub(crate) bytes: u64,
 }
 
-/// Monitors the disk of a storage. Does not keep the file open.
+/// A handle with which the watchdog monitors the pending writes of a [`Storage`]. It does not keep the file
+/// open.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk(Arc<Writer>);
 
@@ -137,7 +141,7 @@ impl Drop for Handle {
 }
 
 impl Storage {
-    /// Creates an empty file at `path`, unless it exists. Blocks.
+    /// Creates an empty database at `path`, unless the file exists. Blocks the calling thread.
     ///
     /// # Errors
     /// [`StorageError`]: the file cannot be created.
@@ -151,14 +155,16 @@ impl Storage {
         path.as_ref().with_extension("chunks")
     }
 
-    /// Opens the database at `path` and its [chunk file](Self::chunk_file), or creates them. Blocks while it checks the
-    /// integrity of the database.
+    /// Opens the database at `path` and its [chunk file](Self::chunk_file), or creates them. Blocks while it
+    /// checks the integrity of the database.
     ///
     /// # Errors
-    /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left untouched.
+    /// [`StorageError`]: a file is in use, damaged or not accessible. A store of another format is left
+    /// untouched.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
         let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
-        // The current format always has a chunk file. Without one, check the format before changing anything.
+        // A database without a chunk file may have the previous format. Check that read-only first, so that
+        // an old store is refused without being changed.
         if path.exists() && !chunks.exists() {
             Database::inspect(path)?.0.require_current_format()?;
         }
@@ -172,8 +178,8 @@ impl Storage {
         ))
     }
 
-    /// Opens an existing store without changing its files, to read it as a [`Survivor`](crate::Survivor). Unlike
-    /// [`open`](Self::open), it also accepts the previous format.
+    /// Opens an existing store without changing its files, to read it as a [`Survivor`](crate::Survivor).
+    /// Unlike [`open`](Self::open), it also accepts the previous format.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -262,9 +268,11 @@ impl Storage {
         self.claim_as(OWNER_KEY, node, cluster).await
     }
 
-    /// Checks that the file belongs to `node` of the cluster with the unique name `cluster`. If the file has
-    /// no cluster name yet, records this one. [`claim`](Self::claim) alone cannot tell two clusters of the
-    /// same kind apart, because they pass it the same description.
+    /// Checks that the file belongs to `node` of the cluster named `cluster`. If the file has no cluster name
+    /// yet, records this one.
+    ///
+    /// This complements [`claim`](Self::claim). Backends pass only a description of their configuration to
+    /// `claim`, so it cannot tell two clusters of the same kind apart.
     ///
     /// # Errors
     /// [`StorageError::OtherOwner`] if the file was bound to another node or name.
@@ -301,18 +309,20 @@ impl Storage {
         self.writer().database()?.dump(tables)
     }
 
-    /// Whether a backend has [claimed](Self::claim) the file.
+    /// Returns whether a backend has used this file before, and recorded its owner with
+    /// [`claim`](Self::claim).
     pub(crate) fn is_claimed(&self) -> Result<bool, StorageError> {
         Ok(self.writer().database()?.get(META, OWNER_KEY)?.is_some())
     }
 
-    /// Whether the file is [bound](Self::identify) to a cluster that has a name.
+    /// Returns whether [`identify`](Self::identify) has recorded a non-empty cluster name in the file.
     pub(crate) fn has_cluster_name(&self) -> Result<bool, StorageError> {
         let owner = self.writer().database()?.get(META, CLUSTER_KEY)?;
         owner.map_or(Ok(false), |owner| Ok(!self.decode::<(NodeId, String)>(&owner)?.1.is_empty()))
     }
 
-    /// Returns how many times this node's store was refilled from its peers, in this file or an earlier one.
+    /// Returns how many times this node's store has been rebuilt from its peers. The count survives the loss
+    /// of the file, because the peers remember it.
     pub(crate) fn incarnation(&self) -> Result<u32, StorageError> {
         self.writer().database()?.get(META, INCARNATION_KEY)?.map_or(Ok(0), |stored| self.decode(&stored))
     }
@@ -394,7 +404,7 @@ impl Storage {
         when_full: WhenFull,
     ) -> impl Future<Output = Result<(), StorageError>> + Send + use<> {
         let (done, flushed) = oneshot::channel();
-        // The receiver may have been dropped.
+        // Ignore a failed send: the caller may have dropped the future.
         self.writer().flush(lane, when_full, Box::new(move |result| drop(done.send(result))));
         let file = self.writer().file().to_owned();
         async move { flushed.await.unwrap_or(Err(StorageError::Closed { file })) }

@@ -1,5 +1,5 @@
-//! Lets redb open a file without changing it. redb writes even to read: it marks the file as in use, and repairs it
-//! after a crash.
+//! Lets the database library, redb, open a file without changing it. This needs a wrapper because redb writes
+//! whenever it opens a file: it marks the file as in use, and repairs it after a crash.
 
 use std::io;
 use std::ops::Bound;
@@ -8,7 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use redb::backends::FileBackend;
 use redb::{BackendError, StorageBackend};
 
-/// A file whose changes stay in memory.
+/// A copy-on-write view of a file: writes are kept in memory and seen by later reads, but never reach the
+/// file.
 #[derive(Debug)]
 pub(super) struct Overlay {
     file: FileBackend,

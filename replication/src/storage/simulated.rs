@@ -24,13 +24,14 @@ impl SimulatedDisk {
         Storage::inline_on(self.clone())
     }
 
-    /// Discards all unsynced writes. Storages opened before this call can no longer access the disk, so closing
-    /// a crashed node writes nothing.
+    /// Discards all unsynced writes. Storages opened before this call can no longer access the disk, so
+    /// closing a crashed node writes nothing.
     pub fn cut_power(&self) {
         self.state().cut_power();
     }
 
-    /// Makes the next sync fail and [cut the power](Self::cut_power). An earlier power cut or wipe cancels this.
+    /// Makes the next sync fail and [cut the power](Self::cut_power). An earlier power cut or wipe cancels
+    /// this.
     pub fn cut_power_before_next_sync(&self) {
         self.state().fail_next_sync = true;
     }
@@ -73,7 +74,8 @@ struct State {
 struct File {
     /// What reads see, including unsynced writes.
     content: Vec<u8>,
-    /// One entry for each change since the last sync, oldest first.
+    /// The undo log with which a power cut reverts unsynced changes: one entry per change since the last
+    /// sync, oldest first.
     undo: Vec<Undo>,
 }
 

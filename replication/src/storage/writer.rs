@@ -1,9 +1,11 @@
-//! The write queue, and its commits: on a thread of its own, or inline.
+//! Queues writes and commits them to the database, either on a dedicated thread or on the caller's thread.
 //!
-//! Queued writes are committed together in one transaction (group commit), so the file always holds a prefix
-//! of the writes, and any number of waiters share one fsync. If the disk is full, the transaction is rolled
-//! back, the database is reopened (redb accepts nothing after an error), and its writes return to the front
-//! of the queue. Any other error is permanent, because later writes could rely on the lost ones.
+//! Queued writes are committed together in one transaction (group commit). Writes therefore become durable in
+//! order, and any number of waiters share one fsync.
+//!
+//! If the disk is full, the transaction is rolled back and its writes return to the front of the queue. The
+//! database is then reopened, because redb accepts no writes after an error. Any other error stops all writes
+//! permanently, because later writes could depend on the lost ones.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,22 +23,23 @@ use super::database::{Changes, Database, META};
 use super::error::StorageError;
 use super::medium::SharedBackend;
 
-/// Queued bytes above which [`Writer::room`] waits.
+/// Backpressure limit: [`Writer::room`] waits while more than this many bytes are queued.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
 /// If more than this many bytes are queued, they are committed even though no flush was requested.
-const UNASKED_BYTES: usize = 4 * 1024 * 1024;
+const AUTO_COMMIT_BYTES: usize = 4 * 1024 * 1024;
 
-/// Approximate upper bound on the bytes that one sync of the chunk file writes.
+/// Roughly the most bytes that one sync of the chunk file writes. While the chunk file is busy, this amount
+/// is added to the reported backlog, so that the watchdog allows enough time for the sync.
 const SYNCED_CHUNK_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Bytes that each queued row counts for in addition to its key and value.
+/// Estimated overhead of a queued row, in bytes. It is added to the size of the row's key and value.
 const ROW_BYTES: usize = 64;
 
-/// How often writes to a full disk are retried without a new flush.
+/// Interval at which queued writes are retried while the disk is full. A new flush retries them at once.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Key of the number of commits, in [`META`].
+/// The key in the table [`META`] under which the number of commits is stored.
 const COMMITS_KEY: &[u8] = b"commits";
 
 /// Called with the result of a flush.
@@ -50,17 +53,18 @@ pub(super) type Released = Box<dyn FnOnce() + Send>;
 pub(super) enum Mode {
     /// On a thread, so that no caller blocks on the disk.
     Thread,
-    /// In the caller of a flush, so that simulations stay deterministic.
+    /// On the thread that requests a flush, so that simulations stay deterministic.
     Inline,
     /// Each write is committed separately by its caller, so that tests see every state that a power loss
     /// could leave.
     Eager,
 }
 
-/// The order in which rows are written when the disk is full.
+/// Which of the two write queues a row is in. The queues differ only when the disk is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
-    /// Rows that rely on no other row. They may overtake the rest.
+    /// Rows that depend on no other row. On a full disk, they are committed ahead of the ordered rows if they
+    /// fit.
     Priority,
     /// Rows that rely on everything written before them.
     Ordered,
@@ -108,7 +112,7 @@ fn row_bytes(key: &Bytes, value: Option<&Bytes>) -> usize {
 
 impl Queue {
     fn due(&self) -> bool {
-        self.closing || self.flush_requested || self.bytes > UNASKED_BYTES
+        self.closing || self.flush_requested || self.bytes > AUTO_COMMIT_BYTES
     }
 
     fn oldest_waiter(&self) -> Option<Instant> {
@@ -146,10 +150,10 @@ impl Queue {
 }
 
 pub(super) struct Writer {
-    /// The open database. `None` from a commit that hit a full disk until the database is reopened, and after
+    /// The open database. `None` after a full disk forced it to close, until it is reopened. Also `None` once
     /// the file is released.
     database: Mutex<Option<Arc<Database>>>,
-    /// None after the file is released.
+    /// The underlying file, from which the database is reopened. `None` once the file is released.
     medium: Mutex<Option<SharedBackend>>,
     pub(super) chunks: ChunkFile,
     file: String,
@@ -211,7 +215,7 @@ impl Writer {
         self.database.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The database. It is reopened if a full disk closed it.
+    /// Returns the database, and reopens it first if it was closed because the disk was full.
     pub(super) fn database(&self) -> Result<Arc<Database>, StorageError> {
         let mut open = self.open_database();
         if let Some(database) = &*open {
@@ -384,7 +388,8 @@ impl Writer {
             if is_full(&priority_only) {
                 queue.put_back(Lane::Priority, priority);
             }
-            // Later writes could rely on the lost ones, so nothing may become durable any more.
+            // Any error other than a full disk loses these writes. Stop writing for good, because later
+            // writes could depend on them.
             let lost = [&all, &priority_only].into_iter().find(|result| result.is_err() && !is_full(result));
             if let Some(Err(error)) = lost {
                 queue.failed.get_or_insert(error.clone());
@@ -427,7 +432,8 @@ impl Writer {
 
     fn release(&self) {
         self.chunks.close();
-        // Running reads keep the file open until they finish.
+        // Drop the writer's handles. A read that is in progress has its own, and keeps the file open until it
+        // finishes.
         drop(self.open_database().take());
         drop(self.medium.lock().unwrap_or_else(PoisonError::into_inner).take());
         let closed = StorageError::Closed { file: self.file.clone() };

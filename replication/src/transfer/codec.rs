@@ -1,10 +1,12 @@
-//! Lossless encoding of chunks for the wire. Pure.
+//! Compresses chunks losslessly for transfer between nodes. This module does no I/O.
 //!
-//! Training changes most weights only slightly. Subtracting the previous version turns their high bits into
-//! zeros, and grouping the bytes by their position in a 4-byte word puts these zeros next to each other,
-//! where zstd finds them (as in ZipNN, Hershcovitch et al. 2024). ZipNN uses XOR, which loses 2 to 4 % of the
-//! size whenever a small change carries into higher bits. Differences of 16-bit integers and four planes suit
-//! both 2-byte and 4-byte types.
+//! Training changes most weights only slightly, so subtracting the previous version turns their high bits
+//! into zeros. The bytes are then split into four groups (planes) by their position in a 4-byte word. This
+//! puts the zeros next to each other, where zstd compresses them well.
+//!
+//! The method follows ZipNN (Hershcovitch et al. 2024), but subtracts where ZipNN uses XOR. XOR costs 2 to 4
+//! % in size, because a small change can carry into higher bits. The subtraction works on 16-bit integers,
+//! which suits both 2-byte and 4-byte weights.
 
 use std::io;
 
@@ -23,8 +25,8 @@ pub(crate) enum Encoding {
     /// The bytes are grouped by their position in a 4-byte word, and each of the four groups (planes) is one
     /// zstd frame.
     Planes,
-    /// Like `Planes`, but encodes the difference between the chunk and an earlier version: the chunk with
-    /// this index in the base blob.
+    /// Like `Planes`, but encodes the chunk's difference from an earlier version of it. The field is the
+    /// index of that earlier chunk in the base blob, which both nodes already have.
     Delta(u32),
 }
 
@@ -36,7 +38,7 @@ fn plane(bytes: &[u8], plane: usize) -> Vec<u8> {
     gathered
 }
 
-/// Reverses [`plane`] for all planes, which follow each other in `planes`.
+/// Restores the original byte order. `planes` holds the four results of [`plane`], one after another.
 fn interleave(mut planes: &[u8]) -> Vec<u8> {
     let mut bytes = vec![0; planes.len()];
     let (words, rest) = bytes.as_chunks_mut::<PLANES>();
@@ -49,8 +51,8 @@ fn interleave(mut planes: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Combines each little-endian 16-bit word of `bytes` with the corresponding word of `base`. An odd last byte
-/// is unchanged.
+/// Applies `with` to each little-endian 16-bit word of `bytes` and the corresponding word of `base`. If the
+/// length is odd, the last byte is unchanged.
 fn combine(mut bytes: Vec<u8>, base: &[u8], with: impl Fn(u16, u16) -> u16) -> Vec<u8> {
     for (word, base) in bytes.as_chunks_mut::<2>().0.iter_mut().zip(base.as_chunks::<2>().0) {
         *word = with(u16::from_le_bytes(*word), u16::from_le_bytes(*base)).to_le_bytes();
@@ -69,7 +71,9 @@ fn add(zigzag: u16, base: u16) -> u16 {
     base.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg())
 }
 
-/// Returns the shortest encoding of `chunk`. `base` is an earlier version of the same length, with its index.
+/// Compresses `chunk`, or returns it raw if compression does not make it smaller. If `base` is given, only
+/// the difference is encoded. `base` holds the index and the bytes of an earlier version of the chunk, which
+/// must have the same length.
 pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Bytes) {
     let compress = || -> io::Result<(Encoding, Vec<u8>)> {
         let mut zstd = Compressor::new(LEVEL)?;
@@ -91,9 +95,10 @@ pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Byt
     }
 }
 
-/// Decodes a chunk whose size according to the manifest is `bytes`, and never allocates a larger buffer.
-/// Returns `None` if `encoded` is malformed or decodes to another size. A [delta](Encoding::Delta) needs the
-/// earlier version of the chunk in `base`. The caller must verify the digest of the result.
+/// Decodes a chunk. `bytes` is its size according to the manifest; no larger buffer is allocated, whatever
+/// the peer has sent. Returns `None` if `encoded` is malformed or decodes to another size. A
+/// [delta](Encoding::Delta) needs the earlier version of the chunk in `base`. The caller must verify the
+/// digest of the result.
 pub(super) fn decode(encoding: Encoding, encoded: Bytes, bytes: usize, base: Option<&[u8]>) -> Option<Bytes> {
     let decompress = || {
         let mut buffer = Vec::with_capacity(bytes);

@@ -1,8 +1,9 @@
-//! Moves an application's own blobs between chunk stores, on the learning plane.
+//! Transfers blobs that are not checkpoints, such as model parameters, between nodes on the learning plane.
+//! Applications do this through a [`Courier`].
 //!
-//! A courier shares its node's chunk store with the backend. If a blob consists of chunks of a stored
-//! checkpoint, such as a message with the model that was just stored, a replica therefore only needs to fetch
-//! the manifest.
+//! A courier shares its node's chunk store with the backend, so it never fetches chunks that the node already
+//! has as part of a checkpoint. For example, to receive a model that was just checkpointed, a replica only
+//! needs to fetch the list of chunks (the manifest).
 
 use std::fmt;
 use std::path::PathBuf;
@@ -26,8 +27,8 @@ use crate::wire;
 
 const CLASSES: Classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
 
-/// While a checkpoint is still arriving, the courier waits for it in order to reuse its chunks. The courier
-/// stops waiting if no chunk of that checkpoint arrives for this long, even if the store receives other data.
+/// How long a fetch waits for the next chunk of a checkpoint that is still arriving. Fetches wait for such a
+/// checkpoint in order to reuse its chunks. Other traffic does not extend the wait.
 const CHECKPOINT_SILENCE: Duration = Duration::from_secs(30);
 
 /// Identifies a blob, so that a peer can [fetch](Courier::fetch) it.
@@ -45,12 +46,16 @@ impl From<&PinnedBlob> for BlobRef {
     }
 }
 
-/// Transfers an application's own blobs to and from this node. The application must pass every request for
-/// which [`takes`](Self::takes) returns true to `handle`, and must run [`maintain`](Self::maintain).
-/// [`Node::courier`](crate::Node::courier) creates a courier that shares its chunks with the node's store.
+/// Transfers an application's own blobs, which are not checkpoints, to and from this node.
+///
+/// The application must pass every request for which [`takes`](Self::takes) returns true to `handle`, and
+/// must run [`maintain`](Self::maintain). [`Node::courier`](crate::Node::courier) creates a courier that
+/// shares its chunks with the node's store.
 pub struct Courier {
     transfers: Arc<Transfers>,
-    /// The transfers of the node's store, and the slot whose checkpoints share chunks with the application's blobs.
+    /// The transfer state of the node's store, and the slot whose checkpoints share chunks with the
+    /// application's blobs. A fetch waits for an arriving checkpoint of that slot. `None` on a host without a
+    /// store.
     store: Option<(Arc<Transfers>, Slot)>,
 }
 
@@ -90,7 +95,8 @@ impl Courier {
         Ok(Self { transfers: Arc::new(transfers), store: None })
     }
 
-    /// Returns the chunk store that serves peers and receives fetched blobs.
+    /// Returns the chunk store from which this node serves blobs to peers, and in which it keeps fetched
+    /// blobs.
     #[must_use]
     pub fn blobs(&self) -> &Blobs {
         &self.transfers.blobs
@@ -107,7 +113,8 @@ impl Courier {
     #[must_use]
     pub fn restrict(request: &Frame, allowed: impl Fn(Digest) -> bool) -> Option<Frame> {
         let pull: Pull = wire::decode(&request.head).ok().filter(|_| request.tag == wire::BLOB_PULL)?;
-        // Drop a base that the peer may not read, because a delta against it would reveal its content.
+        // Remove the delta base from the request if the peer may not read that blob, because a delta against
+        // it would reveal its content.
         let pull = Pull { base: pull.base.filter(|base| allowed(*base)), ..pull };
         allowed(pull.digest).then(|| Frame::new(wire::BLOB_PULL, wire::encode(&pull)))
     }
@@ -123,9 +130,9 @@ impl Courier {
         self.transfers.handle(from, request).await
     }
 
-    /// Starts a swarm transfer, in which `receivers` relay the pieces of `blob` to each other. Returns `None`
-    /// if swarms are disabled or would not be faster than separate fetches. Each receiver must still call
-    /// [`fetch`](Self::fetch) once the swarm has [reached](Transfer::reached) it.
+    /// Starts a swarm transfer, in which `receivers` relay parts of `blob` to each other. Returns `None` if
+    /// swarms are disabled or would not be faster than separate fetches. Each receiver must still call
+    /// [`fetch`](Self::fetch) to obtain the blob, after [`Transfer::reached`] has returned for that receiver.
     #[must_use]
     pub fn spread(&self, blob: &PinnedBlob, receivers: Vec<NodeId>) -> Option<Transfer> {
         let transfers = &self.transfers;
@@ -133,11 +140,13 @@ impl Courier {
             .then(|| transfers.start_swarm(transfers.outgoing(blob.clone(), None), receivers))
     }
 
-    /// Pins `blob`, after pulling the chunks that this node lacks from `peer`. They may be sent as differences from
-    /// `base`, if the peer has that too.
+    /// Fetches a blob from `peer`, and returns a handle that keeps it in the chunk store. Only the chunks
+    /// that this node lacks are transferred. If both nodes have the blob `base`, the chunks may be sent as
+    /// differences from it.
     ///
     /// # Errors
-    /// [`StoreError::Missing`] if the peer does not serve it, [`StoreError::Corrupt`], or the error of this node's disk.
+    /// [`StoreError::Missing`] if the peer does not serve the blob, [`StoreError::Corrupt`] if it sends wrong
+    /// bytes, or the error of this node's disk.
     pub async fn fetch(
         &self,
         peer: NodeId,
@@ -187,7 +196,8 @@ impl Courier {
     /// until the future is dropped.
     pub async fn maintain(&self) -> std::convert::Infallible {
         match self.store {
-            // The backend maintains the chunk store.
+            // The backend already collects garbage in the shared chunk store, so only release the blobs that
+            // were kept for peers.
             Some(_) => self.transfers.expire_leases().await,
             None => self.transfers.clone().maintain().await,
         }

@@ -1,8 +1,8 @@
 //! Sends the bytes of a write to its replicas, until enough of them have verified and stored the bytes.
 //!
-//! Pushes are remembered by digest, so that the same bytes are not sent to a node twice when a write with an
-//! unknown outcome is retried, or when two slots have the same content. This module is independent of any
-//! replication protocol; the caller defines the quorum.
+//! The sender remembers which blobs it has sent (pushed) to which nodes. This avoids sending the same bytes
+//! twice when a write is retried, or when two slots have the same content. The caller defines the quorum, so
+//! this module works with any replication protocol.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -21,8 +21,8 @@ use crate::checkpoint::{Checkpoint, Digest, NodeId, Record};
 use crate::error::StoreError;
 use crate::store::Carrier;
 
-/// Number of blobs for which this node remembers to which peers it has sent them. The number exceeds the
-/// tensors and metadata values that one round writes.
+/// Number of recent blobs for which this node remembers the peers that it has sent them to. This is enough
+/// for all tensors and metadata values that one training round writes.
 const PUSHES_REMEMBERED: usize = 64;
 
 /// Limit on the bytes of acknowledged writes that are still being sent to one slow node. Above the limit,
@@ -33,7 +33,7 @@ const MAX_BACKLOG_BYTES: u64 = 16 * 1024 * 1024;
 #[derive(Clone, Default)]
 struct Pushes(Arc<Mutex<VecDeque<(Digest, PushStates)>>>);
 
-/// The pushes of one digest, by peer.
+/// For one blob, the state of its transfer to each peer.
 type PushStates = BTreeMap<NodeId, PushState>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,8 @@ impl Pushes {
         known.iter().find(|(of, _)| *of == digest).map(|(_, states)| states.clone()).unwrap_or_default()
     }
 
-    /// Records the state of a push; `None` if it failed.
+    /// Records the state of the transfer of `digest` to `peer`. `None` means that it failed, and removes the
+    /// record.
     fn record(&self, digest: Digest, peer: NodeId, state: Option<PushState>) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !known.iter().any(|(of, _)| *of == digest) {
@@ -182,9 +183,9 @@ impl Distribution {
                             format!("node {full} has no room, and too few other nodes stored the bytes");
                         return Err(StoreError::DiskFull { reason });
                     }
-                    // Wait before failing, so that the write's own timeout can expire first: its error
-                    // message is more specific. Do not wait indefinitely, because unrelated traffic can keep
-                    // that timeout from expiring.
+                    // Wait before failing, so that the caller's write timeout can expire first and report its
+                    // more specific error. Limit the wait, because that timeout restarts on any traffic and
+                    // so may never expire.
                     tokio::time::sleep(2 * stall_timeout(0)).await;
                     let reason = format!(
                         "only {} of {} nodes stored the bytes",
@@ -212,7 +213,8 @@ impl Distribution {
         Ok(replicas.into_iter().collect())
     }
 
-    /// Cancels the `deliveries`, of `bytes` each, to receivers that are too far behind.
+    /// Cancels those `deliveries` whose receiver already has a backlog of more than [`MAX_BACKLOG_BYTES`].
+    /// Adds each other delivery, of size `bytes`, to its receiver's backlog.
     fn limit_backlogs(&self, deliveries: Vec<(NodeId, AbortHandle)>, bytes: u64) {
         let mut backlogs = self.backlogs.lock().unwrap_or_else(PoisonError::into_inner);
         for (peer, delivery) in deliveries {

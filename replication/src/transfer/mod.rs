@@ -1,4 +1,4 @@
-//! The protocol that moves blobs between nodes, and its schedulers.
+//! The protocol that moves blobs between nodes, and the three ways to use it: push, pull and swarm.
 //!
 //! ```text
 //!   protocol      the messages and their handlers
@@ -7,15 +7,15 @@
 //!   pull          fetches a blob from any node that has it
 //!   distribution  sends a write until a quorum has it
 //!   courier       transfers an application's own blobs, on the learning plane
-//!   codec         encodes chunks for the wire: raw, or as a compressed delta (pure)
-//!   rate          estimates the speed of the link to each peer (pure)
-//!   turns         assigns the chunks of a swarm to receivers (pure)
+//!   codec         encodes chunks for the wire: raw, or as a compressed delta (no I/O)
+//!   rate          estimates the speed of the link to each peer (no I/O)
+//!   turns         assigns the chunks of a swarm to receivers (no I/O)
 //! ```
 //!
-//! Every transfer starts with the blob's root. A small blob is its own root, so it takes one round trip.
-//! Otherwise the root is the manifest, and only the chunks that the receiver lacks follow, in pieces of up to
-//! 1 MiB. Received chunks are kept, so an interrupted transfer can resume with any scheduler and from any
-//! source.
+//! Every transfer starts by sending the blob's *root*. The root of a small blob is the blob itself, so its
+//! transfer takes one round trip. The root of a larger blob is its manifest, which lists its chunks. Only the
+//! chunks that the receiver lacks follow, in batches of up to 1 MiB called *pieces*. Received chunks are
+//! kept, so an interrupted transfer can resume from any source, by push, pull or swarm.
 //!
 //! This module is independent of the backends and does not track which checkpoints are acknowledged.
 
@@ -51,21 +51,22 @@ use crate::storage::StorageError;
 use crate::timers::Timers;
 use crate::transport::{Class, Frame, Transport, TransportError};
 
-/// Base timeout for a transfer without progress. Larger transfers get more time.
+/// How long the transfer of a small blob may make no progress before it fails. Larger blobs get more time.
 const TRANSFER_GRACE: Duration = Duration::from_secs(5);
 
 /// If a fetch makes no progress for this long, the node also asks another replica. Large blobs get more time.
 const HEDGE_AFTER: Duration = Duration::from_millis(250);
 
-/// Rate at which a slow node hashes and copies data, in bytes per millisecond. Its network is idle during
-/// that time.
+/// Assumed hashing and copying speed of a slow node, in bytes per millisecond. Transfer timeouts are extended
+/// by the time that this work takes, because the node sends nothing meanwhile.
 const PROCESSED_BYTES_PER_MS: u64 = 2000;
 
-/// Write rate of a slow disk, in bytes per millisecond.
+/// Assumed write speed of a slow disk, in bytes per millisecond. Transfer timeouts are extended by the time
+/// that the receiver needs to store the bytes at this speed.
 const STORED_BYTES_PER_MS: u64 = 500;
 
-/// Upper bound on the bytes that a receiver hashes or syncs in one go, while its network is idle. Timeouts
-/// grow with the size of a blob only up to this size.
+/// Transfer timeouts grow with the size of a blob only up to this size. A receiver hashes or syncs at most
+/// this many bytes at a time, so a larger blob causes no longer pauses in the traffic.
 const MAX_PAUSE_BYTES: u64 = 32 * 1024 * 1024;
 
 /// How often a node that waits for bytes checks that it still needs them.
@@ -75,7 +76,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// sends them itself.
 const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Size of the pieces of a push or pull, and how many are in flight. Together they fill QUIC's send window.
+/// Number of chunk bytes that a push or pull puts into one request (a piece). `PIECES_IN_FLIGHT` pieces are
+/// sent concurrently, which is enough to fill QUIC's send window.
 const PIECE_BYTES: u64 = 512 * 1024;
 const PIECES_IN_FLIGHT: usize = 8;
 
@@ -100,7 +102,8 @@ pub(crate) fn stall_timeout(bytes: u64) -> Duration {
     frame_timeout(bytes.min(MAX_PAUSE_BYTES))
 }
 
-/// Returns how long a frame of `bytes` may stall. The receiver stores the whole frame before it replies.
+/// Returns how long a request of size `bytes` may make no progress before it fails. The time grows with the
+/// size, because the receiver stores the whole request before it replies.
 pub(crate) fn frame_timeout(bytes: u64) -> Duration {
     TRANSFER_GRACE + Duration::from_millis(bytes / STORED_BYTES_PER_MS)
 }
@@ -109,7 +112,8 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One node's state for all transfers on one plane.
+/// Sends and receives blobs for one node. A node has separate instances for the replication plane and the
+/// learning plane.
 pub(crate) struct Transfers {
     transport: Arc<dyn Transport>,
     timers: Timers,
@@ -118,12 +122,14 @@ pub(crate) struct Transfers {
     observer: Arc<dyn Observer>,
     exchange: Exchange,
     compression: Compression,
-    /// Receives completed blobs on a plane without a store.
+    /// Takes each completely received blob. Set only for a [`swarm::Swarm`], which has no checkpoint store to
+    /// keep its blobs.
     keeper: OnceLock<Box<dyn BlobSink>>,
     rates: Mutex<Rates>,
     /// The peers whose last response reported a full disk.
     full: Mutex<BTreeSet<NodeId>>,
-    /// The blobs that are being pushed or fetched, by receiver.
+    /// The receiver and digest of each running push or fetch, so that a blob is not sent to one node twice at
+    /// the same time.
     running: Mutex<BTreeSet<(NodeId, Digest)>>,
     /// Transfers of large checkpoints that are waiting or running, by receiver.
     queued: Mutex<Vec<(NodeId, CheckpointId)>>,
@@ -137,9 +143,9 @@ pub(crate) struct Transfers {
 }
 
 impl Transfers {
-    /// Sets up the transfers for the chunk store at `site`. The backend must run
-    /// [`maintain`](Self::maintain), and pass the messages that this [takes](Self::takes) to
-    /// [`handle`](Self::handle).
+    /// Opens the chunk store of `site` and prepares for transfers. The backend must run
+    /// [`maintain`](Self::maintain), and must pass every request for which [`takes`](Self::takes) returns
+    /// true to [`handle`](Self::handle).
     pub(crate) fn open(site: &Site) -> Result<Arc<Self>, StorageError> {
         let classes = Classes { control: Class::Digest, bulk: Class::Blob };
         Ok(Arc::new(Self {
@@ -184,8 +190,8 @@ impl Transfers {
         &self.timers
     }
 
-    /// Collects garbage, scrubs, and repairs damaged chunks from peers, until it is dropped. Without a disk there is
-    /// nothing to do.
+    /// Collects garbage, checks stored chunks for damage, and replaces damaged chunks with copies from peers.
+    /// Runs until the future is dropped, or returns at once if the node has no disk.
     pub(crate) async fn maintain(self: Arc<Self>) {
         if !self.blobs.is_on_disk() {
             return;
@@ -208,17 +214,19 @@ impl Transfers {
         locked(&self.leases).clear();
     }
 
-    /// Adds `blob` to a backend's own message if it is small. The receiver calls [`obtain`](Self::obtain).
+    /// Attaches `blob` to a backend's message if it fits into one chunk, which saves a round trip. In either
+    /// case, the receiver gets the blob by calling [`obtain`](Self::obtain).
     pub(crate) fn attach(frame: Frame, blob: &PinnedBlob) -> Frame {
         if blob.manifest().is_none() { frame.with_segment(blob.root()) } else { frame }
     }
 
-    /// Returns the blob of `record`, which `from` referred to in `message`. Uses the attached bytes or a
-    /// local copy, or else pulls the blob from `from`. The blob is not staged: only the returned handle keeps
-    /// it.
+    /// Returns the blob of `record`, which node `from` referred to in `message`. Uses the bytes attached to
+    /// the message or a local copy, or else pulls the blob from that node. The caller must hold on to the
+    /// returned handle, because nothing else protects the blob from garbage collection.
     ///
     /// # Errors
-    /// [`StoreError::Corrupt`], or as [`fetch`](Self::fetch).
+    /// [`StoreError::Corrupt`] if the attached bytes do not match the digest, or an error of
+    /// [`fetch`](Self::fetch).
     pub(crate) async fn obtain(
         &self,
         from: NodeId,
@@ -264,8 +272,9 @@ impl Transfers {
         }
     }
 
-    /// Sends a request that carries or asks for about `bytes` and takes `hops` round trips. Also samples the
-    /// speed of the link.
+    /// Sends a request to `peer`, and uses its duration to estimate the speed of the link. The timeout
+    /// depends on `bytes`, the approximate amount of data involved, and on `hops`, which is 2 if the peer
+    /// relays the data before it answers and 1 otherwise.
     async fn request(
         &self,
         peer: NodeId,
@@ -330,7 +339,8 @@ impl Transfers {
         }
     }
 
-    /// Waits until this node runs no other transfer of `digest` to `receiver`, which may be this node.
+    /// Waits until this node runs no other transfer of `digest` to `receiver`, and returns a guard that makes
+    /// later such transfers wait. For a fetch, `receiver` is this node.
     async fn exclusive(&self, receiver: NodeId, digest: Digest) -> Exclusive<'_> {
         self.changes.until(|| locked(&self.running).insert((receiver, digest)).then_some(())).await;
         Exclusive(self, (receiver, digest))
@@ -362,8 +372,9 @@ pub(crate) struct Queued {
 }
 
 impl Queued {
-    /// Waits until no newer checkpoint of the same slot is queued, so that a replica gets the newest one
-    /// first. Running transfers are not preempted, because on a slow link none would ever finish.
+    /// Waits until no newer checkpoint of the same slot is queued for the receiver, so that the receiver gets
+    /// the newest one first. A running transfer is not interrupted for a newer checkpoint, because on a slow
+    /// link no transfer would ever finish.
     pub(crate) async fn turn(&self) {
         let Some((receiver, id)) = self.key else { return };
         let is_newer =

@@ -8,7 +8,8 @@
 //! | `BLOB_AWAIT` | [`Await`] | | empty, once the blob is stored |
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
 //!
-//! "Stored" always means durable, if the node has a disk.
+//! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
+//! with a disk, "stored" means that the blob has been flushed to that disk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,14 +28,15 @@ use crate::storage::StorageError;
 use crate::transport::{Frame, Refusal};
 use crate::wire;
 
-/// Limit on the size of one piece before encoding, in bytes.
+/// Limit on the total size of the chunks in one message (a piece) before compression, in bytes.
 pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
 
 /// Maximum number of ranges of missing chunks in one [`Holding`] response. If more are missing, the sender
 /// learns of them with its next query.
 const MAX_RANGES: usize = 8192;
 
-/// How long a blob is kept for a peer that has stopped pulling it.
+/// How long a node protects a blob from deletion after a peer's last request for it, so that the peer can
+/// finish pulling it.
 const LEASE: Duration = Duration::from_secs(60);
 
 /// The blob that a sender wants a receiver to store.
@@ -54,7 +56,7 @@ pub(crate) struct Subject {
 pub(crate) enum Holding {
     Stored,
     Missing {
-        /// Indices of chunks, in ascending order.
+        /// The indices of the missing chunks, as ranges in ascending order.
         chunks: Vec<Range<u32>>,
         has_base: bool,
     },
@@ -63,7 +65,8 @@ pub(crate) enum Holding {
     Nothing,
 }
 
-/// Describes some chunks of a blob. Their bytes are concatenated in the body of the frame.
+/// The header of a message that carries a batch of a blob's chunks. The chunks' bytes are concatenated in the
+/// body of the frame.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Piece {
     pub(super) digest: Digest,
@@ -87,7 +90,8 @@ pub(crate) struct Await {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) digest: Digest,
-    /// Indices of the requested chunks. If empty, the root is requested.
+    /// Indices of the requested chunks. An empty list requests the manifest, or the whole blob if it is
+    /// small.
     pub(super) chunks: Vec<u32>,
     /// Whether to compress. The source encodes deltas against `base` if it has that blob.
     pub(super) compress: bool,
@@ -121,7 +125,8 @@ pub(super) enum BadPiece {
 }
 
 impl Pull {
-    /// Builds the first request for the blob `digest` of `bytes`.
+    /// Builds the first request of a pull, for the blob `digest` of size `bytes`. It asks for the manifest,
+    /// or for the whole blob if it is small.
     pub(super) fn root(digest: Digest, bytes: u64, insist: bool) -> Self {
         let is_last = bytes <= MAX_CHUNK_BYTES as u64;
         Self { digest, chunks: Vec::new(), compress: false, base: None, left_bytes: bytes, is_last, insist }
@@ -172,9 +177,10 @@ pub(super) fn pieces(
 }
 
 impl Piece {
-    /// Encodes `chunks` of `blob`, each given with its index, as one piece. With `compress` set to `None` the
-    /// chunks are sent raw, with `Some(None)` they are compressed, and with `Some(Some(base))` they may also
-    /// be encoded as deltas against `base`. Blocks.
+    /// Encodes `chunks` of `blob`, each given with its index, as one piece. May block the thread.
+    ///
+    /// If `compress` is `None`, the chunks are sent raw. If it is `Some(None)`, they are compressed. If it is
+    /// `Some(Some(base))`, they may also be encoded as deltas against `base`.
     pub(super) fn pack(
         blob: &PinnedBlob,
         chunks: impl IntoIterator<Item = (u32, Bytes)>,
@@ -196,7 +202,7 @@ impl Piece {
         (Self { digest: blob.digest(), base, parts, relay_to: Vec::new() }, body)
     }
 
-    /// Decodes and verifies the chunks in `body`. Blocks.
+    /// Decodes the chunks in `body` and verifies them against `manifest`. May block the thread.
     fn unpack(
         &self,
         manifest: &Manifest,
@@ -316,8 +322,8 @@ impl Transfers {
         }
     }
 
-    /// Completes the received blob and makes it durable. On a plane without a store, passes the blob to the
-    /// `BlobSink` instead. Returns false if chunks are still missing.
+    /// Marks the received blob as complete and flushes it to disk. If this node has a `BlobSink`, passes the
+    /// blob to that sink instead. Returns false if chunks are still missing.
     async fn finish(&self, incoming: &Incoming) -> Result<bool, Refusal> {
         let Some(blob) = incoming.complete().await.map_err(not_stored)? else { return Ok(false) };
         if let Some((keeper, bytes)) = self.keeper.get().zip(blob.in_memory()) {
@@ -341,7 +347,8 @@ impl Transfers {
                 .ok_or_else(|| refusal("the blob was not offered"));
         };
         let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
-        // Cap the wait for the relay, because the sender times out after twice the stall timeout.
+        // Wait at most one stall timeout for the piece to be relayed, because the sender gives up on this
+        // request after two.
         let patience = patience.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
         let relayed = self.relay.pass_on(self, piece, body);
         self.relay.arrived(digest);
@@ -409,13 +416,13 @@ impl Transfers {
         Ok(Frame { body, ..response(&Pulled::Piece(piece)) })
     }
 
-    /// Keeps a large blob while `peer` pulls it. Otherwise a job that writes faster than the peer reads would
-    /// release every checkpoint before the peer has it.
+    /// Protects a large blob from deletion while `peer` pulls it (a lease). Otherwise, if a job writes faster
+    /// than the peer reads, every checkpoint would be deleted before the peer has all of it.
     fn lease(&self, peer: NodeId, blob: &PinnedBlob, pull: &Pull) {
         let mut leases = locked(&self.leases);
         let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
-        // Do not start to keep the blob for this peer during its last two batches of requests. Requests may
-        // be reordered, so the final request, which ends the lease, might already have been served.
+        // Do not start a lease during the peer's last two batches of requests. Requests may arrive out of
+        // order, so the final request may already have been served, and then no request would end the lease.
         let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT as u64 * PIECE_BYTES;
         if pull.is_last && is_leased {
             leases.remove(&peer);

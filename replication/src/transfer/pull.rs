@@ -17,7 +17,8 @@ use crate::storage::StorageError;
 use crate::transport::Frame;
 use crate::wire;
 
-/// Why a pull from one peer did not complete the blob. Received chunks are kept.
+/// Why a pull from one peer did not complete the blob. The chunks received so far are kept for the next
+/// attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PullError {
     /// The peer does not have the blob, or not all of it.
@@ -43,7 +44,7 @@ impl Transfers {
     /// another one of `replicas`.
     ///
     /// # Errors
-    /// As [`fetch`](Self::fetch).
+    /// The same as for [`fetch`](Self::fetch).
     pub(crate) async fn bytes_of(
         &self,
         record: &Record,
@@ -68,8 +69,8 @@ impl Transfers {
         self.fetch(record, &replicas).await
     }
 
-    /// Returns the blob of `record`. If it is not local, pulls it from `replicas` and stages it. Asks the
-    /// next replica when one fails or stalls.
+    /// Returns the blob of `record`. If this node lacks the blob, pulls it from `replicas` and keeps it for
+    /// the checkpoint. Asks the replicas in order, moving on when one fails or stalls.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if no replica serves it, or an error of this node's disk.
@@ -118,7 +119,8 @@ impl Transfers {
         self.pull_chunks(peer, &incoming, Pull { base: base.as_ref().map(PinnedBlob::digest), ..pull }).await
     }
 
-    /// Starts or resumes receiving the blob that `pull` refers to.
+    /// Starts receiving the blob that `pull` refers to, by requesting its manifest (or the whole blob, if it
+    /// is small) from `peer`. Skips the request if an earlier transfer has already delivered that data.
     pub(super) async fn pull_root(&self, peer: NodeId, pull: &Pull) -> Result<Incoming, PullError> {
         if let Some(incoming) = self.blobs.incoming(pull.digest) {
             return Ok(incoming);
@@ -143,7 +145,8 @@ impl Transfers {
         }
     }
 
-    /// Requests the missing chunks of `incoming`, using `pull` as the template.
+    /// Requests the missing chunks of `incoming` from `peer`. Each request is a copy of `pull` with its own
+    /// list of chunks.
     pub(super) async fn pull_chunks(
         &self,
         peer: NodeId,
@@ -164,7 +167,8 @@ impl Transfers {
             });
             let (mut in_flight, mut outcome) = (FuturesUnordered::new(), Ok(()));
             loop {
-                // After an error the pieces in flight are still awaited, since their bytes are on the way.
+                // After an error, send no new requests. Still wait for those in flight, because their chunks
+                // need not be fetched again.
                 let room = if outcome.is_ok() { PIECES_IN_FLIGHT - in_flight.len() } else { 0 };
                 in_flight
                     .extend(requests.by_ref().take(room).map(|pull| self.pull_piece(peer, incoming, pull)));

@@ -1,4 +1,5 @@
-//! Sends a blob to one peer, which reports the chunks that it lacks.
+//! Sends a blob to one peer. The sender first offers the blob, the peer reports which chunks it lacks, and
+//! the sender then sends only those.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use crate::checkpoint::{CheckpointId, NodeId};
 use crate::transport::{Frame, TransportError};
 use crate::wire;
 
-/// A push fails after this many passes over the peer's missing chunks without progress.
+/// A push repeatedly asks the peer which chunks it lacks, and sends them. The push fails if this many passes
+/// in a row do not reduce the number of missing chunks.
 const MAX_FUTILE_PASSES: u32 = 8;
 
 /// A blob to send.
@@ -51,8 +53,8 @@ impl Transfers {
         outgoing.holding(peer, &self.request(peer, offer, outgoing.blob.size(), 1).await?)
     }
 
-    /// Asks which chunks `peer` still lacks after its incoming pieces have stopped. Offers the blob if the
-    /// peer does not know it.
+    /// Asks `peer` which chunks it still lacks. The peer answers once no more chunks are arriving. If the
+    /// peer does not know the blob, offers the blob to it.
     async fn missing(&self, peer: NodeId, outgoing: &Outgoing) -> Result<Holding, TransportError> {
         let question = Frame::new(wire::BLOB_MISSING, wire::encode(&outgoing.subject));
         match outgoing.holding(peer, &self.transport.request(peer, self.classes.control, question).await?)? {

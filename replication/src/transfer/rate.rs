@@ -1,12 +1,12 @@
-//! Estimates whether the link to a peer is slow enough to gain from compression. Pure.
+//! Estimates whether the link to a peer is slow enough to gain from compression. This module does no I/O.
 //!
-//! A sample is the delivery rate of BBR (Cardwell et al. 2016): all bytes that were exchanged with the peer
-//! while one request was in flight, divided by that time. Pauses and a busy peer can only lower a sample, so
-//! the estimate relies on the fast samples.
+//! Each large request yields one sample of the link's speed: all bytes exchanged with the peer while the
+//! request was in flight, divided by that time. This is the delivery rate of BBR (Cardwell et al. 2016).
+//! Pauses and a busy peer can only lower a sample, so the estimate relies on the fast samples.
 //!
-//! A swarm has one small piece in flight per peer, so its samples would measure the round trip. A sample
-//! therefore also counts as fast if the request's own bytes reach the threshold after subtracting its
-//! round-trip times.
+//! A swarm transfer has only one small request in flight per peer, so latency dominates its samples and would
+//! make a fast link look slow. A sample therefore also counts as fast if the request itself was fast once the
+//! round-trip time is subtracted from its duration.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use crate::checkpoint::NodeId;
 
-/// Threshold for a slow link: 200 Mbit/s. One core of a single-board computer compresses about twice as fast.
+/// Links slower than this (200 Mbit/s) get compressed data. Compression pays off there, because even one core
+/// of a single-board computer compresses at about 400 Mbit/s.
 const SLOW_BYTES_PER_S: f64 = 25e6;
 
 /// Minimum size of a request that is used to estimate bandwidth. The duration of a smaller request mostly
@@ -25,14 +26,15 @@ const MIN_SAMPLE_BYTES: u64 = 32 * 1024;
 
 const SAMPLES: usize = 32;
 
-/// If all samples over this period are slow, the earlier samples are discarded, so that the link counts as
-/// slow at once. Replacing the earlier samples one by one would take minutes.
-const DECISIVE: Duration = Duration::from_secs(1);
+/// If every sample has been slow for this long, the earlier samples are discarded, so that compression starts
+/// at once. On a slow link, replacing the earlier samples one by one would take minutes.
+const DISCARD_SAMPLES_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Link {
     delivered_bytes: u64,
-    /// The shortest round trip seen. Longer ones include the queueing delay of a slow link.
+    /// The shortest round-trip time seen, which is the best estimate of the link's latency. Longer round
+    /// trips include time spent in queues.
     round_trip: Option<Duration>,
     /// Whether each of the last samples was fast.
     samples: VecDeque<bool>,
@@ -46,7 +48,7 @@ struct Link {
 pub(super) struct Flight {
     peer: NodeId,
     begun: Instant,
-    /// Expected duration without any payload.
+    /// How long the request would take if it carried no data.
     latency: Duration,
     delivered_bytes: u64,
 }
@@ -55,7 +57,8 @@ pub(super) struct Flight {
 pub(super) struct Rates(BTreeMap<NodeId, Link>);
 
 impl Rates {
-    /// Records a request that takes `hops` round trips. `round_trip` is the transport's current estimate of one.
+    /// Starts timing a request to `peer` that needs `hops` round trips. `round_trip` is the transport's
+    /// current estimate of the round-trip time.
     pub(super) fn begin(
         &mut self,
         peer: NodeId,
@@ -69,7 +72,8 @@ impl Rates {
         Flight { peer, begun: now, latency, delivered_bytes: link.delivered_bytes }
     }
 
-    /// Records that `flight` has moved `bytes`.
+    /// Records that the request `flight` has finished after transferring `bytes`, and adds a speed sample if
+    /// the request was large enough.
     pub(super) fn end(&mut self, flight: Flight, bytes: u64, now: Instant) {
         if bytes < MIN_SAMPLE_BYTES {
             return;
@@ -81,7 +85,7 @@ impl Rates {
         let is_fast = is_fast(delivered, took) || is_fast(bytes, took.saturating_sub(flight.latency));
         let since = link.last_end.replace(now).map_or(flight.begun, |end| end.max(flight.begun));
         link.slow_for = if is_fast { Duration::ZERO } else { link.slow_for + (now - since) };
-        if link.slow_for > DECISIVE {
+        if link.slow_for > DISCARD_SAMPLES_AFTER {
             link.samples.clear();
         }
         link.samples.push_back(is_fast);
@@ -91,8 +95,9 @@ impl Rates {
     }
 
     /// Returns whether the link to `peer` is slow enough for compression. A link counts as fast only if at
-    /// least a quarter of its samples are fast, because even a rate-limited link lets single bursts through
-    /// at full speed. A link without samples counts as slow, because needless compression costs little.
+    /// least 8 of its last 32 samples are fast, because even a rate-limited link lets single bursts through
+    /// at full speed. A link with too few samples therefore counts as slow, which is harmless because
+    /// needless compression costs little.
     pub(super) fn is_slow(&self, peer: NodeId) -> bool {
         self.0.get(&peer).is_none_or(|link| 4 * link.samples.iter().filter(|fast| **fast).count() < SAMPLES)
     }

@@ -1,17 +1,19 @@
-//! Sends a blob from one node to many, at the speed of one link.
+//! Sends a blob from one node to many, in about the time that a single copy takes. The blob is split into
+//! batches of chunks (pieces), which the receivers relay to each other.
 //!
 //! ```text
 //!   sender --piece 1--> node 2 --piece 1--> nodes 3, 4, 5
-//!          --piece 2--> node 3 --piece 2--> nodes 2, 4, 5      and so on: a node that is done gets the next piece
+//!          --piece 2--> node 3 --piece 2--> nodes 2, 4, 5      and so on, until all pieces are sent
 //! ```
 //!
 //! The sender sends each chunk once, and its receiver relays it to the other nodes that lack it. Every node
 //! therefore sends about as many bytes as it receives, instead of one node sending all copies. A node gets
-//! its next piece when its previous one has reached another node, so its own link paces it. At the end, the
-//! sender pushes any chunks that a node still lacks because a relay failed or its link is slow.
+//! its next piece only after it has relayed the previous one, so a node with a slow link gets fewer pieces to
+//! relay. At the end, the sender directly sends any chunks that a node still lacks because a relay failed or
+//! was too slow.
 //!
-//! Stores use this for checkpoints. [`Swarm`] offers it on a plane without a store, for the global
-//! parameters.
+//! Stores use swarm transfers for checkpoints. Applications can use them without a store through [`Swarm`],
+//! as the federated job does to send the global model parameters to its workers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -40,37 +42,41 @@ use crate::wire;
 /// hop.
 pub const LEAST_BYTES: usize = 512 * 1024;
 
-/// From this size on, each receiver has two pieces in flight, so that its link is not idle while it stores
-/// and relays one. For smaller blobs, the longer tail of the transfer outweighs the gain.
+/// For blobs of at least this size, the sender keeps two pieces in flight to each receiver, so that the link
+/// stays busy while the receiver stores and relays a piece. Smaller blobs use one piece, because a second one
+/// would delay the end of the transfer by more than it saves.
 const PIPELINED_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Minimum number of receivers for a swarm. A single receiver has no other node to relay pieces to.
 const LEAST_RECEIVERS: usize = 2;
 
-/// Maximum number of unfinished transfers per slot; a newer one replaces the oldest.
+/// Maximum number of unfinished swarm transfers per slot. Starting another one cancels the oldest.
 const MAX_TRANSFERS: usize = 4;
 
-/// Maximum number of pieces that a relay queues for one peer. A peer that is further behind is skipped.
-const MAX_WAITING: usize = 4;
+/// Maximum number of pieces that a node queues for relaying to one peer. Further pieces for that peer are
+/// dropped, and the original sender delivers them at the end.
+const MAX_QUEUED_PIECES: usize = 4;
 
-/// Maximum number of pieces that a node relays concurrently, each to a different peer. More would compete for
-/// its link and lose packets at the bottleneck.
-const MAX_AT_ONCE: usize = 4;
+/// Maximum number of pieces that a node relays concurrently, each to a different peer. More concurrent pieces
+/// would overload the node's link and cause packet loss.
+const MAX_RELAYS: usize = 4;
 
-/// After this long a node starts to relay the next piece, even if the previous piece has not arrived yet.
+/// How long one relayed piece counts towards [`MAX_RELAYS`]. After this time the node may start to relay
+/// another piece, so that a slow peer does not hold up the other peers.
 const MAX_TURN: Duration = Duration::from_millis(250);
 
-/// After a receiver has answered the offer of a blob, the sender waits up to this long for the answers of the
-/// other receivers before it sends the first piece. If the receiver took longer than this to answer, the
-/// sender waits as long as the receiver took.
+/// How long the sender waits for the remaining receivers to report their missing chunks, before it sends
+/// pieces to a receiver that has already reported. Pieces are relayed only to nodes that have reported. If
+/// that receiver's own report took longer than this, the sender waits that long instead.
 const OFFER_GRACE: Duration = Duration::from_millis(100);
 
-/// A transfer counts as idle if no piece has arrived for this long, and for twice the longest earlier gap
-/// between pieces. On a slow or shared link, pieces are far apart.
-const AT_REST_AFTER: Duration = Duration::from_millis(100);
+/// A receiver assumes that no more pieces are on their way once none has arrived for this long. If twice the
+/// longest gap between earlier pieces is longer, it waits that long instead, because pieces are far apart on
+/// a slow or shared link.
+const IDLE_AFTER: Duration = Duration::from_millis(100);
 
-/// A receiver delays its response to a piece until it has relayed the piece, but at most by this multiple of
-/// the time that the piece took to arrive.
+/// A receiver acknowledges a piece only after relaying it, which paces the sender. The receiver waits for the
+/// relay at most this many times as long as the piece took to arrive.
 const MAX_RELAY_SLOWDOWN: u32 = 4;
 
 /// Number of incoming blobs for which arrival statistics are kept.
@@ -84,20 +90,21 @@ pub trait BlobSink: Send + Sync {
     /// Returns whether this node already has the blob, so that it need not be sent.
     fn holds(&self, digest: Digest) -> bool;
 
-    /// Takes a complete, verified blob. It may be called more than once for the same one.
+    /// Takes a complete, verified blob. This method may be called more than once for the same blob.
     fn keep(&self, blob: Blob);
 }
 
-/// The traffic classes of transfers on one plane.
+/// The traffic classes with which the messages of a transfer are sent.
 #[derive(Debug, Clone, Copy)]
 pub struct Classes {
-    /// Queries about the state of a transfer.
+    /// The class of queries about the state of a transfer.
     pub control: Class,
-    /// Manifests and chunks.
+    /// The class of messages that carry manifests and chunks.
     pub bulk: Class,
 }
 
-/// One node's endpoint for swarm transfers on a plane without a store.
+/// Sends and receives blobs in swarm transfers, in which the receivers relay chunks to each other. It needs
+/// no checkpoint store: received blobs go to a [`BlobSink`].
 pub struct Swarm(Arc<Transfers>);
 
 impl fmt::Debug for Swarm {
@@ -107,8 +114,8 @@ impl fmt::Debug for Swarm {
 }
 
 impl Swarm {
-    /// Creates a swarm among the peers of `transport`. Pass the messages that it [takes](Self::takes) to
-    /// [`handle`](Self::handle).
+    /// Creates a swarm among the peers of `transport`. The caller must pass every request for which
+    /// [`takes`](Self::takes) returns true to [`handle`](Self::handle).
     #[must_use]
     pub fn new(
         transport: Arc<dyn Transport>,
@@ -155,14 +162,14 @@ pub struct Transfer {
     digest: Digest,
     /// The receivers that have the blob, or for which the transfer has failed.
     reached: watch::Receiver<BTreeSet<NodeId>>,
-    /// `None` if the store was closed.
+    /// The task that runs the transfer. `None` if it was never started because the store was closed.
     task: Option<AbortHandle>,
 }
 
 impl Transfer {
     /// Waits until `receiver` has the blob, or will not get it.
     pub async fn reached(&self, receiver: NodeId) {
-        // Fails when the transfer has ended.
+        // An error means that the transfer has ended, so there is nothing left to wait for.
         let _ = self.reached.clone().wait_for(|reached| reached.contains(&receiver)).await;
     }
 
@@ -179,8 +186,8 @@ impl Drop for Transfer {
 
 impl Transfers {
     /// Starts a swarm transfer for a checkpoint that this node writes, if swarms are enabled and faster than
-    /// direct transfers. If it does, returns `Carrier::Caller`, so that the backend waits for the bytes to
-    /// arrive instead of sending them. Otherwise returns `carrier` unchanged.
+    /// direct transfers. In that case it returns `Carrier::Caller`, which tells the backend to wait for the
+    /// bytes to reach the replicas instead of sending them itself. Otherwise it returns `carrier` unchanged.
     pub(crate) fn spread(
         self: &Arc<Self>,
         checkpoint: &Checkpoint<PinnedBlob>,
@@ -234,7 +241,7 @@ impl Transfers {
             Semaphore::new(self.exchange.given_at_once().unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS));
         let (begun, unanswered) = (Instant::now(), watch::Sender::new(receivers.len()));
         let serve = async |receiver: NodeId| {
-            // Ensures that a reconnecting receiver gets this checkpoint before older ones.
+            // Enter the receiver's queue, so that transfers of older checkpoints wait for this one.
             let _queued =
                 outgoing.subject.write.map(|write| self.enqueue(receiver, write, outgoing.blob.size()));
             let holding = self.offer(receiver, outgoing).await;
@@ -276,21 +283,22 @@ impl Transfers {
     }
 }
 
-/// The pieces that are being relayed to one node.
+/// The queue of pieces that this node relays to one peer, one piece at a time.
 #[derive(Clone)]
 struct Lane {
     waiting: Arc<Semaphore>,
-    /// Held by the piece that is being sent.
+    /// Locked while a piece is being sent to the peer.
     sending: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Default for Lane {
     fn default() -> Self {
-        Self { waiting: Arc::new(Semaphore::new(MAX_WAITING)), sending: Arc::default() }
+        Self { waiting: Arc::new(Semaphore::new(MAX_QUEUED_PIECES)), sending: Arc::default() }
     }
 }
 
-/// Arrival statistics of the pieces of one blob.
+/// When the pieces of one blob have arrived. The receiver uses this to judge whether more pieces are on their
+/// way.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
     digest: Digest,
@@ -315,7 +323,7 @@ impl Default for Relay {
     fn default() -> Self {
         Self {
             lanes: Mutex::default(),
-            sending: Arc::new(Semaphore::new(MAX_AT_ONCE)),
+            sending: Arc::new(Semaphore::new(MAX_RELAYS)),
             answered: Mutex::default(),
             paces: Mutex::default(),
             background: Mutex::new(Some(JoinSet::new())),
@@ -369,7 +377,7 @@ impl Relay {
         while !blobs.holds(digest) {
             let (pieces, longest_gap): (u64, Duration) = pace();
             let next_piece = blobs.until(|| (pace().0 != pieces || blobs.holds(digest)).then_some(()));
-            let rest = AT_REST_AFTER.max(2 * longest_gap);
+            let rest = IDLE_AFTER.max(2 * longest_gap);
             // Limit the wait according to the gaps between earlier pieces. Otherwise unrelated traffic with a
             // slow node would count as progress and prolong the wait.
             let limit = if longest_gap.is_zero() { stall_timeout(0) } else { rest * 2 };

@@ -1,4 +1,5 @@
-//! Assigns the chunks of a swarm to its receivers. Pure.
+//! Decides which chunks the sender of a swarm transfer sends to each receiver, and to which nodes that
+//! receiver relays them. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +9,9 @@ use crate::checkpoint::{Manifest, NodeId};
 /// The sender stops assigning pieces to a node after this many pieces have failed to reach that node.
 const MAX_FAILURES: u32 = 3;
 
-/// The sender aims to send about this many pieces to each receiver. With larger pieces, it would take longer
-/// until all receivers are relaying. Smaller pieces would need more round trips.
+/// The sender sizes its batches of chunks (pieces) so that each receiver gets about this many. With larger
+/// pieces, the receivers would wait longer before they can start relaying. Smaller pieces would need more
+/// round trips.
 const PIECES_PER_RECEIVER: u64 = 16;
 
 #[derive(Debug, Default)]
@@ -21,7 +23,8 @@ struct Receiver {
     failures: u32,
 }
 
-/// Chunks for one node to store and relay.
+/// One piece of a swarm transfer: the chunks that the sender sends to one receiver, and where that receiver
+/// relays them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Turn {
     pub(super) chunks: Vec<u32>,
@@ -86,7 +89,8 @@ impl<'a> Turns<'a> {
         Some(Turn { chunks, relay_to: nodes, has_base })
     }
 
-    /// Records that `turn` did not arrive at `node`. Its chunks go to the next node that lacks them.
+    /// Records that the piece `turn` did not arrive at `node`. Its chunks count as missing again, so that
+    /// they are sent with a later piece.
     pub(super) fn failed(&mut self, node: NodeId, turn: &Turn) {
         for (other, receiver) in &mut self.receivers {
             if *other == node || turn.relay_to.contains(other) {

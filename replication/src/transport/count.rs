@@ -1,10 +1,11 @@
-//! Counts frames by class; shared by both transports.
+//! Counts the frames that a node sends and receives, by message class. The QUIC transport and the simulated
+//! transport both use it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Class, FrameCount};
 
-/// Frames since the transport was opened, by class.
+/// The number and size of the frames sent and received since the transport was opened, by message class.
 #[derive(Debug, Default)]
 pub(crate) struct FrameCounters([Counter; Class::ALL.len()]);
 

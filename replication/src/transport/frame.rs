@@ -1,4 +1,4 @@
-//! The wire format between nodes: one frame per direction of a stream.
+//! The wire format between nodes. Each QUIC stream carries one request frame and one response frame.
 //!
 //! ```text
 //!   0        2         3        4       5     6             10              18         22
@@ -6,10 +6,9 @@
 //!     2 B      1 B       1 B      1 B     1 B   u32, BE       u64, BE         u32, BE
 //! ```
 //!
-//! The checksum is the CRC-32 (IEEE 802.3) of all other bytes, in order. TLS protects a frame between two
-//! endpoints. The checksum also covers the path between an endpoint and the protocol above it: memory,
-//! drivers, defects in this code. It does not protect against a Byzantine node, which computes a valid
-//! checksum.
+//! The checksum is the CRC-32 (IEEE 802.3) of all other bytes, in order. TLS already protects a frame on the
+//! network; the checksum also catches corruption inside a host, from faulty memory, drivers or defects in
+//! this code. It does not protect against a Byzantine node, which can compute a valid checksum.
 //!
 //! Encoding joins header and head into one buffer and does not copy the segments of the body. Decoding is a
 //! push parser ([`Decoder`]). It never panics: invalid input yields a [`FrameError`]. It checks each length
@@ -25,13 +24,14 @@ use super::{Class, Frame, TransportError};
 /// First bytes of every frame.
 pub const MAGIC: [u8; 2] = [0xC7, 0x1E];
 
-/// Version of this wire format, also part of the connections' ALPN.
+/// Version of this wire format. It is also part of the TLS application protocol name (ALPN), so nodes of
+/// different versions fail to connect.
 pub const VERSION: u8 = 4;
 
-/// Bytes in front of head and body.
+/// Size of the fixed header that precedes a frame's head and body.
 pub const HEADER_BYTES: usize = 22;
 
-/// Bytes of the header in front of the checksum.
+/// Size of the header without its last field, the checksum.
 const FIELD_BYTES: usize = 18;
 
 /// Limit on the head of a frame, in bytes.
@@ -40,9 +40,10 @@ pub const MAX_HEAD_BYTES: u64 = 1024 * 1024;
 /// Limit on the text of a refusal, in bytes; longer texts are cut.
 pub const MAX_REFUSAL_BYTES: usize = 1024;
 
-/// Maximum memory that is reserved on the basis of a header alone, in bytes. Beyond that the decoder reserves
-/// at most twice the bytes that have arrived, so a peer cannot exhaust memory cheaply by announcing a false
-/// length. A body up to this size is copied exactly once.
+/// The most memory, in bytes, that the decoder reserves for data that a header announces but that has not
+/// arrived yet. For a larger frame, the buffer grows with the data, to at most twice the bytes received. A
+/// peer therefore cannot exhaust memory just by announcing a false length. A body up to this size needs only
+/// one allocation.
 pub const MAX_UNPROVEN_BYTES: usize = 1024 * 1024;
 
 /// The role of a frame in an exchange.
@@ -50,7 +51,7 @@ pub const MAX_UNPROVEN_BYTES: usize = 1024 * 1024;
 pub enum Status {
     Request,
     Response,
-    /// The head is the reason as UTF-8.
+    /// A response that rejects the request. The frame's head holds the reason as UTF-8 text.
     Refusal,
 }
 
@@ -68,7 +69,7 @@ pub enum FrameError {
     Version { ours: u8, theirs: u8 },
     #[error("the {field} of a frame has the unknown value {value}")]
     Unknown { field: &'static str, value: u8 },
-    /// A part of the frame is larger than allowed; nothing was reserved for it.
+    /// The head or the body exceeds its size limit. No memory was allocated for it.
     #[error("a frame {part} of {bytes} bytes exceeds the limit of {limit}")]
     TooLarge {
         /// `head` or `body`.
@@ -104,9 +105,9 @@ impl FrameError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     pub status: Status,
-    /// The class of the request. Its response repeats it.
+    /// The class of the request. A response has the same class as its request.
     pub class: Class,
-    /// Kind of the frame, defined by the protocol above.
+    /// The message type. Its meaning is defined by the protocol that uses the transport.
     pub tag: u8,
     pub head_bytes: u32,
     pub body_bytes: u64,

@@ -1,4 +1,5 @@
-//! Encodes and decodes the heads of frames (postcard), on both planes.
+//! Encodes and decodes the head of a frame, which is its structured part. Both planes use the postcard format
+//! for it.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -10,7 +11,7 @@ use crate::work;
 /// Initial capacity of an encoded head, in bytes. Most heads fit.
 const USUAL_BYTES: usize = 256;
 
-/// Encodes plain data.
+/// Encodes `value` as the head of a frame. Panics if postcard cannot serialise the value.
 #[must_use]
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     match work::timed(work::Kind::Encode, || postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES))) {

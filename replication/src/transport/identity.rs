@@ -2,16 +2,18 @@
 //!
 //! The process that starts a run creates one [`Authority`], issues one [`Identity`] per node, and passes it
 //! to the node over standard input. The key of the authority never leaves that process. Nodes that are
-//! started independently share a secret instead ([`Authority::shared`]). Both ends of a connection
-//! authenticate (TLS 1.3, ring). A dialling node expects the name of one specific node; an accepting node
-//! looks up the node that the certificate names.
+//! started independently share a secret instead ([`Authority::shared`]).
 //!
-//! The private key of a node also derives secrets that must survive a restart without being stored, such as
-//! the key of its stateless resets ([`Identity::derive_key`]).
+//! Both ends of a connection authenticate with TLS 1.3, using the `ring` library. The dialling node checks
+//! that the certificate names the node that it dialled. The accepting node learns from the certificate which
+//! node is calling.
 //!
-//! This module is independent of sockets and addresses. Certificates do not expire, because single-board
-//! computers boot with the clock at 1970. They are useless after the run, because the key of its authority is
-//! gone.
+//! Secrets that must stay the same across a restart are derived from the node's private key
+//! ([`Identity::derive_key`]), so they need not be stored. One example is the key for QUIC's stateless
+//! resets.
+//!
+//! Certificates do not expire, because single-board computers boot with the clock set to 1970. That is safe
+//! for a run, because every run has a new authority and accepts no certificate of an earlier one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -45,8 +47,8 @@ pub enum Plane {
 }
 
 impl Plane {
-    /// The application protocol of a connection: plane, wire version and lane, for example
-    /// `checkpoint-replication/1/bulk`.
+    /// Returns the application protocol name (ALPN) of a connection on `lane`. It consists of the plane, the
+    /// version of the wire format and the lane, for example `checkpoint-replication/4/bulk`.
     #[must_use]
     pub fn protocol(self, lane: Lane) -> Vec<u8> {
         let plane = match self {
@@ -76,8 +78,8 @@ pub enum IdentityError {
     Unusable { node: NodeId, reason: String },
 }
 
-/// Maximum length of the run name in certificates. The name is only informative: the key of the authority
-/// distinguishes runs.
+/// Maximum length of the run name in certificates. Truncating a name is harmless, because runs are told apart
+/// by the key of their authority, not by name.
 const MAX_RUN_LABEL_BYTES: usize = 40;
 
 /// The prefix of a 32-byte Ed25519 key in PKCS #8 version 1 (RFC 8410, section 7).
@@ -99,8 +101,8 @@ impl fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Creates an authority with a fresh key. `run_name` becomes a DNS label: invalid characters are replaced
-    /// by `-`.
+    /// Creates an authority with a fresh key. `run_name` becomes part of the DNS name in each certificate,
+    /// with invalid characters replaced by `-`.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -111,9 +113,11 @@ impl Authority {
     /// Derives an authority from a shared `secret`. Each process of a cluster issues its own identity and
     /// accepts those of all processes with the same `name` and `secret`.
     ///
-    /// Anyone who has the secret can impersonate any node and sign for it. A node that issues itself a new
-    /// identity after a restart has different derived secrets, so its peers detect the restart only by their
-    /// idle timeout.
+    /// Anyone who has the secret can impersonate any node and sign for it.
+    ///
+    /// A node that issues itself a new identity after a restart gets a new private key, so it cannot reset
+    /// its old QUIC connections. Its peers notice that those connections are dead only when their idle
+    /// timeout expires.
     ///
     /// # Errors
     /// [`IdentityError::Make`].
@@ -168,7 +172,8 @@ impl Authority {
     }
 }
 
-/// Makes a certificate valid at any time, for boards without a battery-backed clock.
+/// Makes a certificate valid at any time, because a single-board computer without a battery-backed clock may
+/// have the wrong date.
 fn lasting(mut params: CertificateParams) -> CertificateParams {
     params.not_before = rcgen::date_time_ymd(1970, 1, 1);
     params.not_after = rcgen::date_time_ymd(2999, 12, 31);
@@ -191,8 +196,8 @@ fn dns_name(node: NodeId, domain: &str) -> String {
     format!("node-{node}.{domain}")
 }
 
-/// The credentials of a node, to authenticate itself and to check others. Serialisable **with its private
-/// key**.
+/// The credentials with which a node authenticates itself and verifies its peers. The serialised form
+/// **contains the private key**.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
     node: NodeId,
@@ -229,8 +234,8 @@ impl Identity {
         dns_name(node, &self.domain)
     }
 
-    /// Sets the public keys for verifying the signatures of other nodes. Only stores whose members do not
-    /// trust each other need them.
+    /// Sets the public keys for verifying the signatures of other nodes. Only a Byzantine fault tolerant
+    /// backend needs them.
     #[must_use]
     pub fn with_public_keys(self, public_keys: PublicKeys) -> Self {
         Self { public_keys, ..self }
@@ -298,7 +303,7 @@ impl Identity {
             .with_single_cert(self.certificates()?, self.private_key()?)
             .map_err(|error| self.unusable(error))?;
         config.alpn_protocols = protocols;
-        // Connections are long-lived, so resumption tickets are useless.
+        // Send no session tickets: connections are long-lived, so resuming a TLS session would save little.
         config.send_tls13_tickets = 0;
         Ok(config)
     }
@@ -360,7 +365,8 @@ fn liveness_protocol() -> Vec<u8> {
     format!("checkpoint-replication/{}/lifeline", frame::VERSION).into_bytes()
 }
 
-/// The cryptography provider of all connections. The process-wide default belongs to the application.
+/// Returns the cryptography provider for all connections. It is passed to rustls explicitly, because a
+/// library should leave the process-wide default to the application.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -394,7 +400,8 @@ mod tests {
         assert_eq!(identity.whose(&certificate, &nodes(&[1, 2, 30, 33])), None);
     }
 
-    /// A node accepts a certificate only if it was issued with the same secret.
+    /// A node accepts a certificate only if its issuer was derived from the same shared secret as the node's
+    /// own.
     #[test]
     fn nodes_with_the_same_secret_trust_each_other() {
         let issue =

@@ -1,9 +1,9 @@
-//! Requests between nodes, with their bytes counted by class.
+//! Sends requests between nodes, and counts their bytes by message class.
 //!
-//! A [`Transport`] is one node's endpoint on one plane (learning or replication). It knows its peers and
-//! keeps warm connections to them; it does not know what a frame means. There are two implementations:
-//! [`quic`] between processes and hosts, and [`channel`], a seeded network inside one process, on which the
-//! same backends run.
+//! A [`Transport`] is one node's endpoint on one plane (learning or replication). It keeps connections to its
+//! peers open, and carries frames without interpreting them. There are two implementations, and every backend
+//! runs on both: [`quic`] connects processes and hosts, and [`channel`] simulates a network inside one
+//! process.
 
 pub mod channel;
 mod count;
@@ -42,7 +42,7 @@ pub enum Class {
     Digest,
     /// Checkpoint bytes that are sent separately from the log, identified by their digest.
     Blob,
-    /// Small messages of the learning plane: instructions, outcomes.
+    /// Small messages of the learning plane, such as training instructions and their results.
     LearningControl,
     /// Model parameters on the learning plane.
     LearningBulk,
@@ -94,11 +94,12 @@ pub enum Lane {
     Bulk,
 }
 
-/// Factor by which the idle timeout and keep-alive interval of a bulk connection exceed those of a control
-/// connection. A dead peer is detected on the control connection, whose loss also closes the bulk connection.
+/// The idle timeout and keep-alive interval of a bulk connection are this many times those of a control
+/// connection. They can be long, because a dead peer is detected on the control connection, and losing that
+/// connection also closes the bulk connection.
 pub const BULK_IDLE_FACTOR: u32 = 8;
 
-/// When the control connections of a plane are pinged and closed.
+/// The keep-alive intervals and the idle timeout of a plane's control connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdleTimeouts {
     /// The interval between pings while a request is waiting for the peer's response.
@@ -135,11 +136,12 @@ impl Lane {
 /// A received body has at most one segment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Frame {
-    /// Kind of the frame, defined by the protocol above.
+    /// The message type. Its meaning is defined by the protocol that uses the transport.
     pub tag: u8,
     /// The encoded message, at most [`frame::MAX_HEAD_BYTES`] long.
     pub head: Bytes,
-    /// Raw bytes, at most the limit the transport was opened with.
+    /// Raw bytes, such as those of a checkpoint. Their total size must not exceed the transport's body size
+    /// limit.
     pub body: Vec<Bytes>,
 }
 
@@ -202,7 +204,8 @@ pub enum TransportError {
     Closed,
 }
 
-/// The refusal of a handler. Its text is sent to the peer, so it must not contain secrets.
+/// The error with which a [`Handler`] rejects a request. Its text is sent to the peer, so it must not contain
+/// secrets.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct Refusal(pub String);
@@ -218,10 +221,11 @@ pub trait Handler: Send + Sync + 'static {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal>;
 }
 
-/// Payload bytes (frames as encoded, without QUIC, TLS and IP overhead) that this node sent and received.
+/// Counts the frames that this node sent and received. Sizes are those of the encoded frames, without QUIC,
+/// TLS and IP overhead.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FrameCount {
-    /// Frames sent, requests and responses.
+    /// Number of frames sent, counting both requests and responses.
     pub sent_frames: u64,
     pub sent_bytes: u64,
     pub received_frames: u64,
@@ -238,14 +242,15 @@ pub struct DatagramCount {
     pub received_datagrams: u64,
     /// UDP payload bytes received.
     pub received_bytes: u64,
-    /// Packets declared lost.
+    /// Number of sent packets that were detected as lost.
     pub lost_packets: u64,
 }
 
 /// The counters of a transport since it was opened, closed connections included.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// By class, in the order of [`Class::ALL`]; a response counts in its request's class.
+    /// Frame counts for each class, in the order of [`Class::ALL`]. A response is counted in the class of its
+    /// request.
     pub frames: Vec<(Class, FrameCount)>,
     pub control: DatagramCount,
     pub bulk: DatagramCount,
@@ -264,9 +269,9 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     /// Returns the other nodes whose address is known, in ascending order.
     fn peers(&self) -> Vec<NodeId>;
 
-    /// Sends a request and waits for its response. The only timeout is the idle timeout of the connection:
-    /// wrap this in `tokio::time::timeout` for another one. Dropping the future cancels the request at the
-    /// peer.
+    /// Sends a request and waits for its response. The request has no timeout of its own, so it waits for as
+    /// long as the connection stays open; use `tokio::time::timeout` to set a deadline. Dropping the future
+    /// cancels the request at the peer.
     ///
     /// # Errors
     /// See [`TransportError`].

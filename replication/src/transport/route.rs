@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use crate::checkpoint::NodeId;
 
-/// Bytes that one line of a Mahimahi trace lets through.
+/// Size of one packet in a recorded link [`Trace`], in bytes. Each entry of the trace lets one such packet
+/// pass.
 pub const TRACE_PACKET_BYTES: u64 = 1500;
 
 /// Describes the network between all pairs of nodes.
@@ -42,7 +43,7 @@ pub enum Queue {
     Downlink(NodeId),
     /// A node's radio, which cannot send and receive at once.
     Radio(NodeId),
-    /// A medium that all nodes share.
+    /// A medium that all nodes share, such as one Wi-Fi channel.
     Air,
 }
 
@@ -61,12 +62,13 @@ pub struct Bottleneck {
 pub enum Capacity {
     /// A constant rate.
     Rate { bytes_per_s: u64 },
-    /// A recorded link, replayed from `offset` on.
+    /// A rate that varies as in the recorded `trace`. The replay starts `offset` into the trace.
     Trace { trace: Arc<Trace>, offset: Duration },
 }
 
-/// A trace in the format of Mahimahi (Netravali and others, 2015): the milliseconds at which a packet of
-/// [`TRACE_PACKET_BYTES`] can pass. It repeats after its last entry.
+/// A recording of a link's capacity, in the format of the Mahimahi network emulator (Netravali et al., 2015).
+/// Each entry is a time in milliseconds at which one packet of [`TRACE_PACKET_BYTES`] can pass. The trace
+/// repeats after its last entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trace {
     times_ms: Vec<u64>,

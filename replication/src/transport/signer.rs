@@ -1,4 +1,5 @@
-//! Node signatures for forwarded messages. A connection authenticates only the forwarder, not the author.
+//! Signatures that prove which node wrote a message. Forwarded messages need them, because a connection
+//! authenticates only the node that forwards a message, not its author.
 //!
 //! The public keys come from the certificate authority, never from the nodes: a node that announced its own
 //! key could give each peer a different one.
@@ -35,7 +36,7 @@ pub trait Signer: fmt::Debug + Send + Sync + 'static {
 #[serde(transparent)]
 pub struct PublicKeys(BTreeMap<NodeId, [u8; 32]>);
 
-/// Derives the seed of `node`'s key from the seed of its authority.
+/// Derives the seed of `node`'s signing key from `root`, the secret seed of the certificate authority.
 pub(super) fn key_seed(root: &[u8; 32], node: NodeId) -> [u8; 32] {
     *blake3::keyed_hash(root, &node.0.to_be_bytes()).as_bytes()
 }

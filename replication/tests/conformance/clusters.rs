@@ -1,5 +1,5 @@
-//! Clusters of any backend for the suite: in one process on the seeded network in virtual time, and over QUIC
-//! on loopback.
+//! Test clusters for the conformance suite. Any backend can run either on the simulated network in virtual
+//! time, or over QUIC on loopback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,12 +25,12 @@ use tokio::time::Instant;
 use super::cuts::Cuts;
 use super::five;
 
-/// Full Raft.
+/// Returns a Raft configuration in which all five nodes vote.
 pub(crate) fn raft(payload: Payload) -> StoreConfig {
     raft_among(Scheme::Raft, payload)
 }
 
-/// Raft among the three most suitable of five.
+/// Returns a `raft-subset` configuration, in which only the three highest-ranked of five nodes vote.
 pub(crate) fn raft_subset(payload: Payload) -> StoreConfig {
     raft_among(Scheme::RaftSubset(Subset { voters: 3, voter_grace_ns: 5_000_000_000 }), payload)
 }
@@ -68,7 +68,8 @@ impl Observer for Printer {
     }
 }
 
-/// The site of a node. The higher its id, the more suitable it is.
+/// Returns the `Site` (transport, observer and resources) with which a node opens its store. Nodes with
+/// higher IDs report faster CPUs, so they rank higher as aggregators and voters.
 fn site(transport: Arc<dyn Transport>, since: Instant) -> Site {
     let node = transport.local();
     let cpu_mb_per_s = 1000 * node.0;
@@ -92,7 +93,7 @@ pub(crate) fn ledger() -> StoreConfig {
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, five()) }
 }
 
-/// No replication.
+/// Returns a configuration of the `local` backend, which does not replicate checkpoints.
 pub(crate) fn local() -> StoreConfig {
     let settings = Settings::new(Scheme::Local).with_heartbeat_ms(60);
     StoreConfig { min_put_timeout_ms: 3000, ..StoreConfig::new(settings, five()) }
@@ -109,7 +110,7 @@ impl QuicCluster {
         Self::start_with(backend, || None).await
     }
 
-    /// Like [`Self::start`], with a disk for every node, written by a thread.
+    /// Like [`Self::start`], but gives every node an in-memory disk with its own writer thread.
     pub(crate) async fn start_on_disk(backend: StoreConfig) -> Self {
         Self::start_with(backend, || Some(Storage::on(InMemoryBackend::new()).unwrap())).await
     }

@@ -12,7 +12,8 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use replication::transport::quic::SocketWrapper;
 
-/// The isolated addresses, shared by the sockets of a cluster.
+/// The addresses that are currently partitioned from the rest of the cluster. All sockets of a cluster share
+/// this set.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cuts(Arc<Mutex<BTreeSet<SocketAddr>>>);
 

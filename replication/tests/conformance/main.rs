@@ -102,7 +102,8 @@ on_channel!(local_channel, ChannelCluster::start(local()));
 on_quic!(local_quic, QuicCluster::start(local()));
 on_channel!(local_disk_channel, ChannelCluster::start_on_disk(local()));
 
-// Gossip with a majority of replicas, then with a single one.
+// Gossip runs with three replicas of each checkpoint (a majority of the five nodes), and in the last case
+// with only one.
 on_channel!(gossip_channel, ChannelCluster::start(gossip(3, 200)));
 on_quic!(gossip_quic, QuicCluster::start(gossip(3, 400)));
 on_channel!(gossip_disk_channel, ChannelCluster::start_on_disk(gossip(3, 200)));

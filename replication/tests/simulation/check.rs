@@ -8,7 +8,8 @@ use replication::{CheckpointId, Digest, Epoch, NodeId};
 
 use super::history::{History, Life, Read};
 
-/// Violations of properties that a backend does not guarantee.
+/// Counts the anomalies in a history. For a backend that does not guarantee their absence, they are reported
+/// instead of failing the test.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Score {
     pub(crate) acknowledged: usize,
@@ -58,7 +59,8 @@ fn latest_round(history: &History) -> u64 {
     rounds.map(|found| found.id.round).max().unwrap_or(0)
 }
 
-/// Acknowledged checkpoints that should still be retained, but that no node returned by name at the end.
+/// Returns the acknowledged checkpoints that should still be retained, but that no node returned from `get`
+/// at the end of the run.
 fn lost(history: &History, retained: u64) -> Vec<CheckpointId> {
     let oldest = (latest_round(history) + 1).saturating_sub(retained);
     let found: BTreeSet<CheckpointId> = history
@@ -69,7 +71,7 @@ fn lost(history: &History, retained: u64) -> Vec<CheckpointId> {
     history.names().into_iter().filter(|id| id.round >= oldest && !found.contains(id)).collect()
 }
 
-/// (a) Durability: acknowledged checkpoints are still there, and no node returns an older one as the newest.
+/// Durability: acknowledged checkpoints are still there, and no node returns an older one as the newest.
 pub(crate) fn acknowledged_survives(history: &History, retained: u64) {
     let lost = lost(history, retained);
     assert!(lost.is_empty(), "acknowledged, and lost: {lost:?}");
@@ -93,15 +95,17 @@ fn repeated(history: &History) -> Vec<u64> {
     contents.into_iter().filter(|(_, digests)| digests.len() > 1).map(|(round, _)| round).collect()
 }
 
-/// (b) No round was acknowledged twice with different bytes.
+/// No round was acknowledged twice with different bytes.
 pub(crate) fn no_round_is_repeated(history: &History) {
     let repeated = repeated(history);
     assert!(repeated.is_empty(), "rounds acknowledged with different bytes: {repeated:?}");
 }
 
-/// (c) Monotonic reads: within one incarnation of a node, `latest` never returns an older checkpoint.
+/// Monotonic reads: between two restarts of a node, `latest` never returns an older checkpoint than it did
+/// before.
 pub(crate) fn reads_are_monotonic(history: &History) {
-    // Overlapping reads have no order.
+    // Compare each read only with the reads that ended before it started, because overlapping reads have no
+    // defined order.
     let mut reads: BTreeMap<Life, Vec<(&Read, CheckpointId)>> = BTreeMap::new();
     for read in history.reads.iter().chain(&history.last).filter(|read| read.named.is_none()) {
         let Ok(found) = &read.found else { continue };
@@ -117,20 +121,20 @@ pub(crate) fn reads_are_monotonic(history: &History) {
     }
 }
 
-/// (d) Integrity: a read returns the bytes and the digest that were written under that name.
+/// Integrity: a read returns the bytes and the digest that were written under the checkpoint's ID.
 pub(crate) fn nothing_is_corrupt(history: &History) {
     let written: BTreeMap<CheckpointId, Digest> =
         history.writes.iter().map(|write| (write.id, write.digest)).collect();
     for read in history.reads.iter().chain(&history.last) {
         let Ok(Some(found)) = &read.found else { continue };
         assert!(found.intact, "not the bytes of this round: {read:?}");
-        // The history omits writes whose writer crashed before they completed.
+        // The write may be missing from the history, if its writer crashed before the `put` returned.
         assert!(written.get(&found.id).is_none_or(|digest| *digest == found.digest), "{read:?}");
         assert!(read.named.is_none_or(|named| named == found.id), "{read:?}");
     }
 }
 
-/// (e) Epochs increase on every node.
+/// The epochs that a node observes only increase.
 pub(crate) fn epochs_grow(history: &History) {
     let mut known: BTreeMap<Life, Epoch> = BTreeMap::new();
     for learned in &history.learned {
@@ -140,7 +144,8 @@ pub(crate) fn epochs_grow(history: &History) {
     }
 }
 
-/// (e) Each epoch counter has only one aggregator.
+/// No two nodes are aggregators with the same epoch counter (in Raft's terms, there is at most one leader per
+/// term).
 pub(crate) fn one_aggregator_per_counter(history: &History) {
     let mut aggregators: BTreeMap<u64, NodeId> = BTreeMap::new();
     for epoch in history.learned.iter().filter_map(|learned| learned.epoch) {
@@ -149,7 +154,7 @@ pub(crate) fn one_aggregator_per_counter(history: &History) {
     }
 }
 
-/// (f) Agreement: at the end every node returns the same newest checkpoint.
+/// Agreement: at the end every node returns the same newest checkpoint.
 pub(crate) fn all_agree(history: &History) {
     let named: BTreeSet<String> = latest(history)
         .map(|read| {

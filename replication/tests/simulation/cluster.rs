@@ -1,5 +1,5 @@
-//! Runs a cluster of any backend on the simulated network under a schedule of faults. A job writes on every
-//! node that its store considers the aggregator, and every node reads.
+//! Runs a cluster of any backend on the simulated network under a schedule of faults. Every node keeps
+//! reading checkpoints, and also writes them while it believes that it is the aggregator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,13 +30,14 @@ const FAULTS_UNTIL: Duration = Duration::from_secs(22);
 /// When the job stops, so that the nodes can agree on one newest checkpoint.
 const JOB_UNTIL: Duration = Duration::from_secs(26);
 
-/// How long pending operations may take, and nodes to agree, after the job has stopped.
+/// How long the test waits, after the job has stopped, for pending operations to finish and for the nodes to
+/// agree.
 const SETTLING: Duration = Duration::from_secs(20);
 
 /// Share of frames with a flipped bit, if corruption is injected.
 const CORRUPTION: f64 = 0.01;
-/// The Byzantine nodes; a run uses as many as a ledger tolerates. They falsify the share `FALSIFIED` of their
-/// frames.
+/// The nodes that may be made Byzantine. A run uses as many of them as a ledger of its size tolerates. Each
+/// falsifies the fraction `FALSIFIED` of the frames that it sends.
 const BYZANTINE: [NodeId; 2] = [NodeId(2), NodeId(5)];
 const FALSIFIED: f64 = 0.2;
 
@@ -82,9 +83,11 @@ pub(crate) async fn run(seed: u64, subject: &Subject, kinds: Kinds) -> (History,
     let guarantees = cluster.members[&NodeId(1)].store.guarantees();
     let bounds = Bounds {
         nodes: subject.initial_members(),
-        // A node that leaves counts as a loss, too.
+        // If a member leaves during the run, allow at most one crash, because the departure also reduces the
+        // number of live nodes.
         losses: guarantees.tolerated_losses.min(if kinds == Kinds::Members { 1 } else { u32::MAX }),
-        // A node that has lost its state must not restart with the same id.
+        // Restart nodes only if they have a disk, because a node that has lost its state must not come back
+        // with the same ID.
         restarts: subject.on_disk,
         kinds,
         liveness: subject.liveness,
@@ -258,7 +261,8 @@ impl Cluster {
         }
     }
 
-    /// Waits until the aggregator could transfer leadership to every node that has joined.
+    /// Waits until every node that joined is a full member, which means that the aggregator lists it as a
+    /// possible successor.
     async fn await_new_members(&self) {
         let ends = Instant::now() + SETTLING;
         let initial_members = self.subject.initial_members();

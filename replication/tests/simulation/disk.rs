@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use redb::StorageBackend;
 use replication::storage::Device;
 
-/// The disk. Clones share it.
+/// An in-memory disk that holds a node's two storage files. Clones share the same files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk([File; 2]);
 

@@ -9,10 +9,11 @@ use replication::conformance::parameters;
 use replication::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, StoreError};
 use tokio::time::Instant;
 
-/// Bytes of every checkpoint.
+/// Size of every checkpoint in the simulation, in bytes.
 pub(crate) const CHECKPOINT_BYTES: usize = 5000;
 
-/// The bytes of a round in an epoch.
+/// Returns the checkpoint bytes that the aggregator of `epoch` writes in `round`. They are deterministic, so
+/// any read can be verified.
 pub(crate) fn content(epoch: Epoch, round: u64) -> Bytes {
     parameters((round << 32) | (epoch.counter << 8) | epoch.node.0, CHECKPOINT_BYTES)
 }
@@ -21,11 +22,11 @@ pub(crate) fn content(epoch: Epoch, round: u64) -> Bytes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Life {
     pub(crate) node: NodeId,
-    /// Number of earlier incarnations.
+    /// How many times the node had been restarted when this incarnation began.
     pub(crate) number: u32,
 }
 
-/// The result of a write for its caller.
+/// The outcome of a write, as its caller saw it.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Ended {
     Acknowledged,

@@ -112,7 +112,8 @@ fn gated(schedules: u64) -> Range<u64> {
     if std::env::var_os("SIM_ALL").is_some() { 0..schedules } else { 0..schedules.div_ceil(10) }
 }
 
-/// The seeds to run: all of `seeds`, or the one that the environment names.
+/// Returns the seeds to run: all of `seeds`, or only the one in the environment variable `SIM_SEED` if it is
+/// set.
 fn seeds(seeds: Range<u64>) -> Range<u64> {
     match std::env::var("SIM_SEED") {
         Ok(seed) => {
@@ -210,7 +211,7 @@ macro_rules! simulated {
 
 simulated!(raft_inline, |seed| in_memory(raft(Scheme::Raft, Payload::Inline, seed)));
 simulated!(raft_digest, |seed| in_memory(raft(Scheme::Raft, Payload::Digest, seed)));
-// Retains a single checkpoint, as is done for large ones to save memory.
+// This variant retains only one checkpoint per slot, as a job with large checkpoints does to save memory.
 simulated!(raft_digest_that_keeps_one, |seed| in_memory(
     raft(Scheme::Raft, Payload::Digest, seed).retaining(1)
 ));
@@ -220,7 +221,7 @@ simulated!(raft_subset, |seed| in_memory(raft(THREE_VOTERS, Payload::Inline, see
 simulated!(raft_subset_on_disk, |seed| on_disk(raft(THREE_VOTERS, Payload::Digest, seed)));
 simulated!(gossip_3, |seed| in_memory(gossip(3, seed)));
 simulated!(gossip_1, |seed| in_memory(gossip(1, seed)));
-// Two replicas are a minority of five nodes, but tolerate one crash.
+// These variants keep two replicas. That is a minority of the five nodes, but enough to survive one crash.
 simulated!(gossip_2, |seed| in_memory(gossip(2, seed)));
 simulated!(gossip_2_on_disk, |seed| on_disk(gossip(2, seed)));
 simulated!(gossip_3_that_keeps_one, |seed| in_memory(gossip(3, seed).retaining(1)));
@@ -250,7 +251,8 @@ simulated_members!(members_of_gossip_3_that_keep_one, |seed| in_memory(gossip(3,
 simulated_members!(members_of_gossip_1, |seed| in_memory(gossip(1, seed)));
 simulated_members!(members_of_backup_2, |seed| in_memory(backup(2, seed)));
 
-/// Tests of faults that are not in the 200 schedules: flipped bits, omission faults, and Byzantine nodes.
+/// Defines one backend's tests for the faults that the standard schedules leave out: flipped bits, omission
+/// faults, and Byzantine nodes.
 macro_rules! simulated_failures {
     ($name:ident, $backend:expr) => {
         mod $name {

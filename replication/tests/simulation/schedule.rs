@@ -1,7 +1,8 @@
 //! Generates random fault schedules as a pure function of a seed.
 //!
-//! Nodes and links have separate tracks, so that their faults overlap. On each track a fault ends before the
-//! next one starts. This module is independent of the backend and the network.
+//! Node faults and link faults are generated as two independent sequences (*tracks*), so a node fault can
+//! overlap a link fault. Within a track, each fault ends before the next one starts. This module is
+//! independent of the backend and the network.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,7 +19,7 @@ pub(crate) enum Fault {
     Crash(NodeId),
     /// A crashed node restarts with what it has on disk.
     Restart(NodeId),
-    /// Messages to and from the node are held.
+    /// The node appears frozen: messages to and from it are held back until it resumes.
     Pause(NodeId),
     Resume(NodeId),
     /// The network is partitioned into these two groups.
@@ -36,7 +37,7 @@ pub(crate) enum Fault {
         jitter: Duration,
     },
     EndImpairment,
-    /// The node has omission faults, until [`Fault::Repair`].
+    /// Messages from or to the node are silently lost (omission faults), until [`Fault::Repair`].
     Omit {
         node: NodeId,
         /// Whether messages that the node sends are lost.
@@ -87,7 +88,8 @@ fn between(rng: &mut ChaCha8Rng, from_ms: u64, to_ms: u64) -> Duration {
     Duration::from_millis(rng.random_range(from_ms..to_ms))
 }
 
-/// The schedule of `seed`, by time. At its end all nodes that can restart are up, and all links are repaired.
+/// Returns the faults for `seed`, sorted by time. At the end of the schedule, all nodes that can restart are
+/// up, and all links are repaired.
 pub(crate) fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let mut schedule = node_track(&mut rng, bounds);
@@ -101,8 +103,8 @@ pub(crate) fn schedule(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     schedule
 }
 
-/// Returns when nodes 6 and 7 join, and when which initial member leaves. Independent of the faults of
-/// `seed`.
+/// Returns the membership changes for `seed`: the times at which nodes 6 and 7 join, and the time and ID of
+/// the initial member that leaves. They are chosen independently of the faults.
 pub(crate) fn member_track(seed: u64) -> (Vec<(Duration, NodeId)>, (Duration, NodeId)) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed ^ 0x6d65_6d62_6572_7321);
     let joins = [6, 7].map(|node| (FIRST_FAULT + between(&mut rng, 0, 12_000), NodeId(node)));
@@ -174,8 +176,9 @@ fn link_track(rng: &mut ChaCha8Rng, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     }
 }
 
-/// Returns the false alarms of a schedule. They use a separate random generator, so that enabling liveness
-/// connections does not change the other faults of a seed.
+/// Returns the false alarms of a schedule, in which nodes wrongly conclude that the aggregator has crashed.
+/// They use a separate random generator, so that enabling liveness connections does not change the other
+/// faults of a seed.
 fn alarm_track(seed: u64, bounds: &Bounds) -> Vec<(Duration, Fault)> {
     let mut rng = ChaCha8Rng::seed_from_u64(!seed);
     let mut track = Vec::new();

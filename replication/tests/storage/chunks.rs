@@ -1,4 +1,5 @@
-//! Checkpoints of several chunks: power loss, full disks, garbage collection and damage.
+//! Tests checkpoints that consist of several chunks, under power loss, full disks, garbage collection and
+//! damaged files.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const TRAINED_BYTES: usize = 128 * 1024;
 
 const RETAINED: usize = 2;
 
-/// Longer than a replica keeps the chunks of an uncommitted write.
+/// A wait that is long enough for a replica to discard the chunks of an uncommitted write.
 const GRACE: Duration = Duration::from_secs(11 * 60);
 
 fn value(round: u64) -> Bytes {
@@ -32,7 +33,7 @@ fn replicated() -> [StoreConfig; 4] {
     [raft(Payload::Digest), gossip(), backup(), ledger()].map(|backend| backend.retaining(RETAINED))
 }
 
-/// A group that has written `rounds` rounds, and its leader.
+/// Starts a cluster and writes `rounds` rounds. Returns the cluster and its leader.
 async fn written(backend: &StoreConfig, rounds: u64) -> (Group, NodeId) {
     println!("with {}", backend.settings.name());
     let mut group = Group::start(backend, 1, fresh_disks(backend)).await;
@@ -48,8 +49,8 @@ async fn read(blob: &PinnedBlob) -> Result<Vec<u8>, StoreError> {
     Ok(blob.read(0..blob.size()).try_collect::<Vec<_>>().await?.concat())
 }
 
-/// Cuts the power of each victim at every disk operation. Writes four rounds, so that the last one reuses the
-/// space of the first.
+/// For each node in `victims`, tests a power loss at every one of its disk operations in turn. Each run
+/// writes four rounds, so that the last round reuses the disk space of the first.
 async fn survives_power_loss(backend: StoreConfig, victims: &[u64]) {
     for victim in victims {
         let points =
@@ -207,7 +208,8 @@ async fn a_full_disk_refuses_chunks_and_takes_them_once_there_is_room() {
         assert!(matches!(group.write_next().await, Some(Err(StoreError::DiskFull { .. }))));
         group.disks[&leader].make_room();
 
-        // Now the replicas are full, so nothing may be acknowledged.
+        // Fill the disks of all followers. No write may be acknowledged then, because it cannot be
+        // replicated.
         group.disks.iter().filter(|(node, _)| **node != leader).for_each(|(_, disk)| disk.fill());
         match (backend.settings.name(), group.write_next().await) {
             ("raft" | "ledger", failed) => {

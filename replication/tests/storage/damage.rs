@@ -1,4 +1,4 @@
-//! Damaged files: opening them returns an error or the correct rows, never wrong ones.
+//! Tests that opening a damaged database file either fails or yields the correct rows, but never wrong ones.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ fn rows() -> Vec<(Bytes, Bytes)> {
         .collect()
 }
 
-/// The content of a file that was closed properly.
+/// Returns the bytes of an undamaged database file that was closed properly.
 fn file() -> Vec<u8> {
     let disk = Disk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();

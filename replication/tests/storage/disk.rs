@@ -1,5 +1,5 @@
-//! A simulated disk that can lose power or be full: the database file and the chunk file in memory. It tracks which
-//! writes were flushed.
+//! A simulated disk that can lose power or fill up. It keeps the database file and the chunk file in memory,
+//! and tracks which writes were flushed, so that a power loss can discard the rest.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -90,7 +90,7 @@ struct State {
     flushes_fail: bool,
 }
 
-/// The disk. Clones share it.
+/// A simulated disk with injectable faults. Clones share the same files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk {
     state: Arc<Mutex<State>>,
@@ -131,7 +131,7 @@ impl Disk {
         self.state().full_from = Some(operation);
     }
 
-    /// Keeps the files from growing.
+    /// Simulates a full disk: the files can still be overwritten, but can no longer grow.
     pub(crate) fn fill(&self) {
         self.state().files.iter_mut().for_each(|file| file.capacity = Some(file.content.len()));
     }

@@ -1,5 +1,5 @@
-//! Full disks: writes that do not fit fail, nothing acknowledged is lost, and the node continues once there
-//! is space.
+//! Tests full disks. Writes that do not fit must fail, nothing acknowledged may be lost, and the node must
+//! continue once there is space.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -120,7 +120,8 @@ async fn a_failed_sync_is_permanent_even_if_the_disk_is_only_full() {
     assert!(matches!(storage.flush().await, Err(StorageError::Io { .. })));
 }
 
-/// Fills the disk of `full` while the group works, and frees it again.
+/// Fills the disk of the node `full` while the cluster writes checkpoints, and then frees it. `aggregates`
+/// says whether that node is the aggregator, in which case the writes must fail.
 async fn fills_up(backend: StoreConfig, full: NodeId, aggregates: bool) {
     let disks = fresh_disks(&backend);
     let disk = disks[&full].clone();

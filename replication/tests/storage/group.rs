@@ -1,4 +1,5 @@
-//! The writer thread: order of writes, group commit, and the file's name and lock.
+//! Tests the storage's writer thread: the order of writes, group commit, and how the database file is created
+//! and locked.
 
 use std::sync::mpsc;
 
@@ -24,7 +25,8 @@ async fn flushes_end_in_order_and_share_transactions() {
     let before = disk.flushes();
     let (results, order) = mpsc::channel();
     for number in 0..FLUSHES {
-        // One row is overwritten every time: the last write counts.
+        // Add a new row, and overwrite one shared row. The shared row must end up with the last value, which
+        // shows that writes keep their order.
         storage.write(row(number, number));
         storage.write(row(FLUSHES, number));
         let results = results.clone();

@@ -1,4 +1,4 @@
-//! Persistence across restarts, power losses and damaged files.
+//! Tests that stored data survives restarts and power losses, and that damaged files are detected.
 
 #![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
 

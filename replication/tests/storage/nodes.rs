@@ -1,4 +1,5 @@
-//! Groups of any backend with a disk for each node, on the seeded network in virtual time.
+//! Test clusters of any backend in which every node has a simulated disk. They run on the simulated network
+//! in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -19,7 +19,8 @@ const STEPS: u64 = 12;
 /// random mixtures.
 const SEEDS: u64 = 5;
 
-/// Overwrites, adds and removes rows.
+/// Returns the changes that step number `step` of the test makes to the database. Together, the steps
+/// overwrite, add and remove rows.
 fn step(step: u64) -> Vec<(Bytes, Option<Bytes>)> {
     let key = |row: u64| Bytes::from(vec![row as u8; 8]);
     let mut changes =
@@ -147,7 +148,8 @@ async fn a_node_keeps_what_it_acknowledged_wherever_power_fails() {
                 let epoch = member.store.await_aggregator().await.unwrap();
                 let latest = member.store.latest().await.unwrap();
                 let round = latest.as_ref().map_or(0, |latest| latest.id().round);
-                // The outcome of the last write is unknown.
+                // The write that the power loss interrupted may have taken effect, so the newest round may be
+                // one beyond the last acknowledged round.
                 assert!(
                     (acknowledged..=acknowledged + 1).contains(&round),
                     "{case}: {round}, {acknowledged}"

@@ -1,4 +1,4 @@
-//! Restarts of single nodes and of the whole cluster, on the seeded network in virtual time.
+//! Tests restarts of single nodes and of the whole cluster, on the simulated network in virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl Member {
         Ok(Self { store: RaftStore::open(config, site).await?, disk })
     }
 
-    /// A cluster of one.
+    /// Starts node 1 on `disk` as the only member of its cluster.
     pub(crate) async fn start_alone(payload: Payload, disk: Disk) -> Result<Self, ConfigError> {
         let alone = BTreeSet::from([NodeId(1)]);
         let network = ChannelNetwork::new(1, LinkSpec::default(), alone.iter().copied());
@@ -174,7 +174,8 @@ async fn a_restarted_node_votes_and_catches_up() {
         let mut epoch = cluster.epoch(None).await;
         let mut round = 0;
         for _ in 0..6 {
-            // The aggregator loses power. The others need the vote of the restarted node.
+            // Each iteration cuts the aggregator's power and later restarts it. The election in the next
+            // iteration then needs the vote of the restarted node.
             round += 1;
             cluster.put(epoch, round).await;
             let old = epoch.node;
@@ -222,7 +223,8 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
             for round in 1..=ROUNDS {
                 put(&member, epoch, life * ROUNDS + round).await.unwrap();
             }
-            // Inline entries keep their bytes in the chunk store, and the log is compacted only above 8 MiB of them.
+            // With inline payloads, a node also holds the checkpoint bytes of its Raft log entries. The log
+            // is compacted only when these exceed 8 MiB, so allow for them.
             let logged = if payload == Payload::Inline { 9 * 1024 * 1024 } else { 0 };
             let held = member.store.held_bytes();
             assert!(
@@ -259,7 +261,7 @@ async fn a_disk_of_another_node_or_cluster_is_refused() {
     }
 }
 
-/// Message tags on the wire.
+/// Message tags of the wire format. They are repeated here because the test builds its own frames.
 const VOTE: u8 = 2;
 const BLOB_OFFER: u8 = 16;
 

@@ -44,7 +44,8 @@ async fn a_power_cut_before_the_sync_loses_the_commit() {
 #[tokio::test]
 async fn a_wipe_erases_the_disk_but_not_its_image() {
     let (disk, storage) = disk_with_one_row().await;
-    // Neither the image nor the wiped disk inherits the pending power cut.
+    // Schedule a power cut, to check that it affects neither a copy of the disk (`image`) nor the disk after
+    // it is wiped.
     disk.cut_power_before_next_sync();
     let image = disk.image();
     disk.wipe();

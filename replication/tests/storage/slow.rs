@@ -1,4 +1,4 @@
-//! A disk that is slower than those of the other nodes, or does not respond.
+//! Tests clusters in which one node's disk is slow or stops responding.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, mpsc};
@@ -44,7 +44,7 @@ impl Events {
     }
 }
 
-/// A cluster whose disks can be stalled, in real time.
+/// A test cluster whose disks can be stalled. It runs in real time, not virtual time.
 struct SlowCluster {
     disks: BTreeMap<NodeId, Disk>,
     stores: BTreeMap<NodeId, AnyStore>,

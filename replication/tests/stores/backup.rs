@@ -17,7 +17,7 @@ use replication::{
 };
 use tokio::sync::watch;
 
-/// Size of the model in the reference paper.
+/// Size in bytes of the CIFAR-10 model of Dautov and Husom (2024).
 const CHECKPOINT_BYTES: usize = 248_024;
 
 #[derive(Clone)]
@@ -220,7 +220,8 @@ async fn bytes_from_the_caller_are_sent_again_only_to_nodes_that_lack_them() {
 async fn a_node_that_replaces_a_backup_has_the_bytes_from_the_caller() {
     let cluster = Cluster::start(5, 2).await;
     cluster.follows(1..=5, epoch(1, 1)).await;
-    // Only the aggregator loses its link to node 3, so node 4 does not know that it is the next backup.
+    // Cut only the link between the aggregator and its backup, node 3. The aggregator then uses node 4 as a
+    // backup instead, although node 4 still sees node 3 and does not expect that role.
     cluster.network.cut(NodeId(1), NodeId(3));
     let mut connected = cluster.members[&NodeId(1)].transport.connected();
     connected.wait_for(|peers| !peers.contains(&NodeId(3))).await.unwrap();

@@ -1,6 +1,6 @@
-//! Measures both failure detectors of gossip on the simulated network, under virtual time: completeness,
-//! accuracy and detection time with loss and pauses. The results are printed (`--nocapture`);
-//! docs/FAILURES.md has them.
+//! Measures the two failure detectors of the gossip backend under packet loss and pauses: whether they detect
+//! a crash, how soon, and how often they suspect a live node. The tests run on the simulated network in
+//! virtual time. They print their results (`--nocapture`), which docs/FAILURES.md reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,13 +24,14 @@ const SUBJECT: NodeId = NodeId(3);
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Loss(f64),
-    /// The subject pauses for this long, every ten seconds.
+    /// The node `SUBJECT` pauses for this long, every ten seconds.
     Pauses(Duration),
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Measured {
-    /// False suspicions while faults are injected, in the first and in the second half.
+    /// How often a live node was suspected, in the first and in the second half of the period with injected
+    /// faults.
     false_suspicions: (u32, u32),
     /// Time from the crash until the first and the last node suspected it.
     detected: (Duration, Duration),

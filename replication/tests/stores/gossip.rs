@@ -16,7 +16,7 @@ use replication::{
 };
 use tokio::sync::watch;
 
-/// Size of the model in the reference paper.
+/// Size in bytes of the CIFAR-10 model of Dautov and Husom (2024).
 const CHECKPOINT_BYTES: usize = 248_024;
 const S: u64 = CHECKPOINT_BYTES as u64;
 
@@ -62,7 +62,8 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts nodes 1 to `stores`; the others are left to the test.
+    /// Starts stores on nodes 1 to `stores`. Any further nodes in `config` get no store, so that the test can
+    /// play them itself.
     async fn start(stores: u64, config: StoreConfig, bandwidth: u64) -> Self {
         let link = LinkSpec { bandwidth_bytes_per_s: Some(bandwidth), ..LinkSpec::default() };
         let network = ChannelNetwork::new(config.seed, link, config.nodes.iter().copied());
@@ -84,8 +85,8 @@ impl Cluster {
         self.members[&NodeId(1)].store.await_aggregator().await.unwrap()
     }
 
-    /// Cuts the links between one candidate and all nodes but the aggregator. Returns the current epoch, and
-    /// the candidate.
+    /// Picks a possible successor of the aggregator, and cuts its links to all nodes but the aggregator.
+    /// Returns the current epoch and that node.
     async fn cut_off_a_candidate(&self) -> (Epoch, NodeId) {
         let epoch = self.epoch().await;
         let candidates = self.members[&epoch.node].store.candidates();
@@ -289,7 +290,8 @@ async fn isolated_nodes_agree_again_without_deposing_each_other_in_turns() {
     }
 }
 
-/// Tags of the wire format. A misbehaving peer does not depend on the constants of the library.
+/// Message tags of the wire format. They are repeated here because the test plays a misbehaving peer, which
+/// builds its own frames.
 const RUMOUR: u8 = 33;
 const HAVE: u8 = 34;
 const PULL: u8 = 17;
@@ -321,7 +323,8 @@ impl Handler for FalseReplica {
             }
             // Answer pings. Otherwise the other nodes would suspect this peer and never fetch from it.
             PING => Ok(Frame::new(0, vec![0, 0])),
-            // Hand-encoded responses to a fetch: first "root" with wrong bytes, then "not here".
+            // Answer a fetch with a hand-encoded response. Variant 0 delivers the checkpoint, here with wrong
+            // bytes. Variant 3 says that this peer does not have it.
             PULL if self.serves => Ok(Frame::new(0, vec![0]).with_segment(vec![7; CHECKPOINT_BYTES].into())),
             PULL => Ok(Frame::new(0, vec![3])),
             _ => Err(Refusal("a false replica".into())),
@@ -374,7 +377,7 @@ async fn a_replica_with_a_newer_checkpoint_is_not_reported_as_false() {
     cluster.network.set_bandwidth(slow, 200_000);
     let writer = &cluster.members[&epoch.node].store;
     writer.put(checkpoint(epoch, 1)).await.unwrap();
-    // By then the slow node has fetched part of the checkpoint.
+    // Wait until the slow node has fetched part of the checkpoint.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let second = checkpoint(epoch, 2);
     writer.put(second.clone()).await.unwrap();
@@ -505,7 +508,8 @@ async fn a_leadership_transfer_right_after_an_election_succeeds_at_once() {
         });
         let (mut epoch, ..) = futures_util::future::select_all(first).await;
         for _ in 0..10 {
-            // The aggregator transfers leadership before its peers know its epoch and its members.
+            // Transfer leadership right after each election, before the peers have learned the new
+            // aggregator's epoch and member list.
             let store = &cluster.members[&epoch.node].store;
             let mut aggregator = store.aggregator();
             aggregator.wait_for(|now| *now == Some(epoch)).await.unwrap();

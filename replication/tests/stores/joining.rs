@@ -1,5 +1,5 @@
-//! Membership changes under gossip, primary-backup and the ledger, on the seeded network in virtual time.
-//! `tests/simulation` adds faults.
+//! Tests nodes that join and leave under gossip, primary-backup and the ledger, on the simulated network in
+//! virtual time. `tests/simulation` tests the same changes with injected faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -174,7 +174,7 @@ async fn five_become_seven_and_then_four(backend: StoreConfig, replicas: [Guaran
     cluster.members([1, 2, 3, 4, 5, 6, 7]).await;
     cluster.put().await;
     assert_eq!(cluster.replicas(), replicas[1]);
-    // The aggregator leaves first and transfers leadership, and then two other nodes.
+    // The aggregator leaves first, which transfers its leadership. Then two other nodes leave.
     let first = cluster.epoch().unwrap().node.0;
     cluster.leave(first).await;
     cluster.put().await;
@@ -285,7 +285,7 @@ async fn a_node_that_the_guarantees_need_cannot_leave() {
             assert_eq!(refused.outcome(), Outcome::DidNotHappen);
         }
         cluster.put().await;
-        // With an additional member, one may leave.
+        // Once another node has joined, the cluster is above its minimum size, so a member may leave.
         cluster.join(nodes + 1, None).await;
         cluster.members(1..=nodes + 1).await;
         cluster.leave(2).await;
@@ -305,7 +305,7 @@ async fn a_node_needed_to_acknowledge_writes_cannot_leave() {
         for node in dies {
             cluster.crash(*node).await;
         }
-        // The requests to leave are made before the crashes have been detected.
+        // The requests to leave must be refused even though the crashes have not been detected yet.
         for node in [lives[0], aggregator.node.0] {
             let asked = Instant::now();
             let refused = cluster.stores[&NodeId(node)].leave().await.unwrap_err();
@@ -336,7 +336,8 @@ async fn a_crash_during_a_change_of_members_leaves_a_working_cluster() {
         let left = leaving.await.unwrap();
         *outcomes.entry(left.is_ok()).or_insert(0) += 1;
         if left.is_err() {
-            // Three of five members are alive.
+            // The request to leave failed, so three of five members are still alive. That is enough to
+            // acknowledge a write.
             cluster.put().await;
         }
     }

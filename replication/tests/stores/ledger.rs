@@ -14,7 +14,7 @@ use replication::{
 };
 use tokio::sync::watch;
 
-/// A number of blocks that exceeds how many the ledger retains.
+/// More blocks than the ledger retains, so a member that misses this many must catch up from a snapshot.
 const MANY: u64 = 200;
 
 #[derive(Clone, Default)]
@@ -85,7 +85,8 @@ async fn a_member_that_missed_many_blocks_catches_up_from_a_snapshot() {
     cluster.network.repair();
     until("member 4 to catch up", || cluster.holds(4, MANY)).await;
     assert!(cluster.saw(4, |event| matches!(event, StoreEvent::SnapshotInstalled { .. })));
-    // A joining node knows only the initial members.
+    // Add node 6. It starts without any blocks and knows only the initial members, so it must catch up as
+    // well.
     cluster.open(6, StoreConfig { nodes: (1..=6).map(NodeId).collect(), ..config(5) }, true).await;
     until("node 6 to be a member", || cluster.stores[&1].candidates().contains(&NodeId(6))).await;
     cluster.put(epoch, MANY + 1).await;

@@ -64,7 +64,7 @@ impl Cluster {
         let events = EventLog(watch::Sender::new(Vec::new()));
         let mut site = Site::new(self.network.join(node), Arc::new(events.clone()));
         (site.joins, site.replaces) = (joins, replaces.map(NodeId));
-        // The higher its id, the more suitable a node is.
+        // Give nodes with higher IDs faster CPUs, so that they rank higher when voters are chosen.
         site.resources.cpu_mb_per_s = 1000 * node.0;
         self.stores.insert(node, RaftStore::open(config, site).await.unwrap());
         self.events.insert(node, events);
@@ -188,7 +188,7 @@ async fn a_new_node_replaces_a_crashed_one_but_not_a_live_one() {
     cluster.put().await;
     let follower = (1..=3).find(|node| cluster.epoch().unwrap().node.0 != *node).unwrap();
     cluster.open(4, true, Some(follower)).await;
-    // Much longer than a join takes.
+    // Wait much longer than a join takes.
     tokio::time::sleep(Duration::from_secs(10)).await;
     cluster.put().await;
     let leader = cluster.epoch().unwrap().node.0;
@@ -258,7 +258,7 @@ async fn raft_subset_replaces_a_leaving_voter_and_may_choose_a_new_node() {
         cluster.voters([stays[0], stays[1], 7]).await;
         let id = cluster.put().await;
         cluster.holds(7, id).await;
-        // A node outside the group leaves without a leadership transfer.
+        // Node 1 is not a voter, so it can leave without a leadership transfer.
         cluster.leave(1).await;
         let follower = stays.into_iter().find(|node| cluster.epoch().unwrap().node.0 != *node).unwrap();
         cluster.leave(follower).await;

@@ -17,7 +17,7 @@ use replication::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Size of the model in the reference paper.
+/// Size in bytes of the CIFAR-10 model of Dautov and Husom (2024).
 const CHECKPOINT_BYTES: usize = 248_024;
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 300, to_ms: 600 };
 
@@ -148,7 +148,7 @@ async fn a_node_that_missed_the_log_catches_up_from_a_snapshot() {
         for round in 2..=700 {
             let bytes = if payload == Payload::Inline { CHECKPOINT_BYTES } else { 1000 };
             cluster.put(epoch, round, parameters(round, bytes)).await;
-            // The duration of a short round.
+            // Pause between writes for as long as a short training round takes.
             tokio::time::sleep(Duration::from_millis(200)).await;
             if payload == Payload::Inline && round == 150 {
                 break;
@@ -190,7 +190,8 @@ async fn a_dead_leader_is_suspected_within_the_election_timeout() {
             suspicions.extend(member.events.first(early, killed).map(|at| at - killed));
         }
     }
-    // The last contact is at most one heartbeat old when the leader crashes.
+    // A follower's election timer starts at the last heartbeat, which may be up to one heartbeat interval
+    // before the crash. So it may suspect the leader that much earlier than the election timeout.
     let age = Duration::from_millis(60 + 2);
     let earliest = Duration::from_millis(ELECTION_TIMEOUT.from_ms) - age;
     let latest = Duration::from_millis(ELECTION_TIMEOUT.to_ms + 2);
@@ -226,7 +227,8 @@ async fn bytes_that_do_not_match_their_digest_are_refused_and_reported() {
     let refusal = byzantine.transport.request(epoch.node, Class::Blob, push).await;
     assert!(matches!(refusal, Err(TransportError::Refused { .. })), "{refusal:?}");
 
-    // A forwarded write: id, digest, size and metadata; then bytes with another digest.
+    // Forward a write to the leader with bytes that do not match its digest. The head holds the checkpoint's
+    // ID, digest, size and metadata.
     let slot = Slot::Worker { node: byzantine.transport.local(), part: 0 };
     let named = CheckpointId { slot, ..id(epoch, 1) };
     let head = postcard::to_stdvec(&(named, promised, 6_u64, Metadata::new())).unwrap();
@@ -256,8 +258,8 @@ async fn forged_votes_are_refused_and_garbage_is_harmless() {
     let others: Vec<NodeId> = cluster.members.keys().copied().filter(|node| *node != epoch.node).collect();
     let [byzantine, victim] = others[..] else { panic!("three nodes") };
     let transport = &cluster.members[&byzantine].transport;
-    // A request for votes in term 99, forged in the name of the other follower: term, voted_for as an option,
-    // committed; no last log id; no leadership transfer.
+    // Forge a vote request for term 99 in the name of the other follower. The encoded fields are the vote
+    // (term, candidate, committed flag), the last log ID (none) and the leadership transfer flag.
     let head = postcard::to_stdvec(&((99_u64, Some(victim.0), false), None::<u8>, true)).unwrap();
     let refusal = transport.request(epoch.node, Class::Election, Frame::new(VOTE, head)).await;
     assert!(

@@ -15,7 +15,7 @@ use replication::{
 };
 use tokio::sync::watch;
 
-/// Size of the model in the reference paper.
+/// Size in bytes of the CIFAR-10 model of Dautov and Husom (2024).
 const CHECKPOINT_BYTES: usize = 248_024;
 const GRACE: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -212,7 +212,8 @@ async fn an_unreachable_voter_is_replaced_and_acknowledged_checkpoints_survive()
             let found = cluster.store(4).get(id(epoch, round)).await.unwrap().unwrap();
             assert_eq!(*found.parameters(), parameters(round, CHECKPOINT_BYTES));
         }
-        // The crashed leader is replaced as well, and then another initial voter may fail.
+        // Wait until another node has replaced the crashed leader as a voter. With three live voters again,
+        // the group can then survive the crash of its new leader.
         cluster
             .until("the leader is replaced", |cluster| {
                 cluster.changes().iter().any(|change| change.0 == Some(epoch.node))

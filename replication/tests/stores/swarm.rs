@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 const NODES: u64 = 10;
 const SIZE: usize = 8_000_000;
-/// 50 Mbit/s.
+/// Bandwidth of each link: 50 Mbit/s.
 const BYTES_PER_S: u64 = 6_250_000;
 const ELECTION_TIMEOUT: ElectionTimeout = ElectionTimeout { from_ms: 2000, to_ms: 4000 };
 const HEARTBEAT_MS: u64 = 300;
@@ -166,7 +166,8 @@ fn a_backup_that_crashes_is_replaced_by_one_that_does_not_wait_for_pieces() {
         tokio::join!(cluster.put(1, parameters(9, SIZE)), breaking);
         let took = begun.elapsed();
         println!("put with a crashed backup: {took:?}");
-        // Allows for the connection to time out and for one more copy to be sent.
+        // The limit of 10 s allows for the connection to the crashed backup to time out, and for one more
+        // copy to be sent.
         assert!(took < Duration::from_secs(10), "{took:?}");
     });
 }

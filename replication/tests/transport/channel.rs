@@ -216,7 +216,8 @@ async fn datagrams_are_estimated_from_frames() {
     assert_eq!(bulk.sent_datagrams, 11);
 }
 
-/// The delivery times of many requests on lossy links, with a partition and a crash.
+/// Sends many requests over lossy links, with a partition and a crash, and returns their delivery times. The
+/// result must depend only on `seed`.
 async fn history(seed: u64) -> Vec<(u64, u64, Option<u128>)> {
     let link = LinkSpec { jitter: 15 * MS, loss: 0.05, bandwidth_bytes_per_s: Some(5_000_000), ..link() };
     let (network, nodes) = network(seed, link, 4).await;
@@ -297,7 +298,7 @@ async fn a_duplicated_request_is_handled_twice_and_answered_once() {
     assert_eq!(received, 200);
 }
 
-/// Counts its requests.
+/// A handler that counts the requests it receives.
 #[derive(Default)]
 struct Counter(std::sync::atomic::AtomicU64);
 
@@ -309,7 +310,7 @@ impl replication::transport::Handler for Counter {
     }
 }
 
-/// A medium of 1 MB/s that all nodes share.
+/// A link model in which all nodes share one medium of 1 MB/s, as on Wi-Fi.
 #[derive(Debug)]
 struct SharedAir;
 

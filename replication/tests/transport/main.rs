@@ -1,4 +1,5 @@
-//! Tests of the transports. `suite` runs on both; `quic` and `channel` test what is specific to one of them.
+//! Tests of the two transports, QUIC and the simulated network. The tests in `suite` run on both; `quic` and
+//! `channel` test what is specific to each.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot be set up has failed")]
 

@@ -1,4 +1,5 @@
-//! Tests of what is specific to QUIC: certificates, invalid bytes, sockets, and the datagrams of a fan-out.
+//! Tests of what is specific to QUIC: certificates, invalid bytes, sockets, and the traffic overhead of
+//! sending to many peers at once.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,7 +34,7 @@ async fn refused(refusals: &mut watch::Receiver<Refusals>, words: &str) {
     drop(seen);
 }
 
-/// Dials without a transport, so that a test can send any bytes.
+/// Opens a plain quinn connection, bypassing this crate's transport, so that a test can send arbitrary bytes.
 async fn dial(
     config: quinn::rustls::ClientConfig,
     addr: SocketAddr,
@@ -45,7 +46,8 @@ async fn dial(
     Ok((endpoint, connection))
 }
 
-/// A connection with a valid certificate and a valid greeting.
+/// Opens a plain quinn connection to the node `to` with a valid certificate, and sends the greeting that the
+/// transport expects first on every connection.
 async fn greeted(identity: &Identity, addr: SocketAddr, to: NodeId, lane: Lane) -> (Endpoint, Connection) {
     let config = identity.client_config(Plane::Replication, lane).unwrap();
     let (endpoint, connection) = dial(config, addr, &identity.name_of(to)).await.unwrap();
@@ -58,7 +60,7 @@ async fn greeted(identity: &Identity, addr: SocketAddr, to: NodeId, lane: Lane) 
 
 async fn exchange(connection: &Connection, bytes: &[u8]) -> Vec<u8> {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    // The peer may stop reading an invalid request.
+    // Ignore write errors, because the peer may stop reading an invalid request.
     let _ = send.write_all(bytes).await;
     let _ = send.finish();
     within("an answer", recv.read_to_end(1 << 20)).await.unwrap()
@@ -127,7 +129,8 @@ async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
         QuicTransport::bind(QuicConfig::new(authority.issue(NodeId(node)).unwrap(), plane, localhost()))
             .unwrap()
     };
-    // The wire version and the plane are both part of the application protocol.
+    // Node 2 has a certificate from another authority. Node 3 is on the other plane, which fails like a wrong
+    // wire version would, because both are part of the TLS application protocol name (ALPN).
     let (own, stranger, other_plane) = (
         bind(&ours, 1, Plane::Replication),
         bind(&theirs, 2, Plane::Replication),
@@ -197,7 +200,8 @@ async fn nodes_of_different_authorities_refuse_each_other() {
 async fn a_dialled_node_with_another_nodes_certificate_is_refused() {
     let mut network = QuicNetwork::new(ids(5));
     let (one, five) = (network.open(NodeId(1)), network.open(NodeId(5)));
-    // Node 1 is given the address of node 5 for node 4.
+    // Tell node 1 that node 4 is at node 5's address. Node 1 must refuse the connection, because the
+    // certificate names the wrong node.
     one.set_peers([(NodeId(4), five.local_addr())].into()).unwrap();
     five.set_peers([(NodeId(1), one.local_addr())].into()).unwrap();
     refused(&mut one.refusals(), "certificate").await;
@@ -606,7 +610,8 @@ async fn fan_out_costs_little(socket_buffer_bytes: usize) {
         network.open(id).serve(Arc::new(Actor::default()));
     }
     let hub = network.transports[&NodeId(1)].clone();
-    // A star: the traffic of the hub is measured.
+    // Connect the nodes as a star: the hub knows all nodes, and the others know only the hub. The test
+    // measures the hub's traffic.
     let addrs: BTreeMap<_, _> =
         network.transports.iter().map(|(id, transport)| (*id, transport.local_addr())).collect();
     hub.set_peers(addrs.clone()).unwrap();
@@ -627,7 +632,7 @@ async fn fan_out_costs_little(socket_buffer_bytes: usize) {
         }
         (wire(&hub.traffic().bulk) - before) * 10_000 / (PEERS * BYTES)
     };
-    // Path MTU discovery probes right after the handshake.
+    // Warm up first, so that the path MTU probes that follow the handshake are not measured.
     for _ in 0..2 {
         fan_out().await;
     }
@@ -659,7 +664,7 @@ async fn fan_out_costs_little(socket_buffer_bytes: usize) {
     close_all(network.transports.into_values()).await;
 }
 
-/// Bytes at IP level, in both directions.
+/// Returns the bytes sent and received, including IP and UDP headers.
 fn wire(count: &DatagramCount) -> u64 {
     let datagrams = count.sent_datagrams + count.received_datagrams;
     count.sent_bytes + count.received_bytes + datagrams * HEADERS_BYTES
@@ -667,7 +672,8 @@ fn wire(count: &DatagramCount) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_nodes_reset_is_faster_than_the_idle_timeout() {
-    // Node 2 restarts without peers, so that node 1 learns of it only by the stateless reset.
+    // Node 2 restarts without knowing any peers, so it never dials. Node 1 can then learn of the restart only
+    // from QUIC's stateless reset.
     let mut network = QuicNetwork::new(ids(2));
     let one = network.open(NodeId(1));
     network.open(NodeId(2)).serve(Arc::new(Actor::default()));
@@ -833,7 +839,8 @@ async fn bulk_data_never_goes_to_the_earlier_process_of_a_restarted_node() {
     restarted.serve(Arc::new(Actor::default()));
     network.introduce();
     within("it to be back", restarted.ready(&[NodeId(1)])).await;
-    // If node 1 dialled, it uses the connection only once its greeting is answered.
+    // Wait on node 1 too. If node 1 opened the connection, node 2 considers it ready first, because node 1
+    // must still receive the response to its greeting.
     within("node 1 to be connected", nodes[0].ready(&[NodeId(2)])).await;
     within("an answer of the new process", ask()).await.unwrap();
     restarted.close().await;

@@ -1,5 +1,5 @@
-//! Test nodes: a handler controlled by the tags of frames, meshes over both transports, and helpers that
-//! wait.
+//! Fixtures for the transport tests: a request handler whose behaviour is selected by the request's tag,
+//! fully connected clusters (meshes) over both transports, and helpers that wait with a timeout.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -46,7 +46,8 @@ pub(crate) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T 
     }
 }
 
-/// Handles each request as its tag says, and counts the handlers that hang.
+/// The test handler. A request's tag (such as `ECHO` or `HANG`) selects how it responds. It also counts the
+/// `HANG` requests that are in progress.
 #[derive(Debug, Default)]
 pub(crate) struct Actor {
     pub(crate) hanging: watch::Sender<i64>,
@@ -162,7 +163,8 @@ impl Mesh {
         let _ = within(&what, connected.wait_for(|connected| connected == peers)).await;
     }
 
-    /// Adds a node without a handler, which is not part of the list of the mesh.
+    /// Connects a new node that has no request handler, and returns its transport. The node is not added to
+    /// `self.nodes`.
     pub(crate) async fn join_without_handler(&mut self, id: u64) -> Arc<dyn Transport> {
         let id = NodeId(id);
         let transport: Arc<dyn Transport> = match &mut self.network {
@@ -216,10 +218,10 @@ impl Mesh {
     }
 }
 
-/// Limit on bodies in these tests.
+/// Maximum size of a message body in these tests.
 pub(crate) const MAX_BODY_BYTES: u64 = 64 * 1024 * 1024;
 
-/// QUIC endpoints on 127.0.0.1 that can be silenced.
+/// A set of QUIC endpoints on 127.0.0.1. A test can silence an endpoint, which then drops all its datagrams.
 pub(crate) struct QuicNetwork {
     pub(crate) ids: Vec<NodeId>,
     pub(crate) authority: Authority,

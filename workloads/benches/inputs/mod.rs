@@ -14,20 +14,21 @@ use workloads::keyvalue::replica::Replica;
 
 const VALUE_BYTES: usize = 128;
 
-/// Entries of the key-value store.
+/// Number of entries in the key-value store that the benches use.
 const ENTRIES: u64 = 10_000;
 
-/// Parameters of ten workers.
+/// Returns ten different sets of model parameters, as ten workers would upload them.
 pub(crate) fn uploads() -> Vec<Vec<f32>> {
     (0..10).map(model::initial).collect()
 }
 
-/// The job's parameters, encoded.
+/// Returns one set of model parameters, encoded as in a checkpoint.
 pub(crate) fn encoded() -> Bytes {
     model::encode(model::initial(1)).expect("finite")
 }
 
-/// A folder with CIFAR-10's files, all zeros: the cost of reading does not depend on the contents.
+/// Creates a folder with CIFAR-10's six files. They contain only zeros, because the cost of reading does not
+/// depend on the contents.
 pub(crate) fn cifar() -> (TempDir, Source) {
     let folder = tempfile::tempdir().expect("a folder");
     let names = (1..=5).map(|number| format!("data_batch_{number}.bin"));
@@ -67,7 +68,7 @@ fn set(number: u64) -> Change {
     Change::Set { key: key(number), value: vec![number as u8; VALUE_BYTES].into() }
 }
 
-/// A node's replica of the key-value store, with one open session.
+/// Returns a replica of the key-value store with `ENTRIES` entries and one open client session.
 pub(crate) fn filled_replica() -> Replica {
     let mut replica = Replica::default();
     let fill = (0..ENTRIES).map(|number| Command::Change { origin: None, change: set(number) });

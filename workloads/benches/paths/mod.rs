@@ -1,4 +1,4 @@
-//! The code paths that are measured both by time and by instructions.
+//! The code paths that are shared by the timing benches and the instruction-count benches.
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
@@ -42,7 +42,8 @@ pub(crate) fn replicate_writes(replica: &mut Replica, requests: &[Request]) -> u
     answers.filter(|frame| done(frame.clone())).count()
 }
 
-/// Answers reads, without their confirmation by the store. Returns the number of values found.
+/// Answers reads from `replica`, skipping the leadership check that a real server makes first. Returns the
+/// number of values found.
 pub(crate) fn answer_reads(replica: &Replica, requests: &[Request]) -> usize {
     let machine = replica.machine();
     let answer = |request: &Request| {

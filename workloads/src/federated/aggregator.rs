@@ -28,7 +28,8 @@ use super::train::Evaluation;
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Aggregator {
-    /// Runs the job as the aggregator of `epoch`. `failover` describes the previous aggregators.
+    /// Runs the job as the aggregator of `epoch`. `failover` says which previous aggregators may have
+    /// crashed, and which rounds are known to be finished.
     pub(crate) async fn lead(&self, epoch: Epoch, failover: &Failover) -> Result<(), Stopped> {
         self.registrations.send_modify(|registrations| registrations.open(epoch));
         loop {
@@ -60,8 +61,8 @@ impl Aggregator {
                 () = self.yield_if_cut_off(epoch, is_starting) => return Err(Stopped::Deposed),
             };
             match outcome {
-                // An earlier write with an unknown outcome took effect, so resume from the newest
-                // acknowledged checkpoint.
+                // The store has a newer checkpoint than expected, because an earlier write with an unknown
+                // outcome took effect. Start over from that checkpoint.
                 Err(Interruption::Superseded) => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(Interruption::Stopped(stopped)) => return Err(stopped),
                 Ok(()) => return Ok(()),
@@ -77,9 +78,9 @@ impl Aggregator {
         let mut connected = self.learning.connected();
         let mut registrations = self.registrations.subscribe();
         let is_enough = |registrations: &Registrations| registrations.joined.len() >= needed as usize;
-        // Wait for enough workers to register, then watch their connections; registered workers get regular
-        // requests, so a broken link is detected. Wait longer at the start of the job, when workers may still
-        // be loading.
+        // Wait for enough workers to register, then wait until too few of them are connected. A broken link
+        // is noticed, because registered workers get regular requests. At the start of the job, allow more
+        // time to register, because workers may still be loading their data.
         let grace = if is_starting { START_GRACE } else { REACH_TIMEOUT };
         loop {
             if tokio::time::timeout(grace, registrations.wait_for(is_enough)).await.is_ok() {
@@ -104,7 +105,8 @@ impl Aggregator {
         }
     }
 
-    /// Returns the candidate that reaches the most peers, if that is at least `needed` and this node reaches fewer.
+    /// Looks for a better aggregator if this node reaches fewer than `needed` peers. Returns the candidate
+    /// that reaches the most peers, provided that it reaches at least `needed`.
     async fn better_connected(&self, needed: u32) -> Option<NodeId> {
         let timers = Timers::new(self.learning.clone());
         let ask = async |node: NodeId| {
@@ -152,8 +154,8 @@ impl Leadership<'_> {
                 self.aggregator.worker.forget_before(self.global.digest());
                 let outcome = self.fit(position.round).await?;
                 self.global = outcome.parameters.clone();
-                // Give the new global parameters to the local worker: another node may aggregate the next
-                // round.
+                // Give the new global parameters to this node's worker too. It needs them if another node
+                // becomes the aggregator for the next round.
                 self.aggregator.worker.keep(self.global.clone());
                 fitted = Some(outcome);
             }
@@ -165,8 +167,8 @@ impl Leadership<'_> {
                 storing.await?;
                 evaluated
             } else if self.aggregator.reuses() {
-                // Run both concurrently: the checkpoint write completes only after the evaluation has
-                // delivered the parameters to the replicas.
+                // Store and evaluate concurrently. The replicas get the checkpoint's bytes with the
+                // evaluation request, so the write would stall if the evaluation waited for it.
                 try_join(storing, async { Ok(self.evaluate(position.round).await) }).await?.1
             } else {
                 storing.await?;
@@ -232,8 +234,9 @@ impl Leadership<'_> {
         self.write(round, Phase::ConfigureEvaluate, written, Metadata::new()).await
     }
 
-    /// Writes the global state of a phase, unless the profile skips that phase or it is already written.
-    /// Retries a write with an unknown outcome until it is acknowledged or the epoch ends.
+    /// Writes the global parameters as the checkpoint of `phase`, unless the configuration skips that phase
+    /// or the checkpoint is already written. Retries a write with an unknown outcome until it is acknowledged
+    /// or the epoch ends.
     async fn write(
         &self,
         round: u64,

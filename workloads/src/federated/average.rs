@@ -1,27 +1,29 @@
 //! Federated averaging (FedAvg, McMahan et al. 2017, algorithm 1): the mean of the workers' parameters,
 //! weighted by their numbers of examples.
 //!
-//! Uploads are added as they arrive, so only one is in memory besides the sum. The sum is in 64-bit fixed
-//! point, because integer addition gives the same bits in any order. Floating-point addition does not, even
-//! in `f64`, and the digest of the average would then depend on the order of arrival. The cost is resolution:
-//! the sum resolves 2^-32 of one example's weight, so the mean is off by at most 2^-32, and by 2^-32 / 1000
-//! if each worker has 1,000 examples. For comparison, an `f32` of the model's size (0.05) resolves 2^-29.
+//! Each worker's parameters (its *upload*) are added as they arrive, so only one upload is in memory besides
+//! the sum. The sum is in 64-bit fixed point, because integer addition gives the same bits in any order. With
+//! floating-point addition, even in `f64`, the digest of the average would depend on the order of arrival.
 //!
-//! This module knows neither workers nor rounds: the caller has checked both.
+//! Fixed point costs a little precision. The mean is off by at most 2^-32, and by at most 2^-32 / 1000 if
+//! each worker has 1,000 examples. For comparison, an `f32` resolves 2^-29 at the magnitude of a typical
+//! parameter (0.05). The caller must check that each upload comes from the right worker and round.
 
 use super::model::{self, ModelError};
 
-/// Fixed-point scale of the sum: units per (parameter x example).
+/// Scale of the fixed-point sums. Each term (parameter x examples) is multiplied by this factor before it is
+/// rounded to an integer.
 const SCALE: f64 = (1u64 << 32) as f64;
 
-/// Largest sum of |parameter| x examples that fits into the fixed point.
+/// Limit on the sum of |parameter| x examples over all uploads. Below it, the fixed-point sums cannot
+/// overflow.
 const CAPACITY: f64 = (1u64 << 30) as f64;
 
 /// The constant 1.5 * 2^52. Adding it to an `f64` rounds that value to an integer; see [`quickly_rounded`].
-const BESIDE: f64 = (3u64 << 51) as f64;
+const ROUNDING_BIAS: f64 = (3u64 << 51) as f64;
 
 /// Largest absolute value that [`quickly_rounded`] accepts.
-const QUICKLY_ROUNDED: f64 = (1u64 << 51) as f64;
+const FAST_LIMIT: f64 = (1u64 << 51) as f64;
 
 /// An error from [`Average`]. A rejected upload leaves the average unchanged.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -50,7 +52,7 @@ pub struct Average {
     sums: Vec<i64>,
     examples: u64,
     uploads: u32,
-    /// Upper bound of the absolute values in `sums`, before scaling.
+    /// Upper bound on the absolute values in `sums`, divided by [`SCALE`]. It is used to rule out overflow.
     bound: f64,
 }
 
@@ -85,7 +87,7 @@ impl Average {
         // Wrapping addition is safe, because the capacity check above rules out overflow. Checked addition
         // would prevent vectorisation.
         let terms = self.sums.iter_mut().zip(parameters);
-        if f64::from(largest) * weight <= QUICKLY_ROUNDED {
+        if f64::from(largest) * weight <= FAST_LIMIT {
             let term = |parameter: f32| quickly_rounded(f64::from(parameter) * weight);
             terms.for_each(|(sum, parameter)| *sum = sum.wrapping_add(term(*parameter)));
         } else {
@@ -117,7 +119,7 @@ impl Average {
         let mean = |sum: f64| (sum * scale) as f32;
         // Use the fast conversion only up to half of its limit, to leave a margin for rounding errors in the
         // sums.
-        if self.bound * SCALE <= QUICKLY_ROUNDED / 2.0 {
+        if self.bound * SCALE <= FAST_LIMIT / 2.0 {
             return Ok(self.sums.iter().map(|sum| mean(quickly_converted(*sum))).collect());
         }
         Ok(self.sums.iter().map(|sum| mean(*sum as f64)).collect())
@@ -129,16 +131,17 @@ fn rounded(value: f64) -> i64 {
     value.round_ties_even() as i64
 }
 
-/// As [`rounded`], for values within +-[`QUICKLY_ROUNDED`], and vectorisable: baseline x86-64 has no
-/// instruction that converts several `f64` to 64-bit integers at once. Near 1.5 * 2^52 the last bit of an
-/// `f64` is worth 1, so the addition rounds, and the difference of the bits is the integer.
+/// A faster [`rounded`] for values within +-[`FAST_LIMIT`]. Near 1.5 * 2^52, consecutive `f64` values
+/// differ by exactly 1. Adding that constant therefore rounds the value, and subtracting the constant's bit
+/// pattern leaves the integer. The compiler can vectorise this, whereas baseline x86-64 has no vector
+/// instruction for a cast from `f64` to `i64`.
 fn quickly_rounded(value: f64) -> i64 {
-    (value + BESIDE).to_bits().wrapping_sub(BESIDE.to_bits()) as i64
+    (value + ROUNDING_BIAS).to_bits().wrapping_sub(ROUNDING_BIAS.to_bits()) as i64
 }
 
-/// Computes `sum as f64` for values within +-[`QUICKLY_ROUNDED`]. Inverse of [`quickly_rounded`].
+/// Computes `sum as f64` for values within +-[`FAST_LIMIT`]. Inverse of [`quickly_rounded`].
 fn quickly_converted(sum: i64) -> f64 {
-    f64::from_bits((sum as u64).wrapping_add(BESIDE.to_bits())) - BESIDE
+    f64::from_bits((sum as u64).wrapping_add(ROUNDING_BIAS.to_bits())) - ROUNDING_BIAS
 }
 
 /// Returns an upper bound on the absolute values: 2 if all are below 2, as is typical for a neural network,
@@ -151,7 +154,8 @@ fn bound(parameters: &[f32]) -> f32 {
     if parameters.iter().fold(0, |bits, x| bits | x.to_bits()) & TWO == 0 {
         return f32::from_bits(TWO);
     }
-    // Non-negative floats compare as their bits do.
+    // With the sign bit cleared, floats have the same order as their bit patterns, so compare them as
+    // integers.
     f32::from_bits(parameters.iter().map(|x| x.to_bits() & MAGNITUDE).max().unwrap_or(0))
 }
 
@@ -209,7 +213,7 @@ mod tests {
     #[test]
     fn fast_rounding_matches_exact_rounding_on_edge_cases() {
         let halves = (-9..9).map(|half| f64::from(half) / 2.0);
-        let large = [1.0, 0.5, 0.25, 0.0].map(|less| QUICKLY_ROUNDED - less);
+        let large = [1.0, 0.5, 0.25, 0.0].map(|less| FAST_LIMIT - less);
         for value in halves.chain(large).flat_map(|value| [value, -value]) {
             assert_eq!(quickly_rounded(value), rounded(value), "{value}");
             assert_eq!(quickly_converted(rounded(value)), rounded(value) as f64, "{value}");
@@ -227,7 +231,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fast_rounding_matches_exact_rounding_on_random_values(value in -QUICKLY_ROUNDED..QUICKLY_ROUNDED) {
+        fn fast_rounding_matches_exact_rounding_on_random_values(value in -FAST_LIMIT..FAST_LIMIT) {
             for value in [value, value / 1e6, value / 1e12] {
                 prop_assert_eq!(quickly_rounded(value), rounded(value));
             }

@@ -1,4 +1,5 @@
-//! Writes and restores the global parameters in the checkpoint layout of each profile.
+//! Writes the global parameters to the store and reads them back. Profile `prototype` uses one checkpoint per
+//! tensor plus an index; all other profiles use a single checkpoint.
 
 use bytes::Bytes;
 use replication::transport::head;
@@ -20,7 +21,7 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Puts one checkpoint and measures the time.
+    /// Writes one checkpoint, and emits an event with the duration of the write or with its error.
     pub(crate) async fn put(
         &self,
         checkpoint: Checkpoint,
@@ -101,7 +102,8 @@ pub fn assembled(index: &[u8], part: impl Fn(CheckpointId) -> Option<Bytes>) -> 
 /// Global parameters read from a store.
 #[derive(Debug, Clone)]
 pub(crate) struct Restored {
-    /// The checkpoint in the store. With profile `prototype` it is an index.
+    /// The checkpoint that the parameters were read from. With profile `prototype`, this is the [`Index`] of
+    /// the tensors.
     pub(crate) held: HeldCheckpoint,
     pub(crate) parameters: Blob,
 }

@@ -14,9 +14,9 @@ use super::data::{DataError, Examples, PIXELS, Split};
 use super::pickled::Head;
 use super::shard::ShardId;
 
-/// Folder in the archive.
+/// Name of the folder inside the official archive of the binary version.
 pub(super) const FOLDER: &str = "cifar-10-batches-bin";
-/// Folder in the archive of the Python version.
+/// Name of the folder inside the official archive of the Python version.
 const PYTHON_FOLDER: &str = "cifar-10-batches-py";
 /// The files in the order of their examples: five for training, one for testing.
 pub(super) const FILES: [&str; 6] = [
@@ -29,8 +29,8 @@ pub(super) const FILES: [&str; 6] = [
 ];
 /// The file with the class names. It is never read.
 const META: &str = "batches.meta.txt";
-/// Name of the file that identifies the shard in a folder or archive that holds only one node's images. In an
-/// archive it must be the first entry.
+/// Name of the file that marks a copy of the dataset as holding only one node's share of the images (its
+/// shard). The file says which shard that is. In an archive it must be the first entry.
 pub const SHARD_FILE: &str = "shard.json";
 /// Maximum size of [`SHARD_FILE`].
 const MAX_SHARD_FILE_BYTES: u64 = 4096;
@@ -163,7 +163,7 @@ impl Location {
         }
     }
 
-    /// Returns the shard ID if this location holds the images of only one shard.
+    /// If this copy of the dataset holds only one node's shard, returns the ID of that shard.
     pub(super) fn shard(&self) -> Result<Option<ShardId>, DataError> {
         let (path, id) = match self {
             Self::Folder(folder) => {
@@ -185,7 +185,7 @@ impl Location {
 
     /// Reads the examples at `indices`, which must be in range.
     pub(super) fn read(&self, split: Split, indices: &[u32]) -> Result<Examples, DataError> {
-        // Sorted, so that each file is opened once and read forwards.
+        // Sort the indices, so that each file is opened once and read from front to back.
         let mut wanted: Vec<(u32, usize)> = indices.iter().copied().zip(0..).collect();
         wanted.sort_unstable();
         let (mut labels, mut pixels) = (vec![0; indices.len()], vec![0; indices.len() * PIXELS]);

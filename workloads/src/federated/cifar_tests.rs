@@ -84,7 +84,7 @@ fn the_python_version_gives_the_same_examples() {
     for name in FILES {
         let mut file = File::create(folder.join(python_name(name))).unwrap();
         if !["data_batch_3.bin", "test_batch.bin"].contains(&name) {
-            // Black images, in a sparse file.
+            // The test does not compare this file's images, so leave them as zeros in a sparse file.
             file.write_all(&pickled::tests::head(&[0; FILE_RECORDS as usize])).unwrap();
             file.set_len(31_000_000).unwrap();
             continue;
@@ -171,7 +171,7 @@ fn an_invalid_label_is_reported_with_its_file_and_record() {
     }
     assert_eq!(source.read(Split::Train, &[10_016]).unwrap().len(), 1);
 
-    // A file that shrinks after it was opened.
+    // Truncate the file after the dataset was opened. Reads must report the truncation.
     handle.set_len(RECORD_BYTES as u64 * 5).unwrap();
     for error in [source.labels(Split::Train).unwrap_err(), source.read(Split::Train, &[10_016]).unwrap_err()]
     {
@@ -197,7 +197,7 @@ fn invalid_and_incomplete_archives_are_errors() {
     let error = source.read(Split::Train, &[1]).unwrap_err();
     assert!(matches!(&error, DataError::Missing { file } if file.ends_with(FILES[0])), "{error}");
 
-    // An incomplete download.
+    // Truncate the archive, as an interrupted download would.
     OpenOptions::new().write(true).open(&archive).unwrap().set_len(20_000_000).unwrap();
     let error = source.labels(Split::Test).unwrap_err();
     assert!(matches!(error, DataError::Archive { .. } | DataError::Truncated { .. }), "{error}");

@@ -14,13 +14,16 @@ use super::seed;
 pub enum Profile {
     /// Writes one checkpoint per round, with the averaged parameters.
     Once,
-    /// Global parameters at `configure_fit`, `aggregate_fit` and `configure_evaluate` (Dautov and Husom 2024, Fig. 1, 2).
+    /// Writes the global parameters three times per round: before training (`configure_fit`), after averaging
+    /// (`aggregate_fit`) and before evaluation (`configure_evaluate`). This follows Dautov and Husom 2024,
+    /// Fig. 1 and 2.
     Paper,
-    /// Like the published prototype: the same three phases, with one write per tensor plus an index. Each
-    /// worker also writes the parameters it received.
+    /// Imitates the prototype published by Dautov and Husom (2024). It writes at the same three points as
+    /// `paper`, but with one checkpoint per tensor plus an index. Each worker also writes the parameters it
+    /// received.
     Prototype,
-    /// Like `once`, and each worker also checkpoints its own trained parameters (level 4 in Table 1 of Dautov
-    /// and Husom 2024).
+    /// Like `once`, and each worker also checkpoints its own trained parameters, so that it need not train
+    /// again after a restart (self-recovery level 4 in Table 1 of Dautov and Husom 2024).
     Workers,
 }
 
@@ -33,7 +36,7 @@ pub enum Policy {
     First,
     /// The node with the lowest mean round-trip time to its peers.
     Latency,
-    /// The most suitable node ([`replication::suitability`]).
+    /// The node with the highest suitability score (see [`replication::suitability`]).
     Suitability,
     /// The aggregator role rotates through all nodes at a fixed interval (Behera et al. 2021).
     Rotate {
@@ -51,7 +54,7 @@ pub enum Partition {
     /// Each worker's class proportions are sampled from a symmetric Dirichlet distribution (Hsu et al. 2019).
     /// A smaller `alpha` is more skewed.
     Dirichlet {
-        /// Concentration, greater than 0.
+        /// The concentration parameter of the Dirichlet distribution. Must be greater than 0.
         alpha: f64,
     },
 }
@@ -60,10 +63,11 @@ pub enum Partition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EngineKind {
-    /// Pure Rust. Result files from 2026 call it `candle`, after the library it used at the time.
+    /// The default engine, written in pure Rust. Result files from 2026 call it `candle`, after the library
+    /// that it used at the time.
     #[serde(alias = "candle")]
     Builtin,
-    /// libtorch, with the feature `torch`.
+    /// An engine based on libtorch. Requires the feature `torch`.
     Torch,
     /// No training: updates have the right size and are averaged, but nothing is learned.
     None,
@@ -72,7 +76,7 @@ pub enum EngineKind {
 /// Hyperparameters of local training on a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct Training {
-    /// Passes over the shard per round.
+    /// Number of passes that a worker makes over its training examples in each round.
     pub local_epochs: u32,
     /// Examples per SGD step.
     pub batch_size: u32,
@@ -110,12 +114,12 @@ pub struct Config {
     /// Whether to send the parameters with every instruction, as Flower does, even if the worker already has
     /// them.
     pub resend: bool,
-    /// Whether a replica takes a checkpoint's parameters from the copy that it already received as a worker,
-    /// so that the store need not send them again. Has no effect if the store replicates parameters inside
-    /// its log entries, or with profile `prototype`.
+    /// Whether to avoid sending the global parameters to a node twice, once for training and once for
+    /// replication. If set, a node passes the copy that it received as a worker to its own store. Has no
+    /// effect if the store replicates parameters inside its log entries, or with profile `prototype`.
     pub reuse: bool,
-    /// Whether the store only elects the aggregator (level 2 of self-recovery): nothing is written or
-    /// restored, and a new aggregator restarts the job.
+    /// Whether the store is used only to elect the aggregator. No checkpoints are written, so a new
+    /// aggregator restarts the job from round 1 (self-recovery level 2 in docs/RECOVERY.md).
     pub stateless: bool,
     pub policy: Policy,
     pub engine: EngineKind,
@@ -139,8 +143,9 @@ impl Config {
         ((available as f64 * self.fraction_train) as usize).max(self.min_fit_clients as usize).min(available)
     }
 
-    /// Returns the workers that train in `round`, in the order of `available`. A worker that drops out is replaced
-    /// without changing the rest of the sample.
+    /// Samples the workers that train in `round`, and returns them in the order of `available`. Each worker's
+    /// rank depends only on the seed, the round and its ID. So if a worker drops out, the rest of the sample
+    /// stays the same.
     pub(super) fn sample(&self, round: u64, mut available: Vec<NodeId>) -> Vec<NodeId> {
         let size = self.sample_size(available.len());
         if size < available.len() {
@@ -159,9 +164,9 @@ impl Config {
         self.parameter_bytes as usize / size_of::<f32>()
     }
 
-    /// Returns whether parameters received on the learning plane are passed to `store`. This requires
-    /// [`Config::reuse`] and a store that supports it. Profile `prototype` never does so, because it is the
-    /// experimental baseline.
+    /// Returns whether a worker passes the global parameters that it receives to `store`, which then need not
+    /// download them. This requires [`Config::reuse`] and a store that supports it. Profile `prototype` never
+    /// does so, because it is the baseline that the other profiles are compared with.
     pub(crate) fn reuses(&self, store: &dyn CheckpointStore) -> bool {
         self.reuse
             && !self.stateless

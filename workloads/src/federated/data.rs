@@ -1,8 +1,9 @@
 //! Labelled examples: CIFAR-10 in its binary or Python version (Krizhevsky 2009), or a built-in synthetic
 //! dataset of the same shape.
 //!
-//! A node reads only its shard. This module does not download data, keep the whole dataset in memory, or
-//! assign examples to nodes (see `shard`). All functions block; call them outside of an async runtime.
+//! A node reads only its own share of the examples, called its *shard*. This module does not download data,
+//! keep the whole dataset in memory, or assign examples to nodes (see `shard`). All functions block; call
+//! them outside of an async runtime.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,8 @@ use super::cifar::{self, Location};
 use super::shard::ShardId;
 use super::synthetic;
 
-/// Pixel bytes of one example: planes R, G, B of 32 x 32, row by row.
+/// Size of one image in bytes. An image consists of a red, a green and a blue plane of 32 x 32 pixels, each
+/// stored row by row.
 pub const PIXELS: usize = 3 * 32 * 32;
 
 /// URL of the official archive.
@@ -92,7 +94,7 @@ pub enum DataError {
     #[error("got {labels} labels and {pixels} pixel bytes; expected labels 0 to 9 with {PIXELS} bytes each")]
     Shape {
         labels: usize,
-        /// Pixel bytes given.
+        /// Number of pixel bytes that the caller passed.
         pixels: usize,
     },
     #[error("{file} exists and would be overwritten: choose another folder, or allow overwriting",
@@ -155,7 +157,7 @@ pub enum Source {
     /// The built-in dataset, generated on demand. [`write_synthetic`](super::write_synthetic) writes it to
     /// files.
     Synthetic {
-        /// Seed of the images. Classes are the same for every seed.
+        /// The random seed for generating the images. The labels do not depend on it.
         seed: u64,
     },
 }
@@ -173,8 +175,8 @@ impl Source {
         Location::open(path).map(Self::Cifar)
     }
 
-    /// Returns the shard ID if the source holds the images of only one shard. All other images in such a
-    /// source are black.
+    /// If the source holds only one node's share of the images (its shard), returns the ID of that shard. All
+    /// other images in such a source are black.
     ///
     /// # Errors
     /// Fails if the shard file is unreadable or invalid.
@@ -185,7 +187,7 @@ impl Source {
         }
     }
 
-    /// Checks that the source has the images of `wanted`.
+    /// Checks that the source contains the shard `wanted`. A complete dataset contains every shard.
     ///
     /// # Errors
     /// Returns [`DataError::OtherShard`] if the source holds a different shard.

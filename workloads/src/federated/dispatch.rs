@@ -25,7 +25,8 @@ use super::slices;
 use super::train::Evaluation;
 use super::worker::Worker;
 
-/// Maximum number of attempts at a round in which workers refuse to train.
+/// How many times the aggregator attempts a round that fails because workers refuse to train, before it gives
+/// up.
 const FIT_ATTEMPTS: u32 = 3;
 
 /// Why a worker returned no usable result.
@@ -68,7 +69,7 @@ struct Collected {
     results: BTreeMap<NodeId, FitResult>,
     /// The encoded average, or `None` if there are no results.
     average: Option<Bytes>,
-    /// Number of workers that cannot train under any aggregator.
+    /// Number of workers that failed with [`Failure::Unable`], which a different aggregator would not fix.
     unable: u32,
     /// The last error from a worker that is alive but did not train.
     refused: Option<String>,
@@ -97,7 +98,7 @@ struct Deadline {
     timers: Timers,
     length: Duration,
     min_results: u32,
-    /// `None` once the phase is extended.
+    /// When the phase ends, or `None` once it has been extended because transfers are still making progress.
     at: Option<Instant>,
 }
 
@@ -165,7 +166,8 @@ impl Leadership<'_> {
     }
 
     /// Sends fit instructions to `workers` and collects results until all have responded or the deadline has
-    /// passed. Averages the updates as they arrive or, if the swarm is used, in slices afterwards.
+    /// passed. Without the swarm, this node averages the updates as they arrive. With it, the workers average
+    /// them afterwards (see `slices`).
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
         let in_slices = self.swarm_for(workers.len()).is_some();
@@ -281,9 +283,9 @@ impl Leadership<'_> {
         Ok((result, Some(update)))
     }
 
-    /// Sends an instruction and returns the result, first waiting for the parameter `transfer` if there is
-    /// one. If the worker may already have the parameters, sends only their digest, and the parameters
-    /// themselves on request.
+    /// Sends an instruction to `worker` and returns the result. If a swarm `transfer` is delivering the
+    /// parameters, first waits for it to reach the worker. If the worker may already have the parameters, the
+    /// instruction carries only their digest, and is sent again with the parameters if the worker lacks them.
     async fn instruct<T: DeserializeOwned + LocalAnswer>(
         &self,
         worker: NodeId,
@@ -374,7 +376,8 @@ impl Leadership<'_> {
     }
 }
 
-/// A result that the aggregator can also get from the worker on its own node, without a message.
+/// The result type of an instruction (fit or evaluate). The trait lets the aggregator run that instruction on
+/// its own node's worker by a direct call instead of a network request.
 #[async_trait::async_trait]
 trait LocalAnswer: Sized {
     async fn local(

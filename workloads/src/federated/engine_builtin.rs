@@ -35,15 +35,16 @@ impl BuiltinEngine {
 
 /// The output of each layer for a batch of n examples.
 struct Activations {
-    /// `[n, 6, 14, 14]`
+    /// Output of the first convolution layer, with shape `[n, 6, 14, 14]`.
     conv1: Vec<f32>,
-    /// `[n, 16, 5, 5]`, which is `[n, 400]`
+    /// Output of the second convolution layer, with shape `[n, 16, 5, 5]`. The next layer reads it as
+    /// `[n, 400]`.
     conv2: Vec<f32>,
-    /// `[n, 120]`
+    /// Output of the first fully connected layer, with shape `[n, 120]`.
     fc1: Vec<f32>,
-    /// `[n, 84]`
+    /// Output of the second fully connected layer, with shape `[n, 84]`.
     fc2: Vec<f32>,
-    /// `[n, 10]`
+    /// The score of each class, with shape `[n, 10]`.
     logits: Vec<f32>,
 }
 
@@ -74,8 +75,8 @@ fn forward(parameters: &[f32], pixels: &[f32]) -> Activations {
     Activations { conv1, conv2, fc1, fc2, logits }
 }
 
-/// Returns the mean cross-entropy of n examples and its gradient: the probability of each class, minus 1 for
-/// the correct class, divided by n.
+/// Returns the mean cross-entropy of n examples, and its gradient with respect to `logits`. For each class,
+/// the gradient is p / n, where p is the predicted probability. For the correct class it is `(p - 1) / n`.
 fn cross_entropy(logits: &[f32], labels: &[u8]) -> (f64, Vec<f32>) {
     let (mut loss, mut gradient) = (0.0, logits.to_vec());
     for (row, label) in gradient.chunks_exact_mut(CLASSES).zip(labels) {
@@ -154,7 +155,8 @@ mod tests {
         parameters[TENSORS[8].offset..].iter_mut().for_each(|x| *x *= 8.0);
         let (_, analytic) = gradient(&parameters, &batch);
         for spec in &TENSORS {
-            // The largest components, where rounding matters least.
+            // Check only the four largest gradients of each tensor, because rounding errors affect them
+            // least.
             let mut indices: Vec<usize> = spec.range().collect();
             indices.sort_by(|a, b| analytic[*b].abs().total_cmp(&analytic[*a].abs()));
             for index in indices.into_iter().take(4) {

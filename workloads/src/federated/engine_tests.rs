@@ -129,7 +129,8 @@ fn invalid_arguments_are_rejected() {
 #[test]
 fn engines_agree_after_twenty_steps() {
     let (train, test) = (examples(Split::Train, 0..640), examples(Split::Test, 0..300));
-    // The last batch size is one that the pure Rust engine differentiates in parts.
+    // Compare the engines with the default settings, a higher learning rate, and a batch size that leaves a
+    // smaller last batch.
     for training in [TRAINING, Training { lr: 0.01, ..TRAINING }, Training { batch_size: 70, ..TRAINING }] {
         let order = order(&train, 1, &training);
         let mut results = engines().into_iter().map(|mut engine| {

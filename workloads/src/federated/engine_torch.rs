@@ -1,5 +1,5 @@
-//! The engine on libtorch (feature `torch`): the reference for the pure Rust engine. It starts no threads:
-//! operations run on the calling thread, without internal parallelism.
+//! A training engine based on libtorch (feature `torch`). Tests compare the pure Rust engine with it. It
+//! starts no threads: all operations run on the calling thread.
 
 use tch::{Kind, Reduction, Tensor};
 
@@ -83,7 +83,8 @@ fn step(
     })
 }
 
-/// Keeps libtorch on the calling thread. The setting is per thread, so every call repeats it.
+/// Stops libtorch from using other threads. The setting applies per thread, so `fit` and `evaluate` set it on
+/// every call.
 fn on_this_thread() {
     tch::set_num_threads(1);
 }

@@ -1,4 +1,5 @@
-//! The events of a federated job, as its nodes report them. The observer adds node and time.
+//! The events of a federated job, as its nodes report them. Events carry neither a timestamp nor the
+//! reporting node; the callback that receives them adds both.
 
 use std::sync::Arc;
 
@@ -15,9 +16,9 @@ pub type Events = Arc<dyn Fn(Event) + Send + Sync>;
 pub enum Event {
     /// This node has loaded its data and engine, and is ready for work.
     Ready {
-        /// Training examples in its shard.
+        /// Number of training examples on this node.
         train_examples: u64,
-        /// Test examples in its shard.
+        /// Number of test examples on this node.
         test_examples: u64,
         /// Whether the examples are the built-in synthetic ones.
         synthetic: bool,
@@ -40,7 +41,7 @@ pub enum Event {
         epoch: Epoch,
         /// The round, from 1.
         round: u64,
-        /// Workers that get an instruction.
+        /// Number of workers that are asked to train.
         workers: u32,
     },
     /// A worker started to train (reported by the worker).
@@ -54,14 +55,14 @@ pub enum Event {
         /// The epoch of the instruction.
         epoch: Epoch,
         round: u64,
-        /// Examples trained on, all local epochs together.
+        /// Number of training examples on this worker, which is its weight in the average.
         examples: u64,
         /// Mean training loss, or `None` if the engine does not train.
         loss: Option<f64>,
         train_ns: u64,
     },
-    /// A restarted worker recovered its update of this round, and does not train again (reported by the
-    /// worker).
+    /// A restarted worker found its trained parameters for this round in the store, so it does not train
+    /// again (reported by the worker).
     UpdateRecovered {
         /// The epoch of the instruction.
         epoch: Epoch,
@@ -110,7 +111,7 @@ pub enum Event {
         fit_ns: u64,
         /// Number of workers whose parameters were averaged. 0 if a previous aggregator averaged this round.
         fit_workers: u32,
-        /// Total number of examples of the averaged workers.
+        /// Total number of training examples of the workers whose parameters were averaged.
         fit_examples: u64,
         /// Mean training loss over the examples, as reported by the workers, or `None` if unknown.
         train_loss: Option<f64>,
@@ -123,7 +124,8 @@ pub enum Event {
         /// Digest of the round's parameters.
         digest: Digest,
     },
-    /// This aggregator transfers its leadership, as the policy requires.
+    /// This aggregator transfers its leadership, because the policy requires it or because it reaches too few
+    /// workers.
     #[serde(rename = "handing_over")]
     TransferringLeadership {
         /// The epoch that the transfer will end.

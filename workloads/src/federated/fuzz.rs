@@ -1,5 +1,5 @@
-//! Access for fuzz targets to the learning plane's private decoders (feature `fuzz`), with the checks of
-//! [`replication::fuzz`].
+//! Exposes the private decoders of the learning plane's messages to fuzz targets (feature `fuzz`). Each
+//! function also applies the checks of [`replication::fuzz`] to the decoded message.
 
 use std::ops::Range;
 
@@ -40,7 +40,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
     }
 }
 
-/// Decodes the index of profile `prototype` from the head of `frame`.
+/// Decodes the head of `frame` as the list of tensor checkpoints that profile `prototype` writes.
 ///
 /// # Errors
 /// Fails if the frame is invalid.

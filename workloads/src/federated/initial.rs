@@ -1,7 +1,8 @@
 //! The initial parameters of a job, which are the same on every node.
 //!
-//! After the first round, only an aggregator that finds no checkpoint needs them. Random parameters can be
-//! arbitrarily large, so they are regenerated from the seed instead of being kept in memory.
+//! After the first round, they are needed only by an aggregator that finds no checkpoint. A job without a
+//! training engine uses random parameters, which can be arbitrarily large. These are regenerated from the
+//! seed instead of being kept in memory.
 
 use replication::{Blob, Digest};
 

@@ -1,7 +1,8 @@
-//! The model's layers, forward and backward, on slices.
+//! The forward and backward passes of the model's layers, on plain `f32` slices.
 //!
-//! Convolution is im2col and a matrix product, one image at a time, so that the unfolded image stays in the
-//! cache. Every kernel runs on the calling thread.
+//! A convolution first *unfolds* the image into a matrix with one column per kernel position (im2col), and
+//! then multiplies that matrix by the weights. Images are processed one at a time, so that the matrix stays
+//! in the CPU cache. All code runs on the calling thread.
 
 /// Side of a convolution kernel, in pixels.
 const KERNEL: usize = 5;
@@ -66,29 +67,33 @@ fn multiply(out: &mut [f32], a: Matrix<'_>, b: Matrix<'_>, accumulate: bool) {
     }
 }
 
-/// Convolution 5x5 (stride 1, no padding), then max-pooling 2x2, then ReLU, of square images: `x [n, in, s,
-/// s]`, `weight [out, in, 5, 5]`, `bias [out]` to `[n, out, (s-4)/2, (s-4)/2]`, `s` even.
+/// A layer that applies a 5x5 convolution (stride 1, no padding), 2x2 max-pooling and ReLU to square images
+/// with an even side `s`. The input `x` has shape `[n, in, s, s]`, the weight `[out, in, 5, 5]` and the bias
+/// `[out]`. The output has shape `[n, out, (s-4)/2, (s-4)/2]`.
 ///
 /// The three operations are fused, because the intermediate results are large and can be recomputed per
 /// image. If a pooling window has several maxima, the first receives the gradient, as in PyTorch. No gradient
 /// flows where the output is 0.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConvPoolRelu {
-    /// Channels of `x`.
+    /// Number of channels of an input image.
     pub(super) in_channels: usize,
-    /// Side of `x`, in pixels.
+    /// Width and height of an input image, in pixels.
     pub(super) in_side: usize,
-    /// Channels of the result.
+    /// Number of channels of the output.
     pub(super) out_channels: usize,
-    /// Whether the gradient of `x` is needed; not for the first layer.
+    /// Whether the backward pass computes the gradient of the input. The first layer does not need it,
+    /// because no layer precedes it.
     pub(super) input_gradient: bool,
 }
 
-/// Buffers for one image.
+/// Working buffers for convolving one image, which are reused for every image of a batch.
 struct Scratch {
-    /// The unfolded image, `[taps, conv_pixels]`.
+    /// The image unfolded into a matrix (im2col), with one row per kernel weight and one column per output
+    /// pixel.
     unfolded: Vec<f32>,
-    /// Result of the convolution, or its gradient, `[out, conv_pixels]`.
+    /// The result of the convolution, with shape `[out_channels, conv_pixels]`. The backward pass overwrites
+    /// it with its gradient.
     conv: Vec<f32>,
 }
 
@@ -123,8 +128,9 @@ impl ConvPoolRelu {
         }
     }
 
-    /// Calls `each(index into the unfolded image, index into the image)` for the first pixel of every run of
-    /// `conv_side` pixels: channel by channel, tap by tap, line by line.
+    /// Enumerates the contiguous copies that unfolding an image consists of. Each copy is a run of
+    /// `conv_side` pixels. For each run, calls `each` with its start in the unfolded matrix and its start in
+    /// the image.
     fn runs(&self, mut each: impl FnMut(usize, usize)) {
         let (side, run) = (self.in_side, self.conv_side());
         let mut unfolded = 0;
@@ -139,13 +145,15 @@ impl ConvPoolRelu {
         }
     }
 
-    /// im2col: `image [in, s, s]` to `unfolded [taps, conv_pixels]`.
+    /// Unfolds `image` into a matrix with one row per kernel weight and one column per output pixel (im2col).
+    /// The convolution is then a single matrix product.
     fn unfold(&self, image: &[f32], unfolded: &mut [f32]) {
         let run = self.conv_side();
         self.runs(|to, from| unfolded[to..to + run].copy_from_slice(&image[from..from + run]));
     }
 
-    /// The adjoint of [`Self::unfold`]: adds `unfolded` to `image`.
+    /// The backward pass of [`Self::unfold`]: adds each element of `unfolded` to the pixel of `image` that it
+    /// was copied from.
     fn fold(&self, unfolded: &[f32], image: &mut [f32]) {
         let run = self.conv_side();
         self.runs(|from, to| {
@@ -155,7 +163,7 @@ impl ConvPoolRelu {
         });
     }
 
-    /// Unfolds an image and convolves it, into `scratch`.
+    /// Convolves one image. Leaves the result in `scratch.conv` and the unfolded image in `scratch.unfolded`.
     fn convolve(&self, image: &[f32], weight: Matrix<'_>, bias: &[f32], scratch: &mut Scratch) {
         for (plane, bias) in scratch.conv.chunks_exact_mut(self.conv_pixels()).zip(bias) {
             plane.fill(*bias);
@@ -224,7 +232,8 @@ impl ConvPoolRelu {
         [dx, by_channel.copied().collect(), dbias]
     }
 
-    /// Replaces the result of the convolution by its gradient.
+    /// The backward pass of pooling and ReLU: overwrites the convolution result `conv` with its gradient. In
+    /// each pooling window, only the first maximum receives the gradient from `dy`.
     fn unpool(&self, y: &[f32], dy: &[f32], conv: &mut [f32]) {
         for ((y, dy), window) in y.iter().zip(dy).zip(self.windows()) {
             let mut gradient = if *y > 0.0 { *dy } else { 0.0 };
@@ -244,7 +253,8 @@ fn dy_by_channel<'a>(y: &'a [f32], dy: &'a [f32], channels: usize) -> impl Itera
     planes.map(|(y, dy)| y.iter().zip(dy).map(|(y, dy)| if *y > 0.0 { *dy } else { 0.0 }).sum())
 }
 
-/// Fully connected layer: `x [n, in]`, `weight [out, in]`, `bias [out]` to `[n, out]`.
+/// A fully connected layer. The input `x` has shape `[n, in]`, the weight `[out, in]` and the bias `[out]`.
+/// The output has shape `[n, out]`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Linear {
     /// Number of inputs per example.

@@ -55,7 +55,8 @@ pub(crate) struct Aggregator {
     pub(crate) config: Config,
     pub(crate) store: AnyStore,
     pub(crate) learning: Arc<dyn Transport>,
-    /// If `None`, parameters travel directly between the aggregator and each worker.
+    /// Lets workers relay large parameters to each other. If `None`, parameters travel directly between the
+    /// aggregator and each worker.
     pub(crate) swarm: Option<Arc<Swarm>>,
     pub(crate) worker: Arc<Worker>,
     pub(crate) registrations: watch::Sender<Registrations>,
@@ -64,7 +65,8 @@ pub(crate) struct Aggregator {
 }
 
 impl Aggregator {
-    /// Returns whether parameters received on the learning plane are passed to the store.
+    /// Returns whether workers pass the global parameters that they receive to their own stores, so that the
+    /// store need not send them again.
     pub(super) fn reuses(&self) -> bool {
         self.config.reuses(self.store.as_ref())
     }

@@ -10,7 +10,7 @@ use super::train::Evaluation;
 pub struct Update {
     /// The trained parameters, encoded like the global ones.
     pub parameters: Bytes,
-    /// Examples in the shard: the weight of this update in the average.
+    /// Number of training examples on this node, which is the weight of this update in the average.
     pub examples: u64,
     /// Mean training loss, or `None` if the engine does not train.
     pub loss: Option<f64>,
@@ -21,8 +21,8 @@ pub struct Update {
 #[error("{0}")]
 pub struct LearnerError(pub String);
 
-/// Trains and evaluates on this node's shard, outside of the async runtime. Dropping a future cancels its
-/// work within one batch.
+/// Trains and evaluates the model on this node's share of the dataset. The computation runs outside of the
+/// async runtime. Dropping a returned future cancels the computation within one batch.
 #[async_trait]
 pub trait Learner: Send + Sync + 'static {
     /// Trains from `parameters`. The result depends only on `parameters`, `round` and the node.

@@ -1,4 +1,4 @@
-//! The [`Learner`] that trains on this node's shard.
+//! The [`Learner`] that trains the real model on this node's share of the dataset (its shard).
 
 use std::sync::Arc;
 

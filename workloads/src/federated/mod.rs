@@ -1,6 +1,6 @@
-//! Federated learning on CIFAR-10, in Flower's terms: an aggregator sends fit and evaluate instructions,
-//! workers respond with results, and the aggregator averages them (FedAvg, McMahan et al. 2017) and writes
-//! checkpoints to a store.
+//! Federated learning on CIFAR-10. An aggregator sends *fit* (train) and *evaluate* instructions, and workers
+//! respond with results. The aggregator averages the trained parameters (FedAvg, McMahan et al. 2017) and
+//! writes checkpoints to a store. The terms are those of the Flower framework.
 
 mod aggregator;
 mod average;

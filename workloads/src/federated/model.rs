@@ -17,7 +17,7 @@ use replication::work;
 
 use super::seed::generator;
 
-/// Number of classes, and of logits.
+/// Number of image classes. The model outputs one score (logit) for each.
 pub const CLASSES: usize = 10;
 
 /// Number of parameters of the model.
@@ -36,7 +36,8 @@ pub struct TensorSpec {
     pub shape: &'static [usize],
     /// Index of its first parameter.
     pub offset: usize,
-    /// Inputs per output of the layer: determines the scale of the initial values.
+    /// Number of inputs that feed each output of the layer. It determines the range of the random initial
+    /// values.
     pub fan_in: usize,
 }
 
@@ -137,8 +138,8 @@ pub(super) fn check_sized(parameters: &[f32], expected: usize) -> Result<(), Mod
 }
 
 fn check_finite(parameters: &[f32]) -> Result<(), ModelError> {
-    // The exponent bits of every finite number are below this value. The compiler vectorises the test on
-    // whole chunks.
+    // The exponent bits of an `f32`. They are all set only in infinity and NaN. Testing them over whole
+    // chunks lets the compiler vectorise the check.
     const INFINITE: u32 = 0x7f80_0000;
     let finite = |chunk: &[f32]| chunk.iter().map(|x| x.to_bits() & INFINITE).max() < Some(INFINITE);
     if parameters.chunks(256).all(finite) {

@@ -26,13 +26,15 @@ pub struct Participant {
     pub store: AnyStore,
     /// This node's transport on the learning plane.
     pub learning: Arc<dyn Transport>,
-    /// How large parameters travel on the learning plane.
+    /// How the aggregator distributes large parameters: directly to each worker, or with workers relaying
+    /// them to each other.
     pub exchange: Exchange,
-    /// This node's shard and engine.
+    /// Trains and evaluates the model on this node's data.
     pub learner: Arc<dyn Learner>,
     /// The initial model, encoded; the same on every node.
     pub initial: Bytes,
-    /// This node's suitability as aggregator.
+    /// How suitable this node is as the aggregator; higher is better. [`Policy::Suitability`] compares these
+    /// scores.
     pub score: u32,
     pub events: Events,
 }

@@ -13,8 +13,9 @@ use super::data::PIXELS;
 const IMAGES_BYTES: u32 = FILE_RECORDS * PIXELS as u32;
 /// Maximum number of bytes before the images. The labels take 20 KB and the rest a few hundred bytes.
 const MAX_HEAD_BYTES: u64 = 64 * 1024;
-/// The tokens that describe the array (one image per row, unsigned bytes). They must occur in this order,
-/// possibly with other tokens in between. The final token before the images is the column-major flag.
+/// The pickle tokens that describe the image array as 10,000 rows of 3,072 unsigned bytes. A valid file has
+/// them in this order, possibly with other tokens in between. The last token before the images is NumPy's
+/// column-major flag, which must be false.
 const ARRAY: [&str; 6] =
     ["numpy.core.multiarray._reconstruct", "numpy.ndarray", "10000", "3072", "numpy.dtype", "u1"];
 const ROWS_FIRST: &str = "false";
@@ -39,7 +40,8 @@ impl Head {
         let (mut labels, mut labels_follow, mut words) = (Vec::new(), false, Vec::new());
         loop {
             let word = match bytes::<1>(&mut from)?[0] {
-                // Protocol version, and memo entries that are stored or read.
+                // Skip the opcodes that give the protocol version or access the pickle memo, with their
+                // arguments.
                 0x80 | b'q' | b'h' => {
                     bytes::<1>(&mut from)?;
                     continue;
@@ -48,7 +50,7 @@ impl Head {
                     bytes::<4>(&mut from)?;
                     continue;
                 }
-                // Construction of lists, tuples and objects.
+                // Skip the opcodes that build lists, tuples and objects. They have no arguments.
                 b'(' | b')' | b']' | b'}' | b'N' | b'R' | b'b' | b'e' | b't' | 0x85..=0x87 => continue,
                 kind @ (b'K' | b'M' | b'J') => {
                     let number = match kind {
@@ -57,7 +59,8 @@ impl Head {
                         _ => i32::from_le_bytes(bytes(&mut from)?),
                     };
                     if labels_follow {
-                        // The caller checks that labels are classes.
+                        // A number that does not fit becomes 255, which the caller rejects as an invalid
+                        // label.
                         labels.push(u8::try_from(number).unwrap_or(u8::MAX));
                         continue;
                     }
@@ -154,7 +157,8 @@ pub(super) mod tests {
         for file in [
             head(&labels[1..]),
             whole[..whole.len() - 1].to_vec(),
-            // Column-major order; wrong type; wrong shape; code execution; too many tokens.
+            // These inputs have column-major order, the wrong element type, the wrong shape, a call of
+            // `os.system`, or too many tokens.
             changed(b"\x89", b"\x88"),
             changed(b"u1", b"i1"),
             changed(b"M\x10'M\x00\x0c", b"M\x00\x0cM\x10'"),

@@ -1,11 +1,11 @@
 //! Decides after each round whether to transfer leadership, and to which node.
 //!
-//! The decision is a pure function of the fitness that nodes report and of how long this node has been the
-//! aggregator. The transfer itself happens in `aggregator`.
+//! The decision depends only on the round-trip times and scores that nodes report ([`Fitness`]), and on how
+//! long this node has been the aggregator. The transfer itself happens in `aggregator`.
 //!
 //! # Stability
-//! To avoid flapping, a successor must be clearly better ([`CLEARLY_BETTER_PERCENT`], and by
-//! [`LEAST_GAIN_NS`] for latency) for [`CONFIRMATIONS`] consecutive rounds.
+//! To keep leadership from moving back and forth, a successor must be clearly better than the aggregator for
+//! [`CONFIRMATIONS`] consecutive rounds. [`CLEARLY_BETTER_PERCENT`] and [`LEAST_GAIN_NS`] define the margin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,12 +16,13 @@ use serde::{Deserialize, Serialize};
 
 use super::config::Policy;
 
-/// A successor's mean round-trip time must be at most this percentage of the aggregator's. For scores, the
-/// aggregator's must be below this percentage of the successor's.
+/// The margin by which a successor must be better than the aggregator. Under the latency policy, the
+/// successor's mean round-trip time must be at most this percentage of the aggregator's. Under the
+/// suitability policy, the aggregator's score must be below this percentage of the successor's.
 const CLEARLY_BETTER_PERCENT: u64 = 80;
-/// Minimum latency gain that justifies a transfer.
+/// Minimum reduction of the mean round-trip time (1 ms) that justifies a leadership transfer.
 const LEAST_GAIN_NS: u64 = 1_000_000;
-/// Consecutive rounds that must select the same successor.
+/// Number of consecutive rounds that must select the same successor before leadership is transferred.
 const CONFIRMATIONS: u32 = 2;
 
 /// A node's self-reported suitability as aggregator.

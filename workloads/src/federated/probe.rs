@@ -1,8 +1,8 @@
 //! Measures round-trip times to the other nodes with small requests.
 //!
-//! The transport's own estimate is only as recent as its last message, and workers rarely talk to each other.
-//! Their stale estimates would make them all look closer to their peers than the aggregator, which talks to
-//! every node.
+//! The transport has its own estimate, but updates it only when messages flow, and workers rarely talk to
+//! each other. With these stale estimates, every worker would seem closer to its peers than the aggregator
+//! is, and the latency policy would transfer leadership for no reason.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,4 +1,5 @@
-//! The messages of the learning plane, in Flower's terms.
+//! The messages between the aggregator and the workers on the learning plane. As in the Flower framework,
+//! *fit* means to train.
 //!
 //! Every instruction carries the epoch of its aggregator, so that workers refuse a stale aggregator and
 //! cancel work of an old epoch. Both sides name parameters by digest; the parameters themselves travel in the
@@ -18,7 +19,8 @@ use super::policy::Fitness;
 pub(crate) const JOIN: u8 = 64;
 /// Asks a worker to train. The worker responds when training has finished.
 pub(crate) const FIT: u8 = 65;
-/// Fetches trained parameters. The head holds the update's digest and the range of parameters to return.
+/// Fetches a worker's trained parameters (its update). The request's header holds the update's digest and the
+/// range of parameters to return.
 pub(crate) const FETCH_UPDATE: u8 = 66;
 /// Asks a worker to evaluate. The response holds the result.
 pub(crate) const EVALUATE: u8 = 67;
@@ -30,8 +32,8 @@ pub(crate) const TRANSFER_LEADERSHIP: u8 = 68;
 /// Measures the round-trip time. The receiver responds immediately.
 pub(crate) const PROBE: u8 = 69;
 
-/// Asks a worker to average one slice of all updates. The response holds the encoded slice, or lists the
-/// updates that could not be fetched.
+/// Asks a worker to average one range of parameter indices (a slice) over the updates of all workers. The
+/// response holds the averaged slice, or lists the updates that the worker could not fetch.
 pub(crate) const AVERAGE: u8 = 70;
 
 /// Asks how many of its peers the receiver can reach. The response is that number.
@@ -63,7 +65,7 @@ pub(crate) enum Answer<T> {
 pub(crate) struct FitResult {
     /// Digest of the trained parameters.
     pub(crate) update: Digest,
-    /// Examples in the worker's shard: its weight in the average.
+    /// Number of training examples on the worker, which is the weight of its update in the average.
     pub(crate) examples: u64,
     /// Mean training loss, or `None` if the engine does not train.
     pub(crate) loss: Option<f64>,
@@ -81,12 +83,12 @@ pub(crate) struct SliceOrder {
     pub(crate) updates: Vec<Contribution>,
 }
 
-/// An update to include in the average.
+/// Identifies one worker's trained parameters (its update) that are to be included in the average.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contribution {
     pub(crate) worker: NodeId,
     pub(crate) update: Digest,
-    /// Its weight in the average.
+    /// Number of training examples on the worker, which is the weight of its update in the average.
     pub(crate) examples: u64,
 }
 

@@ -6,7 +6,8 @@ use std::time::Duration;
 use replication::{Epoch, NodeId};
 use tokio::time::Instant;
 
-/// How long a crashed node may still look connected.
+/// How long a replaced aggregator is suspected of having crashed. During this time its connection may still
+/// look open even if it has crashed.
 const SUSPECTED_FOR: Duration = Duration::from_secs(10);
 
 /// Workers registered with this node in one epoch.
@@ -17,7 +18,8 @@ pub(crate) struct Registrations {
 }
 
 impl Registrations {
-    /// Opens registration for an epoch of this node.
+    /// Starts accepting registrations for `epoch`, which this node leads. Forgets the workers of earlier
+    /// epochs.
     pub(crate) fn open(&mut self, epoch: Epoch) {
         *self = Self { epoch: Some(epoch), joined: BTreeSet::new() };
     }
@@ -62,8 +64,9 @@ impl Predecessors {
         self.finished_round = self.finished_round.max(finished_round);
     }
 
-    /// Returns the information that this node needs as the new aggregator, and clears the announced
-    /// transfers.
+    /// Called when this node becomes the aggregator. Returns the recent aggregators that may have crashed,
+    /// and the last round known to be finished. An aggregator that announced a leadership transfer is not
+    /// suspected.
     pub(crate) fn fail_over(&mut self, now: Instant) -> Failover {
         for node in std::mem::take(&mut self.transferred) {
             self.replaced.remove(&node);

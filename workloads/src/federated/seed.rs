@@ -4,8 +4,8 @@
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
-/// Returns the generator for `purpose` and its coordinates (node, round, index, ...), derived from the
-/// trial's seed.
+/// Returns a random generator derived from the job's `seed`. `purpose` names what the numbers are for, and
+/// `coordinates` (such as a node and a round) distinguish generators with the same purpose.
 ///
 /// Equal arguments give equal streams on every platform.
 pub(super) fn generator(seed: u64, purpose: &'static str, coordinates: &[u64]) -> ChaCha8Rng {

@@ -1,5 +1,5 @@
-//! Assigns examples to workers: a pure function of the job's settings and seed, so that every node computes
-//! its own shard, and no two shards share an example. This module reads no files.
+//! Splits the dataset into disjoint *shards*, one per worker. The split depends only on the job's settings
+//! and seed, so every node can compute its own shard. This module reads no files.
 
 use std::fmt;
 
@@ -15,9 +15,9 @@ use super::seed::generator;
 /// is enough for a Dirichlet alpha of 0.05. A smaller alpha converges more slowly, but then a worker's rare
 /// classes also matter less.
 const MAX_FITTINGS: usize = 1000;
-/// Tolerance of the proportional fitting: it stops when no class is requested more than this factor times the
-/// number of its available examples.
-const FITTING: f64 = 1.001;
+/// Tolerance of [`fit`]. It stops once the workers' demand for each class is at most this factor times the
+/// number of available examples of that class.
+const TOLERANCE: f64 = 1.001;
 
 /// How examples are split into shards. Equal plans give equal shards of the same data.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ impl ShardPlan {
 /// Identifies one node's shard within a [`ShardPlan`].
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct ShardId {
-    /// Position of its node among the nodes, from 1.
+    /// Position of the shard's node in the job's list of nodes, counted from 1.
     pub place: u64,
     pub cut: ShardPlan,
 }
@@ -182,9 +182,9 @@ fn dirichlet(
     Ok(shards)
 }
 
-/// Lowers the workers' proportions (logarithms) of classes whose demand exceeds `available`, until all
-/// demands can be met: iterative proportional fitting (Deming and Stephan 1940), with the supply of each
-/// class as an upper bound.
+/// Adjusts the workers' class proportions, given as logarithms, so that the demand for each class fits the
+/// `available` examples. Each iteration scales down the classes that are in too much demand. This is
+/// iterative proportional fitting (Deming and Stephan 1940), with the supply of each class as an upper bound.
 fn fit(log_shares: &mut [[f64; CLASSES]], examples_per_node: u32, available: [f64; CLASSES]) {
     for _ in 0..MAX_FITTINGS {
         let mut wanted = [0.0; CLASSES];
@@ -197,7 +197,7 @@ fn fit(log_shares: &mut [[f64; CLASSES]], examples_per_node: u32, available: [f6
         let mut fits = true;
         for class in 0..CLASSES {
             // A class without examples is never sampled, whatever its proportion.
-            if available[class] > 0.0 && wanted[class] > available[class] * FITTING {
+            if available[class] > 0.0 && wanted[class] > available[class] * TOLERANCE {
                 fits = false;
                 let less = (available[class] / wanted[class]).ln();
                 log_shares.iter_mut().for_each(|shares| shares[class] += less);
@@ -230,9 +230,9 @@ fn draw_class(log_shares: &[f64; CLASSES], left: &[Vec<u32>; CLASSES], rng: &mut
     chosen
 }
 
-/// Samples the log of a Gamma(alpha, 1) variate (Marsaglia and Tsang 2000, with their boost for alpha < 1).
-/// Normalised to sum 1, such variates are Dirichlet distributed. For a small alpha the variate itself would
-/// underflow to 0.
+/// Samples the logarithm of a Gamma(alpha, 1) variate (Marsaglia and Tsang 2000, with their extension to
+/// alpha < 1). Such variates, normalised to sum to 1, follow the Dirichlet distribution. The logarithm is
+/// used because, for a small alpha, the variate itself would underflow to 0.
 fn log_gamma_variate(alpha: f64, rng: &mut impl Rng) -> f64 {
     // Sample from (0, 1], so that the logarithm is finite.
     let mut uniform = || 1.0 - rng.random::<f64>();
@@ -240,11 +240,12 @@ fn log_gamma_variate(alpha: f64, rng: &mut impl Rng) -> f64 {
     let d = if alpha < 1.0 { alpha + 1.0 } else { alpha } - 1.0 / 3.0;
     let c = 1.0 / (9.0 * d).sqrt();
     loop {
-        // A normal variate by Box and Muller.
+        // Sample a standard normal variate with the Box-Muller transform.
         let normal = (-2.0 * uniform().ln()).sqrt() * (std::f64::consts::TAU * uniform()).cos();
         let v = (1.0 + c * normal).powi(3);
         if v > 0.0 && uniform().ln() < 0.5 * normal * normal + d * (1.0 - v + v.ln()) {
-            // Bounded below, so that differences of two such values are finite even for the smallest alpha.
+            // Clamp the result from below. A tiny alpha could otherwise give minus infinity, and callers
+            // subtract these values from each other.
             return (d.ln() + v.ln() + boost).max(f64::MIN / 4.0);
         }
     }
@@ -268,7 +269,8 @@ mod tests {
         ]
     }
 
-    /// Mean distance (total variation) between a worker's class distribution and the uniform one.
+    /// Measures how unevenly classes are spread: the total variation distance between a shard's class
+    /// distribution and the uniform distribution, averaged over all shards.
     fn skew(shards: &[Vec<u32>]) -> f64 {
         let distance = |shard: &Vec<u32>| {
             let mut counts = [0.0; 10];
@@ -304,7 +306,8 @@ mod tests {
         }
     }
 
-    /// Mean effective number of classes of a shard: the exponential of the entropy.
+    /// Returns how many classes a shard effectively contains, averaged over all shards. For one shard, this
+    /// is the exponential of the entropy of its class distribution.
     fn effective_classes(shards: &[Vec<u32>]) -> f64 {
         let of = |shard: &Vec<u32>| {
             let mut shares = [0.0_f64; 10];

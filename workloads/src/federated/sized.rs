@@ -1,5 +1,6 @@
-//! Updates of any size without training, to measure their transport and replication. They are averaged as
-//! usual but have no meaning, so there is no loss and no accuracy.
+//! A learner that returns random parameters of any size instead of training. Benchmarks use it to measure the
+//! transport and replication of large models. The parameters are averaged as usual, but there is no loss and
+//! no accuracy to report.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Distributed averaging: each worker averages some slices of the parameters over all updates, and the
-//! aggregator concatenates the results.
+//! Distributed averaging. The parameters are split into index ranges, called *slices*. Each worker averages
+//! some of the slices over the trained parameters (*updates*) of all workers, and the aggregator concatenates
+//! the results.
 //!
 //! ```text
 //!   workers    --slices of their updates--> each other     about one copy in and one out per worker
@@ -35,7 +36,8 @@ const SLICES_PER_WORKER: usize = 32;
 /// Minimum parameters per slice, except for the last. Below this size, message overhead dominates the
 /// transfer time.
 const LEAST_PER_SLICE: usize = 7 * 1024;
-/// Slices that a worker averages concurrently, which keeps its link busy while it returns a result.
+/// Number of slices assigned to a worker at a time. With two, the worker can download the data for one slice
+/// while it returns the result of the other.
 const SLICES_AT_ONCE: usize = 2;
 /// Maximum concurrent downloads per slice. More would overflow the worker's receive buffer.
 const FETCHES_AT_ONCE: usize = 2;
@@ -63,7 +65,7 @@ pub(super) async fn fetch(
         let response = learning.request(worker, Class::LearningBulk, request.clone());
         match timers.transfer(Some(worker), FETCH_TIMEOUT, response).await {
             Ok(Ok(response)) => return Ok(response.into_body()),
-            // Retried too, because the request may have been corrupted in transit.
+            // Retry a refusal too, because the request may have been corrupted in transit.
             Ok(Err(TransportError::Refused { reason, .. })) => failure = (Why::Refused, reason),
             Ok(Err(error)) => failure = (Why::Unreachable, error.to_string()),
             Err(_) => return Err((Why::Late, format!("its update made no progress for {FETCH_TIMEOUT:?}"))),
@@ -147,7 +149,8 @@ fn left_out(
     left_out
 }
 
-/// The state of an averaging pass.
+/// The progress of averaging in slices: which slices are still to be assigned, which are done, and what
+/// failed.
 #[derive(Default)]
 struct Progress {
     waiting: VecDeque<Range<u64>>,
@@ -175,7 +178,7 @@ impl Leadership<'_> {
             Mutex::new(Progress { waiting: slices.clone().into(), averaged, ..Progress::default() });
         let progress = || progress.lock().unwrap_or_else(PoisonError::into_inner);
         while results.len() >= self.config().min_fit_clients as usize {
-            // If no worker can average, the aggregator does it itself.
+            // If no worker is left to average slices, the aggregator averages them itself.
             let own = BTreeSet::from([self.epoch.node]);
             let asked = if able.is_empty() { &own } else { &able };
             let updates: Vec<Contribution> = results
@@ -221,8 +224,8 @@ impl Leadership<'_> {
                 let unreachable = missing.filter(|missing| missing.why == Why::Unreachable);
                 let reachable = self.reachable(unreachable.map(|missing| missing.worker).collect()).await;
                 let out = left_out(&missed, results.len(), &reachable);
-                // Assign no more slices to a worker that failed, or that missed an update that is still
-                // included.
+                // Assign no more slices to a worker that failed or whose own update was excluded. Also drop a
+                // worker that could not fetch an update that stays included, because it would fail again.
                 let blames = |missing: &Missed| {
                     !missing.is_empty() && missing.keys().all(|worker| out.contains_key(worker))
                 };

@@ -1,9 +1,9 @@
 //! The built-in dataset, with the shape and size of CIFAR-10, for machines that do not have the real one.
 //!
-//! Each of the ten classes is a wave in one of five directions and one of two wavelengths, with the colours
-//! and the tint of the class. Every image has its own tint (as large as the class's), phase, contrast,
-//! brightness, second wave in any direction, and noise. So the mean colour alone puts a quarter of the images
-//! into the wrong class.
+//! Each of the ten classes is a wave pattern with one of five directions, one of two wavelengths, and
+//! characteristic colours and tint. Every image adds a random tint (as strong as that of its class), phase
+//! shift, contrast, brightness, second wave and noise. Because of the random tint, classifying by mean colour
+//! alone gets a quarter of the images wrong.
 //!
 //! The patterns are coarse and strong on purpose. With PyTorch's initial values the model spends its first
 //! hundreds of steps on a plateau, where the loss falls slowly and the initial biases still decide the
@@ -26,25 +26,28 @@ use super::seed::generator;
 
 /// Side of an image, in pixels.
 const SIDE: i32 = 32;
-/// One period of a wave, in the fixed point of phases.
+/// Phases are integers, and this value represents one full period of a wave.
 const PERIOD: i32 = 1 << 16;
 /// Directions of the classes' waves: (cosine, sine) of 0, 36, 72, 108 and 144 degrees, times 1,000.
 const DIRECTIONS: [(i32, i32); 5] = [(1_000, 0), (809, 588), (309, 951), (-309, 951), (-809, 588)];
 /// Wavelengths of the classes' waves, in pixels.
 const WAVELENGTHS: [i32; 2] = [20, 44];
-/// Largest phase shift of an image's wave against that of its class, in either direction.
+/// Each image shifts the wave of its class by a random phase of at most this much, in either direction.
 const PHASE: i32 = PERIOD / 10;
-/// Colours of the classes' waves, in percent of the contrast per channel. Shared by two classes each.
+/// Amplitudes of a class's wave in the red, green and blue channels, in percent of the image's contrast. Two
+/// classes share each entry.
 const COLOURS: [[i32; 3]; 5] =
     [[100, 100, 20], [20, 100, 100], [100, 20, 100], [100, -60, 20], [-60, 20, 100]];
-/// Largest absolute tint of a class per channel, in grey levels.
+/// Strength of a class's tint: the amount that it adds to or subtracts from a colour channel (0 to 255).
 const TINT: i32 = 80;
-/// Largest absolute deviation of an image's own tint per channel, in grey levels.
+/// Maximum random tint that each image adds to or subtracts from a colour channel (0 to 255), on top of the
+/// tint of its class.
 const OWN_TINT: i32 = 80;
-/// Largest absolute noise per pixel and channel, in grey levels.
+/// Maximum random noise that is added to or subtracted from each pixel value (0 to 255).
 const NOISE: i32 = 32;
 
-/// Class of an example, in either split. Classes have equal numbers of examples, as in CIFAR-10.
+/// Returns the class of the example at `index`, for both training and test data. All classes have the same
+/// number of examples, as in CIFAR-10.
 pub(super) fn label(index: u32) -> u8 {
     (index % 10) as u8
 }
@@ -66,7 +69,8 @@ struct Wave {
 }
 
 impl Wave {
-    /// `direction` is 1,000 times a unit vector, `wavelength` in pixels.
+    /// Creates a wave with phase `start` at (0, 0). `direction` is a unit vector scaled by 1,000, and
+    /// `wavelength` is in pixels.
     fn new(start: i32, direction: (i32, i32), wavelength: i32) -> Self {
         let step = |part: i32| part * (PERIOD / wavelength) / 1_000;
         Self { start, right: step(direction.0), down: step(direction.1) }
@@ -77,8 +81,8 @@ impl Wave {
     }
 }
 
-/// Returns one channel of a class's tint, in grey levels. The ten tints are the eight corners of an RGB cube
-/// and two further points on its surface.
+/// Returns the amount that the tint of `class` adds to one colour channel. In RGB space, the ten tints are
+/// the eight corners of a cube and two further points on its surface.
 fn tint(class: usize, channel: usize) -> i32 {
     let corner = if (class >> channel) & 1 == 1 { TINT } else { -TINT };
     if class >= 8 && channel == 2 { 0 } else { corner }
@@ -128,7 +132,7 @@ pub fn write_synthetic(directory: &Path, seed: u64, overwrite: bool) -> Result<P
         let written = write_file(&partial, seed, split, first);
         let file = folder.join(name);
         if let Err(source) = written.and_then(|()| fs::rename(&partial, &file)) {
-            // Reports the original error, not a failure to clean up.
+            // Ignore a failure to remove the partial file, so that the original error is reported.
             let _ = fs::remove_file(&partial);
             return Err(DataError::Io { action: "write", path: file, source });
         }

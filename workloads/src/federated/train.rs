@@ -15,7 +15,8 @@ use super::data::{Examples, PIXELS};
 use super::model::{self, CLASSES, ModelError};
 use super::seed::generator;
 
-/// Batch size of an evaluation: it bounds memory, and affects the result only by rounding.
+/// Number of examples that are evaluated at once. It limits memory use, and affects the result only through
+/// rounding.
 const EVALUATION_BATCH: usize = 100;
 
 /// Why an engine returned no result. The parameters passed to it are unchanged.
@@ -30,7 +31,7 @@ pub enum EngineError {
     Model(#[from] ModelError),
     #[error("training cannot run with {setting} = {value}: {rule}")]
     Setting {
-        /// Field of [`Training`].
+        /// Name of the invalid field of [`Training`].
         setting: &'static str,
         value: f64,
         rule: &'static str,
@@ -39,17 +40,17 @@ pub enum EngineError {
     NoExamples,
     #[error("the batch order covers {order} examples, the shard has {examples}")]
     Order {
-        /// Examples the order covers.
+        /// Number of examples that the [`BatchOrder`] was created for.
         order: usize,
-        /// Examples in the shard.
+        /// Number of examples that were passed to the engine.
         examples: usize,
     },
     /// The loss is not finite, in training or in an evaluation.
     #[error("training diverged at batch {step} (loss {loss}): a smaller learning rate may help")]
     Diverged {
-        /// Batch, from 1.
+        /// Number of the batch at which the loss stopped being finite, counted from 1.
         step: u64,
-        /// Its mean loss, or the sum of the losses so far in an evaluation.
+        /// In training, the mean loss of that batch. In an evaluation, the sum of the losses so far.
         loss: f64,
     },
     #[error("{engine}: {reason}")]
@@ -132,9 +133,10 @@ impl BatchOrder {
 pub struct FitOutcome {
     /// The [`model::PARAMETERS`] trained parameters. All are finite.
     pub parameters: Vec<f32>,
-    /// Examples trained on, all epochs together.
+    /// Number of examples processed, summed over all training epochs.
     pub examples: u64,
-    /// Mean cross-entropy over those examples in nats, each computed before the step of its batch.
+    /// Mean cross-entropy of the processed examples, in nats. The loss of each batch is computed before the
+    /// SGD step on that batch.
     pub loss: f64,
 }
 
@@ -143,22 +145,24 @@ pub struct FitOutcome {
 pub struct Evaluation {
     /// Sum of the cross-entropy over the examples, in nats.
     pub loss_sum: f64,
-    /// Examples whose class has the largest logit.
+    /// Number of examples that were classified correctly.
     pub correct: u64,
     pub examples: u64,
 }
 
-/// Computes gradients and losses of the model on the calling thread only.
+/// A training backend, which trains and evaluates the model. It must do all its work on the calling thread.
 pub trait Engine: Send {
     /// Returns the engine's name and version, which are recorded in the results.
     fn name(&self) -> &str;
 
-    /// Trains from `parameters` on the batches of `order`: SGD on the mean cross-entropy of a batch, with
-    /// momentum as in PyTorch (`v = momentum * v + g; p -= lr * v`), where `v` starts at 0 in every call. Of
-    /// `training` only learning rate and momentum are used; epochs and batch size are those of `order`.
+    /// Trains the model, starting from `parameters`, with one SGD step for each batch of `order`. The loss is
+    /// the mean cross-entropy of the batch. Momentum works as in PyTorch
+    /// (`v = momentum * v + g; p -= lr * v`), and `v` starts at 0 in every call. `training` supplies only the
+    /// learning rate and the momentum; `order` determines the epochs and the batch size.
     ///
     /// # Errors
-    /// [`EngineError`]; `Cancelled` at the latest one batch after `cancel` was requested.
+    /// Fails if an argument is invalid or training diverges. Returns [`EngineError::Cancelled`] at most one
+    /// batch after `cancel` was triggered.
     fn fit(
         &mut self,
         parameters: &[f32],
@@ -212,7 +216,7 @@ fn normalised(pixel: u8) -> f32 {
     (f32::from(pixel) / 255.0 - 0.5) / 0.5
 }
 
-/// Parameters in training, with their momentum.
+/// The state of stochastic gradient descent: the current parameters and their momentum.
 #[derive(Debug)]
 pub(super) struct Sgd {
     /// The parameters after the steps so far.
@@ -232,7 +236,7 @@ impl Sgd {
         }
     }
 
-    /// Takes one step against the gradient of a batch's mean loss.
+    /// Updates the parameters with one SGD step. `gradient` is the gradient of a batch's mean loss.
     pub(super) fn step(&mut self, gradient: &[f32]) {
         let state = self.parameters.iter_mut().zip(&mut self.velocity);
         for ((parameter, velocity), gradient) in state.zip(gradient) {
@@ -306,7 +310,8 @@ pub(super) fn outcome(parameters: Vec<f32>, (examples, loss): (u64, f64)) -> Res
     Ok(FitOutcome { parameters, examples, loss })
 }
 
-/// Runs `logits` on all examples in order; `logits` returns `[len, 10]` row-major logits of a batch.
+/// Evaluates the model on all `examples`, batch by batch. The engine supplies `logits`, which computes the
+/// class scores of a batch as a row-major `[len, 10]` array.
 pub(super) fn run_evaluate(
     parameters: &[f32],
     examples: &Examples,

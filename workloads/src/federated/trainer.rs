@@ -26,7 +26,7 @@ enum Job {
     Evaluate(Work, Answer<Evaluation>),
 }
 
-/// The common part of all jobs.
+/// The inputs that both training and evaluation need.
 struct Work {
     parameters: Bytes,
     examples: Arc<Examples>,
@@ -173,7 +173,8 @@ fn lower_priority() -> std::io::Result<()> {
     if status == 0 { Ok(()) } else { Err(std::io::Error::last_os_error()) }
 }
 
-/// On other systems niceness is per process. Lowering it would slow consensus and network, too.
+/// Does nothing. Outside Linux, niceness applies to the whole process, so lowering the priority would slow
+/// consensus and networking too.
 #[cfg(not(target_os = "linux"))]
 fn lower_priority() -> std::io::Result<()> {
     Ok(())

@@ -82,7 +82,8 @@ impl Engine for Probe {
         let outcome = self.0.fit(parameters, examples, order, training, cancel);
         let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
         let name = stat[stat.find('(').unwrap() + 1..stat.rfind(')').unwrap()].to_owned();
-        // Field 19 of proc_pid_stat(5), counted from the end of the name (field 2).
+        // The niceness is field 19 in proc_pid_stat(5). Count from the end of the thread name (field 2),
+        // because a name may contain spaces.
         let nice = stat[stat.rfind(')').unwrap() + 2..].split(' ').nth(16).unwrap().parse().unwrap();
         self.1.send((name, nice)).unwrap();
         outcome

@@ -1,7 +1,7 @@
 //! The worker: it registers with the aggregator, and trains and evaluates on instruction.
 //!
-//! A worker keeps no state of the job beyond the current instruction. The epoch of an instruction decides
-//! whether it is accepted, and its digest names the parameters.
+//! A worker does not track the progress of the job. Each instruction carries the aggregator's epoch, so that
+//! the worker can refuse a stale aggregator, and the digest of the parameters to work on.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -29,7 +29,8 @@ use super::registrations::{Predecessors, Registrations};
 use super::resume;
 use super::train::Evaluation;
 
-/// Versions of the global parameters that a worker keeps: one to train from and one to evaluate.
+/// Number of versions of the global parameters that a worker keeps in memory: one to train from and one to
+/// evaluate.
 const KEPT_PARAMETERS: usize = 2;
 
 /// The part number under which a worker checkpoints its own trained parameters in the store.
@@ -71,15 +72,16 @@ struct FinishedUpdate {
 }
 
 impl FinishedUpdate {
-    /// Metadata of the checkpoint: the digest of the initial parameters, and the result.
+    /// Returns the metadata to checkpoint with this update. `start` is the digest of the global parameters
+    /// that the update was trained from.
     fn metadata(&self, start: Digest) -> Metadata {
         let required = [(START, start.to_hex()), (EXAMPLES, self.examples.to_string())];
         let loss = self.loss.map(|loss| (LOSS, loss.to_string()));
         required.into_iter().chain(loss).map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
-    /// Decodes round, digest of the initial parameters and update from a checkpoint, if its metadata is
-    /// complete.
+    /// Restores an update from its checkpoint. Returns the round, the digest of the global parameters that it
+    /// was trained from, and the update. Returns `None` if the metadata is incomplete.
     fn recovered(checkpoint: Checkpoint) -> Option<(u64, Digest, Arc<Self>)> {
         let metadata = checkpoint.metadata();
         let start = Digest::from_hex(metadata.get(START)?)?;
@@ -97,7 +99,8 @@ pub(crate) struct Worker {
     /// The checkpoint profile, which decides what this worker writes to the store. `None` for a stateless
     /// job, which writes nothing.
     writes: Option<Profile>,
-    /// Whether received parameters are passed to the store.
+    /// Whether this worker passes the global parameters that it receives to its store, which then need not
+    /// download them.
     reuse: bool,
     learning: Arc<dyn Transport>,
     score: u32,
@@ -218,8 +221,8 @@ impl Worker {
         }
     }
 
-    /// Returns the parameters of an instruction, either from memory or from `sent` after verifying the
-    /// digest.
+    /// Returns the global parameters with the digest `wanted`, from memory or else from the bytes `sent` with
+    /// the instruction. Returns `None` if neither has them, and fails if `sent` has a different digest.
     fn parameters(&self, wanted: Digest, sent: Bytes) -> Result<Option<Bytes>, Refusal> {
         if let Some(kept) = self.kept(wanted) {
             return Ok(Some(kept.bytes().clone()));
@@ -268,8 +271,8 @@ impl Worker {
         F: AsyncFnOnce(Bytes) -> Result<T, String>,
     {
         let Instruction { epoch, round, parameters } = instruction;
-        // Only the store decides who is the aggregator. An instruction may arrive before the store reports
-        // its epoch.
+        // Accept only an epoch that this node's store has reported, because the store decides who is the
+        // aggregator. Wait briefly, since an instruction may arrive before that report.
         let mut known = self.epoch.subscribe();
         let known_here =
             tokio::time::timeout(EPOCH_TIMEOUT, known.wait_for(|known| *known >= epoch)).await.is_ok();
@@ -302,7 +305,8 @@ impl Worker {
         })
     }
 
-    /// Trains, or returns the existing update if it has the same round and initial parameters.
+    /// Trains on `parameters`. If this worker has already trained this round from the same parameters,
+    /// returns the earlier result instead.
     async fn fit(&self, instruction: Instruction, parameters: Bytes) -> Result<FitResult, String> {
         let Instruction { epoch, round, parameters: start } = instruction;
         self.forget_before(start);
@@ -382,7 +386,8 @@ impl Worker {
         }
     }
 
-    /// Profile `prototype`: writes the received parameters, one checkpoint per tensor.
+    /// Writes the received global parameters to the store, one checkpoint per tensor. Only profile
+    /// `prototype` does this.
     async fn write_received(&self, instruction: Instruction, parameters: &Bytes) {
         for (part, tensor) in tensors(parameters) {
             let id = self.own_slot(instruction, Phase::ConfigureFit, part);
@@ -439,7 +444,8 @@ impl Worker {
     }
 }
 
-/// Passes global parameters received through the swarm to the worker.
+/// Receives the global parameters that other nodes relay to this node (a swarm transfer), and passes them to
+/// the worker.
 pub(crate) struct FromSwarm(pub(crate) Weak<Worker>);
 
 impl BlobSink for FromSwarm {

@@ -1,4 +1,4 @@
-//! A client-side cache: values by key, refreshed by a policy.
+//! A client-side cache of values. A [`Refresh`] policy decides when a value is read from the cluster again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -24,7 +24,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Delivery guarantee of writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// A write is applied once, however often it is sent: writes are numbered within a session.
+    /// A write is applied only once, however often it is retried. The client numbers its writes within a
+    /// session, so the server recognises a duplicate.
     ExactlyOnce,
     /// A retried write may be applied more than once.
     AtLeastOnce,
@@ -298,7 +299,8 @@ impl Client {
                 Ok(Err(error)) => (error.to_string(), !matches!(error, TransportError::Unreachable { .. })),
                 Err(_) => (format!("node {node} did not respond"), true),
             };
-            // Only these two requests have an effect.
+            // `maybe` tells the caller that the request may have taken effect. Of the requests sent with
+            // `ask`, only `Leave` and `AddNode` change anything.
             let maybe = maybe && matches!(request, Request::Leave | Request::AddNode);
             return Err(ClientError::NoAnswer { waited: begun.elapsed(), reason, maybe });
         }

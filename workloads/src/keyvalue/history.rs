@@ -43,12 +43,13 @@ pub enum Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operation {
     pub stage: Stage,
-    /// The client, from 0.
+    /// The number of the client that ran the operation, counted from 0.
     pub client: u32,
     /// The key's number, from 0.
     pub key: u32,
     pub kind: Kind,
-    /// The number in the value that was read or written, or `None` if there was no value.
+    /// The unique number that identifies the value read or written. `None` for a delete, and for a read that
+    /// found no value.
     pub value: Option<u64>,
     /// Scheduled start time, in nanoseconds on the client's clock.
     pub intended_ns: u64,

@@ -13,7 +13,7 @@ use super::message::Command;
 
 /// Number of store slots that hold batches. Batch n is written to slot n mod `SLOTS`.
 pub const SLOTS: u64 = 64;
-/// Batches that a store retains by default.
+/// Total number of batches that a store retains across all slots, with the default retention.
 const RETAINED_BATCHES: u64 = SLOTS * DEFAULT_RETAINED as u64;
 /// Number of recent batches that the gossip backend is sure to announce to every node. Gossip announces only
 /// the newest checkpoints, so a node may never learn of older batches.
@@ -106,8 +106,8 @@ pub struct SnapshotPolicy {
 const MIN_BYTES: u64 = 1024 * 1024;
 
 impl SnapshotPolicy {
-    /// Returns a policy under which a store with these guarantees retains every batch after the newest
-    /// snapshot.
+    /// Returns the policy for a store with these guarantees. Snapshots are frequent enough that the store
+    /// still has every batch after the newest snapshot, so the state can always be rebuilt.
     #[must_use]
     pub fn of(guarantees: Guarantees) -> Self {
         let limit = match guarantees.acknowledged {
@@ -174,8 +174,8 @@ mod tests {
             change: Change::Set { key: "k".into(), value: "v".into() },
         });
         let bytes = head::encode(&Snapshot { last: None, machine });
-        // The encoding: no last batch, one entry, the key's length and bytes, the value's length and bytes.
-        // The byte counter follows.
+        // Locate the state machine's byte counter in the encoded snapshot, in order to corrupt it. Before it
+        // come `None` for the last batch, the entry count, and the length and bytes of the key and the value.
         let at = [0, 1, 1, b'k', 1, b'v'].len();
         assert_eq!(bytes[..=at], [0, 1, 1, b'k', 1, b'v', 2]);
         for wrong in [0, 3] {

@@ -253,17 +253,18 @@ async fn put(store: &AnyStore, checkpoint: Checkpoint) -> Result<Receipt, Failed
     }
 }
 
-/// The snapshot in flight, if there is one.
+/// Writes snapshots to the store in the background, one at a time.
 #[derive(Default)]
 struct SnapshotWriter {
     running: JoinSet<Result<(), StoreError>>,
-    /// The number and size of the batches that the snapshot in flight covers beyond the previous snapshot.
+    /// The number and total size of the batches between the previous snapshot and the one being written.
     taken: SinceSnapshot,
 }
 
 impl SnapshotWriter {
-    /// Starts a snapshot when one is due. Waits for it to finish if the store could otherwise not retain all
-    /// batches since the previous snapshot.
+    /// Starts writing a snapshot in the background when one is due. After `policy.limit` batches without an
+    /// acknowledged snapshot, waits for that write. Further batches could otherwise evict batches that a new
+    /// leader needs to rebuild the state.
     async fn keep_up(
         &mut self,
         shared: &Shared,

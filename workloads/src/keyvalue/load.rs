@@ -32,7 +32,8 @@ const GRACE: Duration = Duration::from_millis(500);
 pub enum Keys {
     /// Every key is equally likely.
     Uniform,
-    /// The i-th key has a probability proportional to i to the power of minus the exponent.
+    /// A few keys are much more popular than the rest: the probability of the i-th key is proportional to
+    /// `1 / i^exponent`.
     Zipf { exponent: f64 },
 }
 

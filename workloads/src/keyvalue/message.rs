@@ -16,14 +16,17 @@ pub const MAX_KEY_BYTES: usize = 1024;
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
 /// Maximum size of a message in bytes. It has room for a full page of entries plus the rest of the response.
 pub const MAX_MESSAGE_BYTES: u64 = 256 * 1024;
-/// Size in bytes at which a page of entries ends.
+/// Target size of one page when a client lists entries. The server stops adding entries once their keys and
+/// values reach this many bytes.
 pub const PAGE_BYTES: usize = 128 * 1024;
 /// Maximum number of log lines in one response.
 pub const MAX_LOG_LINES: u32 = 256;
-/// Tag of the frames. A new version of the protocol has a new tag.
+/// The tag that marks a frame as a key-value message. Each version of the protocol has its own tag, so that a
+/// message of another version is refused.
 pub const TAG: u8 = 0x61;
 
-/// A client's session: the index of the command that opened it.
+/// Identifies a client's session. The ID is the index of the command that opened the session, so it is unique
+/// and the same on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionId(pub u64);
@@ -216,7 +219,7 @@ pub enum Response {
     /// The write is acknowledged.
     Written {
         effect: Effect,
-        /// The index of the command.
+        /// The position of this write in the sequence of all applied commands, counted from 1.
         index: u64,
     },
     Value {
@@ -266,7 +269,7 @@ pub enum Response {
 pub struct Status {
     pub node: NodeId,
     pub leads: bool,
-    /// The current epoch, if it knows one.
+    /// The current leader's epoch, or `None` if the node knows no leader.
     pub epoch: Option<Epoch>,
     /// Number of commands applied on this node.
     pub index: u64,
@@ -289,7 +292,7 @@ pub struct Status {
 pub struct LogLine {
     /// The number of the command, from 1.
     pub index: u64,
-    /// Counter of the epoch that wrote it: with Raft, the term.
+    /// The counter of the epoch in which the command was written. With Raft, this is the term.
     pub term: u64,
     /// The command as text, with the size of a value in place of its bytes.
     pub command: String,

@@ -16,10 +16,11 @@
 //! is acknowledged, and responds to the clients. The next batch fills while one is in flight (group commit).
 //! Only one batch is in flight at a time, so the sequence has no gaps, and each batch names its predecessor.
 //!
-//! Batch n goes into slot `Part(n mod 64)`, so a store that retains 8 checkpoints per slot retains 512
-//! batches. The leader periodically writes a snapshot of the whole state to `Slot::Global`. A new leader
-//! loads the newest snapshot and replays the batches after it, which restores every acknowledged write,
-//! subject to the guarantees of the backend.
+//! A store retains only the newest few checkpoints of each slot, so batches are spread over 64 slots: batch n
+//! goes into `Part(n mod 64)`. With 8 checkpoints per slot, the store retains 512 batches. The leader
+//! periodically writes a snapshot of the whole state to `Slot::Global`. A new leader loads the newest
+//! snapshot and replays the batches after it, which restores every acknowledged write, subject to the
+//! guarantees of the backend.
 //!
 //! # Exactly once
 //! A client opens a session, which is itself a replicated command, and numbers its writes. The state machine
@@ -30,14 +31,6 @@
 //! The leader answers linearizable reads after [`CheckpointStore::confirm`](replication::CheckpointStore::confirm). Any node
 //! answers local reads from its own replica; these may be stale.
 //!
-//! ```text
-//!   message    requests and responses             machine   the state machine, pure      journal     batches and snapshots
-//!   replica    a node's copy of the state         server    requests of one node         leadership  queues, batches, snapshots
-//!   client     redirects, retries, sessions       cache     values kept by a client      idempotency keys of applied writes
-//!   load       the operations of a benchmark      history   what clients observed        check       linearizability, staleness
-//!   meter      reports latencies
-//! ```
-//!
 //! # Modules
 //! | Role | Modules |
 //! |---|---|
@@ -45,7 +38,6 @@
 //! | Client | [`client`], [`cache`] |
 //! | Wire protocol | [`message`] |
 //! | Benchmark | [`load`], [`history`], [`check`] |
-//! | Baseline for tests | `flood` (flooding consensus, feature `fuzz`) |
 
 pub mod cache;
 pub mod check;

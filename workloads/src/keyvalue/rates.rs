@@ -16,7 +16,7 @@ pub(super) struct Bucket {
 #[derive(Debug)]
 pub(super) struct Rates {
     begun: Instant,
-    /// The second that the last bucket counts.
+    /// The second that the newest bucket covers, counted from `begun`.
     second: u64,
     buckets: VecDeque<Bucket>,
 }

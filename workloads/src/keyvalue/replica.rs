@@ -169,8 +169,8 @@ impl Replica {
         Ok(replica)
     }
 
-    /// Returns whether the store has the first snapshot of `epoch`. Always true for a store that needs no
-    /// such snapshot.
+    /// Returns whether the leader of `epoch` has written the snapshot with which it starts its epoch. Only
+    /// backends without a log need that snapshot, so this is always true for the others.
     ///
     /// # Errors
     /// Same as [`Replica::load`].
@@ -234,7 +234,8 @@ pub struct Position {
 pub enum Step {
     /// The next batch.
     Batch { id: CheckpointId, bytes: u64, batch: Batch },
-    /// A newly loaded state: this replica is far behind, or a later epoch discarded its last batch.
+    /// A freshly loaded replica that replaces the current one. This is needed if the follower is far behind,
+    /// or if a later leader discarded the follower's last batch.
     Replace(Box<Replica>),
 }
 

@@ -27,7 +27,7 @@ use super::meter::{Meter, Operation};
 use super::rates::{Bucket, Rates};
 use super::replica::{Replica, ReplicaError};
 
-/// How often a follower polls its store.
+/// How often a follower polls its store for new batches.
 pub const REFRESH: Duration = Duration::from_millis(20);
 /// Pause before a retry.
 pub(super) const PAUSE: Duration = Duration::from_millis(20);
@@ -314,8 +314,8 @@ impl Shared {
         }
     }
 
-    /// Loads the key-value state from the store. On a follower, returns `None` if the backend needs a
-    /// snapshot at the start of each epoch and the leader of `epoch` has not written it yet.
+    /// Loads the key-value state from the store. On backends without a log, a new leader starts its epoch by
+    /// writing a snapshot. A follower must wait for that snapshot, and gets `None` until it exists.
     async fn load(&self, epoch: Option<Epoch>) -> Result<Option<Replica>, ReplicaError> {
         let store = self.store.as_ref();
         if let Some(epoch) = epoch.filter(|epoch| epoch.node != self.node)

@@ -16,7 +16,7 @@ pub const MAX_PLAYERS: usize = 10_000;
 /// One row of the ranking.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RankingEntry {
-    /// Rank, from 1. Players with equal votes share a rank, and the ranks after it are skipped.
+    /// Rank, from 1. Players with equal votes share a rank, and leave a gap after it, as in 1, 1, 3.
     pub rank: u64,
     pub player: String,
     pub votes: u64,
@@ -77,7 +77,7 @@ pub fn ranking(players: Vec<(String, Bytes)>) -> Vec<RankingEntry> {
         .into_iter()
         .filter_map(|(player, value)| Some(RankingEntry { rank: 0, votes: votes(&value)?, player }))
         .collect();
-    // Entries are in the order of names, which a stable sort keeps.
+    // The players arrive sorted by name and the sort is stable, so ties stay in name order.
     all.sort_by_key(|entry| std::cmp::Reverse(entry.votes));
     let mut before = None;
     for (position, entry) in (1..).zip(&mut all) {

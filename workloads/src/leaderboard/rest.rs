@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::board::Invalid;
 use super::service::{Counted, VoteError, VoteService};
 
-/// Longest body of a request.
+/// Maximum size of a request body in bytes.
 pub const MAX_BODY_BYTES: usize = 4096;
 /// Maximum number of ranking entries that one request may ask for.
 pub const MAX_TOP: i64 = 1000;
@@ -26,7 +26,7 @@ pub const MAX_TOP: i64 = 1000;
 const DEFAULT_TOP: i64 = 10;
 /// The header with a vote's idempotency key.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
-/// Seconds after which a voter should retry.
+/// Value of the `Retry-After` header of a 503 response, in seconds.
 const RETRY_AFTER_S: u16 = 1;
 
 const OPENAPI: &str = include_str!("openapi.json");

@@ -98,7 +98,8 @@ impl VoteService {
     pub async fn vote(&self, player: &str, key: Option<String>) -> Result<Counted, VoteError> {
         let begun = Instant::now();
         let outcome = self.cast(player, key, begun).await;
-        // Votes rejected for their content are left out of the metrics.
+        // Record the latency only of votes that were counted, or that failed because of overload or a missing
+        // leader. Invalid votes say nothing about the service's performance.
         if let Ok(_) | Err(VoteError::Busy | VoteError::NoLeader { .. }) = &outcome {
             self.server.measured(Operation::Vote, begun, outcome.is_ok());
         }

@@ -1,5 +1,5 @@
-//! Flooding consensus for the key-value store, on the in-process network. It serves as an upper bound on the
-//! cost of consensus.
+//! Flooding consensus for the key-value store, on the in-process network. Every node sends everything it
+//! knows to every other node, so this protocol gives an upper bound on the cost of consensus.
 //!
 //! ```text
 //!   instance k:  round 1 .. N   every node multicasts all commands it knows, then waits for a message
@@ -20,8 +20,9 @@
 //! directly.
 //!
 //! # Traffic
-//! Without a crash an instance takes N² (N - 1) messages ([`bound`]). Every command is sent N² (N - 1) times,
-//! except that in the first round only its proposer knows it and sends it N - 1 times.
+//! With N nodes and no crash, one consensus instance takes N² (N - 1) messages ([`bound`]). In the first
+//! round, only its proposer knows a command, and sends it N - 1 times. In each later round, every node sends
+//! that command to every other node.
 //!
 //! The state machine in this file does no I/O: it consumes messages and crashes, and produces messages and
 //! decisions.
@@ -55,7 +56,7 @@ pub(crate) struct Message {
 pub(crate) enum Step {
     /// Multicasts a message.
     Send(Message),
-    /// Decides: the commands in order, each with its proposer.
+    /// The instance is decided. Holds the agreed commands in order, each with its proposer.
     Decide(Vec<(NodeId, Command)>),
 }
 
@@ -295,7 +296,8 @@ mod tests {
             }
             assert!(whole.iter().all(|(_, command)| world.proposed.contains(&command.to_string())));
             let instances = world.floods.values().map(Flood::decided).max().unwrap();
-            // Nodes may have crashed in the instance after the last decision, too.
+            // Allow for one more instance than was decided, because nodes may have sent messages for it
+            // before they crashed.
             assert!(world.sent <= (instances + 1) * bound(NODES), "seed {seed}: {} messages", world.sent);
             if world.crashed.is_empty() {
                 assert_eq!(world.sent, instances * bound(NODES), "seed {seed}");

@@ -1,4 +1,5 @@
-//! A job on the seeded network, whose nodes can crash, restart, join and leave.
+//! A test fixture that runs a federated job on the simulated network. Its nodes can crash, restart, join and
+//! leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -92,7 +93,8 @@ impl AsRef<[u8]> for Watched {
 }
 
 pub(crate) struct Node {
-    /// Can be upgraded as long as the node keeps its initial parameters in memory.
+    /// A weak reference that stays valid as long as the node keeps its initial parameters in memory. Tests
+    /// use it to check that they are freed.
     pub(crate) initial: Weak<()>,
     pub(crate) store: AnyStore,
     pub(crate) learning: Arc<dyn Transport>,
@@ -283,7 +285,8 @@ impl Job {
         }
     }
 
-    /// Rounds in which a worker started to train after the round's average was acknowledged.
+    /// Returns the rounds that a worker trained again although their average was already acknowledged. Such
+    /// work is wasted, so tests expect this list to be empty.
     pub(crate) fn trained_after_acknowledged(&self) -> Vec<u64> {
         let mut acknowledged = BTreeSet::new();
         let mut again = Vec::new();

@@ -1,4 +1,7 @@
-//! What each level of self-recovery preserves: one test per kind of failure.
+//! Tests how much of a job survives each kind of failure, at each level of self-recovery (see
+//! docs/RECOVERY.md). The levels are: 0, nothing is recovered; 1, the same aggregator resumes from its disk;
+//! 2, a new aggregator restarts the job; 3, a new aggregator resumes from a checkpoint; 4, workers also
+//! recover their own parameters.
 
 use std::time::Duration;
 
@@ -94,7 +97,8 @@ async fn at_level_1_the_same_aggregator_resumes_from_its_disk() {
     assert_final_parameters(&job, 5).await;
     assert_eq!(job.trained_after_acknowledged(), Vec::<u64>::new());
     let mut rounds = finished(&job);
-    // A round that was averaged before the crash is evaluated again.
+    // A round may be reported twice, because a round that was averaged before the crash is evaluated again
+    // after it.
     rounds.dedup();
     assert_eq!(rounds, [1, 2, 3, 4, 5]);
 }
@@ -115,7 +119,7 @@ async fn at_level_2_a_new_aggregator_restarts_the_job() {
     assert_eq!(job.count(reported), 1);
 }
 
-/// A majority of five nodes: the aggregator first, then others.
+/// Returns three of the five nodes, starting with the aggregator.
 fn majority(job: &Job, aggregator: NodeId) -> Vec<NodeId> {
     let others = job.nodes.keys().copied().filter(|node| *node != aggregator);
     std::iter::once(aggregator).chain(others).take(3).collect()

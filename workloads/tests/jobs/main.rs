@@ -1,7 +1,7 @@
-//! Whole federated jobs in one process: real stores and the real protocol, on the seeded network in virtual
-//! time. A fake learner takes seconds of virtual time and adds a constant to every parameter. `levels` tests
-//! what each level of self-recovery preserves (Dautov and Husom 2024, Table 1), with nodes that restart from
-//! their disks.
+//! Runs whole federated jobs in one process, with real stores and the real protocol, on the simulated network
+//! in virtual time. Training is faked: it takes seconds of virtual time and adds a constant to every
+//! parameter. The module `levels` tests the five levels of self-recovery defined by Dautov and Husom (2024,
+//! Table 1), with nodes that restart from their disks.
 
 #![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
 

@@ -1,4 +1,4 @@
-//! Nodes that join, leave, or are partitioned from the others for a while.
+//! Tests jobs in which nodes join, leave, or are partitioned from the others for a while.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ async fn round_started(job: &Job, wanted: u64) -> NodeId {
     node
 }
 
-/// The number of updates in each finished round.
+/// Returns, for each finished round, the number of workers whose parameters were averaged.
 fn fit_workers(job: &Job) -> BTreeMap<u64, u32> {
     let events = job.events.borrow();
     let finished = events.iter().filter_map(|(_, event)| match event {

@@ -1,4 +1,4 @@
-//! Rounds, and failures during them.
+//! Tests that jobs complete their rounds, also when workers or the aggregator fail during a round.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -96,7 +96,8 @@ async fn a_dead_worker_does_not_stop_the_job() {
     let begun = tokio::time::Instant::now();
     job.crash(worker).await;
     job.completed().await;
-    // The idle timeout detects the crash; then two rounds take a second each.
+    // The limit of 9 s allows for the connection's idle timeout, which detects the crash, and for two more
+    // rounds of 1 s each.
     assert!(begun.elapsed() < Duration::from_secs(9), "{:?}", begun.elapsed());
     assert!(
         job.count(|event| matches!(event, Event::WorkerFailed { worker: failed, .. } if *failed == worker))
@@ -198,7 +199,8 @@ async fn the_job_fails_with_the_error_of_workers_that_cannot_train() {
         reason.replace("worker 3", "worker 2"),
         "round 1: 2 of 2 workers cannot train, 1 required; last error: worker 2: training diverged"
     );
-    // Long enough for another node to take over, if the aggregator had stopped.
+    // Wait long enough that another node would take over, and report the failure again, if the aggregator had
+    // stopped.
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert_eq!(job.count(failed), 1, "reported once");
     assert!(job.nodes.values().all(|node| !node.job.is_finished()), "every node keeps running");
@@ -212,7 +214,7 @@ async fn workers_reject_an_epoch_that_the_store_has_not_reported() {
     let victim = *job.nodes.keys().rfind(|node| **node != aggregator && **node != impostor).unwrap();
     let epoch = replication::Epoch { counter: u64::MAX, node: impostor };
     let head = postcard::to_stdvec(&(epoch, 1_u64, Digest::of(b""))).unwrap();
-    // The tag of a fit instruction.
+    // 65 is the message tag of a fit instruction (the private constant `protocol::FIT`).
     let instruction = replication::transport::Frame::new(65, head);
     let response = job.nodes[&impostor].learning.request(
         victim,

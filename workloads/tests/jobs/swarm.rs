@@ -26,7 +26,8 @@ fn sized() -> Config {
     Config { min_fit_clients: 2, ..sizes }
 }
 
-/// The digest and the number of updates of each round.
+/// Returns, for each finished round, the digest of the average and the number of workers that contributed to
+/// it.
 fn rounds(job: &Job) -> BTreeMap<u64, (Digest, u32)> {
     let events = job.events.borrow();
     let finished = events.iter().filter_map(|(_, event)| match event {

@@ -1,4 +1,4 @@
-//! Traffic of the learning plane and of the replication plane.
+//! Tests how many copies of the parameters a job sends on the learning plane and on the replication plane.
 
 use replication::Payload;
 use replication::transport::Class;
@@ -6,7 +6,7 @@ use workloads::federated::{Config, Profile, model};
 
 use super::job::{Job, Node, assert_final_parameters, config, trains_for};
 
-/// Bytes of parameters on the learning plane per round, in units of workers times model size.
+/// Runs a job, and returns how many copies of the model cross the learning plane per worker and round.
 async fn sent_per_round(resend: bool) -> f64 {
     let (workers, rounds) = (4, 5);
     let config = Config { resend, ..config(workers + 1, rounds, Profile::Once) };
@@ -23,27 +23,31 @@ async fn sent_per_round(resend: bool) -> f64 {
 
 #[tokio::test(start_paused = true)]
 async fn parameters_are_sent_to_a_worker_once() {
-    // A worker sends its update and receives the average, from which the next round starts.
+    // Expect two copies per round: a worker sends its update and receives the average. It trains the next
+    // round from that same average.
     let once = sent_per_round(false).await;
     assert!((2.0..2.01).contains(&once), "{once} copies per worker and round");
-    // As in Flower, parameters are sent with the fit instruction, its result and the evaluate instruction.
+    // With `resend`, expect three copies, as in the Flower framework: one each with the fit instruction, its
+    // result and the evaluate instruction.
     let resent = sent_per_round(true).await;
     assert!((3.0..3.01).contains(&resent), "{resent} copies per worker and round");
 }
 
-/// Bytes of writes on the replication plane per round, in units of followers times model size.
+/// Runs a job, and returns how many copies of the model cross the replication plane per follower and round.
 async fn replicated_per_round(profile: Profile, reuse: bool) -> f64 {
     let (workers, rounds) = (4, 5);
     let config = Config { reuse, ..config(workers + 1, rounds, profile) };
     let job = Job::start(config, workers + 1, Payload::Digest, |_| trains_for(1)).await;
     job.completed().await;
-    // With profile `prototype` the global checkpoint is an index, which has another digest.
+    // Skip this check for profile `prototype`, whose global checkpoint holds a list of tensors instead of the
+    // parameters.
     if profile != Profile::Prototype {
         assert_final_parameters(&job, rounds).await;
     }
     let sent = |node: &Node| {
         let traffic = node.replication.traffic();
-        // The number of heartbeats depends on the duration of the job, not on its writes.
+        // Leave out heartbeats, because their number depends on the duration of the job and not on its
+        // writes.
         let writes = traffic.frames.iter().filter(|(class, _)| *class != Class::Heartbeat);
         writes.map(|(_, count)| count.sent_bytes).sum::<u64>()
     };
@@ -61,8 +65,8 @@ async fn the_store_does_not_send_what_the_learning_plane_carries() {
 
 #[tokio::test(start_paused = true)]
 async fn without_reuse_the_same_bytes_cross_the_replication_plane_once() {
-    // With profile `paper` the first round also writes the initial model. With profile `prototype` workers
-    // write the parameters they received.
+    // Expected copies per worker over the whole job: one for each of the five rounds. Profiles `paper` and
+    // `prototype` send a sixth, because they also write the initial model.
     let profiles = [(Profile::Once, 5.0), (Profile::Paper, 6.0), (Profile::Prototype, 6.0)];
     for (profile, checkpoints) in profiles {
         let sent = replicated_per_round(profile, false).await * 5.0;

@@ -1,4 +1,5 @@
-//! Bytes per round by message class, as counted by the transports.
+//! Figure of the bytes sent per round, split by message class (elections, heartbeats, log entries and so on).
+//! The bytes come from the nodes' own transport counters, not from packet captures.
 
 use maud::Markup;
 use schema::stats::median;
@@ -24,7 +25,7 @@ const CLASSES: [(&str, &str, &str); 8] = [
     ("learning_bulk", "learning, parameters", "f-quiet1"),
 ];
 
-/// Number of classes that belong to the replication plane.
+/// The first this many entries of [`CLASSES`] are replication traffic; the rest are learning traffic.
 const REPLICATION: usize = 6;
 
 /// Median bytes per round by class, in the order of [`CLASSES`].

@@ -15,8 +15,8 @@ use crate::study::{Experiment, Trial};
 const ROW: f64 = 26.0;
 const NAMES: f64 = 170.0;
 
-/// A plotted quantity: its label, the raw value of one display unit, whether it is per round, and its
-/// accessor.
+/// A resource that gets its own panel. `pick` reads the raw value from a node's row. That value is divided by
+/// `unit` for display (for example 1e6 for MB), and by the number of rounds if `per_round` is set.
 struct Quantity {
     name: &'static str,
     unit: f64,

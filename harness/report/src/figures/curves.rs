@@ -15,7 +15,7 @@ pub(super) struct Panel {
     pub(super) title: &'static str,
     /// Label of the vertical axis.
     pub(super) counts: &'static str,
-    /// Size of one axis unit, in the samples' unit.
+    /// Divisor that converts samples to the unit of the axis, such as 1e9 for nanoseconds shown as seconds.
     pub(super) unit: f64,
     pub(super) show: fn(u64) -> String,
     /// Whether the vertical axis is logarithmic.
@@ -24,7 +24,7 @@ pub(super) struct Panel {
     pub(super) mark: Option<(f64, &'static str)>,
 }
 
-/// A series: the samples of each panel at each x value.
+/// The data of one series. `points` has an entry for each x value, with one list of samples per panel.
 pub(super) struct Curve {
     pub(super) label: (Key, String),
     /// CSS classes for the line and for the dots.
@@ -43,7 +43,8 @@ pub(super) fn greatest(curves: &[Curve]) -> f64 {
     curves.iter().filter_map(|curve| curve.points.last()).map(|(number, _)| *number).fold(0.0, f64::max)
 }
 
-/// Describes a panel's medians at the largest x value.
+/// Describes the lowest and the highest median of the curves at the largest x value of one panel, such as
+/// `984 ms (gossip) to 1.36 s (raft)`.
 pub(super) fn at_greatest(curves: &[Curve], panel: usize, show: fn(u64) -> String) -> String {
     let greatest = greatest(curves);
     let at_greatest = |curve: &Curve| {

@@ -1,4 +1,5 @@
-//! Distribution of election times, with their theoretical lower bound (the floor).
+//! Figure of the distribution of election times. It also shows their lower bound (the floor): the earliest
+//! time at which the election timer of an eligible node could expire.
 
 use maud::{Markup, html};
 use schema::rows::Election;
@@ -60,7 +61,7 @@ pub fn settings_of(elections: &Elections) -> Vec<(String, Vec<&Election>)> {
     settings
 }
 
-/// One curve per setting of a folder.
+/// Returns one curve for each combination of settings in a folder of election results.
 fn curves(elections: &Elections) -> Vec<Curve> {
     let curves = settings_of(elections).into_iter().map(|(label, rows)| {
         let (fast, backend) = (rows[0].fast_failover, rows[0].backend.replace('_', "-"));

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
     use crate::study::Cell;
 
-    /// A trial whose nodes sent 1 kB each.
+    /// Returns a trial in which each node sent 1 kB.
     fn trial(backend: &str, workers: u64) -> Trial {
         let cell = [("backend", backend.to_owned()), ("workers", workers.to_string())];
         let sent = (1000 * (workers + 1)).to_string();

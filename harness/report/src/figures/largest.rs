@@ -20,7 +20,7 @@ pub struct Largest<'a> {
     pub series: Vec<Series<'a>>,
 }
 
-/// The parts of a figure that depend on its kind.
+/// The caption and drawing of one figure, which each kind of figure supplies to [`figures`].
 pub(super) struct Content {
     /// One sentence that states the figure's main result.
     pub says: String,
@@ -95,7 +95,7 @@ fn at_greatest<'a>(facet: Facet<'a>, factor: &str) -> Largest<'a> {
     }
     series.retain(|series| !series.trials.is_empty());
     let cell = Cell([(factor.to_owned(), shared.to_string()), ("link".to_owned(), link.to_owned())].into());
-    // The value's label already names the link setting.
+    // Drop the facet's label if it would only repeat the value's label, as in "25 ms of delay, delay".
     let said = factor == "link_value" && facet.label == say(&cell, &[&"link".to_owned()]);
     let label = if said { String::new() } else { facet.label };
     Largest { facet: label, at: say(&cell, &[&factor.to_owned()]), series }

@@ -92,7 +92,8 @@ pub(super) fn command(experiment: &Experiment) -> String {
     }
 }
 
-/// Returns a figure's file name stem: the experiment, the kind, and an index if there are several.
+/// Returns a figure's file name without the extension. It consists of the experiment's name, the kind of
+/// figure, and a number if there are several figures of that kind.
 pub(super) fn id(experiment: &Experiment, kind: &str, index: usize, of: usize) -> String {
     let name: String = experiment
         .name
@@ -121,7 +122,7 @@ fn range_words(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
     }
 }
 
-/// Returns the numeric factor that the trials vary.
+/// Returns the numeric setting that the trials vary, for use as the horizontal axis.
 fn sweep(trials: &[&Trial]) -> Option<String> {
     swept(trials, &SWEEPS)
 }
@@ -135,7 +136,7 @@ pub(super) fn by_number<'a>(trials: &[&'a Trial], factor: &str) -> Vec<(f64, Vec
     groups.into_iter().map(|(bits, trials)| (f64::from_bits(bits), trials)).collect()
 }
 
-/// Elections of a folder by setting.
+/// Groups a folder's elections by their settings.
 pub use elections::settings_of;
 pub use largest::{Largest, largest};
 

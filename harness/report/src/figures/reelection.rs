@@ -1,7 +1,8 @@
 //! Plots the recovery time after an aggregator failure against the number of workers (or another factor that
 //! the experiment varies). The three panels show the time until all surviving nodes agree on a new
 //! aggregator, until that aggregator accepts a worker, and until its first checkpoint is acknowledged. The
-//! figure also shows the bound that the paper reports and our measurements of the paper's prototype.
+//! figure also shows the upper bound that Dautov and Husom (2024) report, and our measurements of their
+//! prototype.
 
 use schema::rows::Failover;
 use schema::units::show_ns;
@@ -13,7 +14,8 @@ use crate::draw::{Figure, Key, n};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// The re-election time that the paper reports, in seconds.
+/// The upper bound on the re-election time that Dautov and Husom (2024) report, in seconds, and the label of
+/// its line in the figure.
 const PAPER: (f64, &str) = (4.0, "paper: within 4 s");
 
 /// A panel's title, and the failover stage that it shows.

@@ -78,8 +78,9 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
     figures.collect()
 }
 
-/// Returns whether the trials can be compared with the measurements of the paper's prototype. Like those
-/// measurements, every trial must be one round with the paper's model.
+/// Returns whether the trials can be compared with our measurements of the prototype by Dautov and Husom
+/// (2024). Those measurements cover one round with a model of [`PARAMETER_BYTES`], so every trial must do the
+/// same.
 fn comparable(trials: &[&Trial]) -> bool {
     trials.iter().all(|trial| {
         trial.cell.get("rounds_planned") == "1" && trial.parameter_bytes() == Some(PARAMETER_BYTES)
@@ -194,8 +195,8 @@ fn body(panels: &[Panel], factor: &str) -> (Markup, f64) {
         (Key::Box("none".into()), "above each bar: replication / learning".to_owned()),
     ];
     let (legend, top) = legend(&keys, 0.0);
-    // The panels of the paper's prototype get a separate vertical scale. On a shared scale, the prototype's
-    // 50 MB would make all other bars too small to read.
+    // The panels of the prototype by Dautov and Husom get a separate vertical scale. On a shared scale, the
+    // prototype's 50 MB would make all other bars too small to read.
     let highest = |reference: bool| {
         let panels = panels.iter().filter(|panel| panel.reference == reference);
         let bytes = panels.flat_map(|panel| &panel.bars).map(|bar| bar.learning + bar.replication).max();

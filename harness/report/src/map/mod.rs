@@ -12,7 +12,7 @@ pub use tables::{percent, show_bytes_or_dash, show_ns_or_dash};
 
 /// Name of the CSV file, with one row per run, in the results folder of `harness map`.
 pub const SAMPLES: &str = "samples.csv";
-/// The name of the baseline in [`Sample::store`].
+/// The value of [`Sample::store`] for baseline runs, which have no store and no faults.
 pub const BASELINE: &str = "none";
 
 /// Tolerance for ranking stores by the share of their runs that finished. A store ranks below another only if
@@ -24,11 +24,12 @@ const MIN_SLOWDOWN_DIFFERENCE: f64 = 0.01;
 /// Two stores tie on traffic if their shares of the total traffic differ by less than this.
 pub const MIN_TRAFFIC_DIFFERENCE: f64 = 0.1;
 
-/// Why a run was made.
+/// The role of a run in `harness map`: comparing the stores, or checking the simulator against real
+/// processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
-    /// A simulation for a cell of the map.
+    /// A simulation whose result goes into the table that compares the stores.
     #[default]
     Map,
     /// A run of a shorter job on real processes, against which the simulator is checked.
@@ -70,7 +71,7 @@ pub struct Label {
 /// The results of `harness map`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Map {
-    /// The job, in a sentence.
+    /// A short description of the job that all runs carry out, shown in the table's legend.
     pub about: String,
     pub settings: Vec<Label>,
     pub stores: Vec<Label>,
@@ -88,7 +89,7 @@ pub struct Cell<'a> {
 }
 
 impl Map {
-    /// Returns the cells of `setting`, in the order of the stores.
+    /// Returns one row of the map: for each store, its runs in `setting` that have the given `purpose`.
     #[must_use]
     pub fn row(&self, setting: &str, purpose: Purpose) -> Vec<Cell<'_>> {
         let runs = |store: &str| -> Vec<&Sample> {
@@ -179,8 +180,8 @@ impl Cell<'_> {
         Some(self.net(|run| Some(run.replication_bytes))? / self.mean(|run| Some(run.all_bytes))?.max(1.0))
     }
 
-    /// Whether this store is slower than `other` on the same seeds, by more than two standard errors and more than
-    /// [`MIN_SLOWDOWN_DIFFERENCE`].
+    /// Returns whether this store is clearly slower than `other`. The slowdowns are compared seed by seed,
+    /// and their mean difference must exceed both two standard errors and [`MIN_SLOWDOWN_DIFFERENCE`].
     fn is_slower_than(&self, other: &Self) -> bool {
         let difference =
             |(seed, own): (u64, f64)| Some(own - other.slowdowns().find(|(of, _)| *of == seed)?.1);
@@ -225,7 +226,8 @@ pub fn best<'a, 'b>(cells: &'b [Cell<'a>]) -> Vec<&'b Cell<'a>> {
 mod tests {
     use super::*;
 
-    /// Ten seeds of the baseline and of the stores `a` and `b`, which are equal until `change` is applied to `b`.
+    /// Returns a map with ten runs each of the baseline and of the stores `a` and `b`. The two stores have
+    /// identical results, except that `change` is applied to each run of `b`.
     pub(super) fn map(change: impl Fn(&mut Sample)) -> Map {
         let label = |name: &str| Label { name: name.into(), about: format!("about {name}") };
         let mut samples = Vec::new();

@@ -1,4 +1,5 @@
-//! The map and its details as tables, in Markdown and HTML.
+//! Renders the results of `harness map` in Markdown and HTML: the main table of stores by setting, and the
+//! detail tables.
 
 use maud::{Markup, html};
 use schema::units::{show_bytes, show_ns};
@@ -35,7 +36,8 @@ fn finished(cell: &Cell) -> String {
     format!("{}/{}", cell.finished(), cell.runs.len())
 }
 
-/// The lines of a cell of the map.
+/// Returns the text lines for one store in one setting: runs finished, slowdown, share of traffic, and any
+/// lost checkpoints.
 fn lines(cell: &Cell) -> Vec<String> {
     let mut lines = vec![finished(cell)];
     if cell.finished() > 0 {
@@ -55,7 +57,8 @@ fn simulated_by_real(twin: &Cell, real: &Cell, value: fn(&Sample) -> Option<u64>
 }
 
 impl Map {
-    /// Pairs the simulated and the real cells of `setting`, for the stores that have both.
+    /// Returns, for each store, its simulated runs and its runs on real processes of the same job in
+    /// `setting`. Stores that lack either kind of run are left out.
     fn checks(&self, setting: &str) -> Vec<(Cell<'_>, Cell<'_>)> {
         let pairs = self.row(setting, Purpose::Twin).into_iter().zip(self.row(setting, Purpose::Real));
         pairs.filter(|(twin, real)| !twin.runs.is_empty() && !real.runs.is_empty()).collect()
@@ -77,7 +80,8 @@ impl Map {
         format!("{}{}", setting.name, if self.is_confirmed(&setting.name) { " †" } else { "" })
     }
 
-    /// The lines of each cell of `setting`, and whether its store is among the best.
+    /// Returns, for each store in `setting`, the text lines of its table cell and whether the store is among
+    /// the best.
     fn cells(&self, setting: &Label) -> Vec<(Vec<String>, bool)> {
         let cells = self.row(&setting.name, Purpose::Map);
         let best = best(&cells);

@@ -8,12 +8,13 @@ use runner::capture::{Direction, Tally};
 /// Length of a packet: a full datagram of the replication plane.
 const PACKET_BYTES: u16 = 20 + 8 + 1_452;
 
-/// Returns a tally for the ports of both planes and for all other traffic.
+/// Returns a packet counter for the learning port, the replication port and all other traffic.
 pub(crate) fn tally() -> Tally {
     Tally::new(&[5_000, 8_080], true)
 }
 
-/// Wraps a header as the ring would deliver it. Every second packet is outgoing.
+/// Turns the header bytes `head` into a packet like those from the kernel's ring buffer. Every second packet
+/// is outgoing.
 pub(crate) fn packet(head: &[u8]) -> Packet<'_> {
     let direction = if head[5].is_multiple_of(2) { Direction::Egress } else { Direction::Ingress };
     Packet { direction, protocol: IPV4, head, length_bytes: PACKET_BYTES.into() }

@@ -3,20 +3,24 @@
 
 use super::Settings;
 
-/// Maximum number of ports in a filter. A BPF jump spans at most 255 instructions.
+/// Maximum number of ports in a filter. Each port adds instructions, and a BPF jump can skip at most 255 of
+/// them.
 pub const MAX_PORTS: usize = 64;
 
-/// Bytes captured per IP packet: 60 for IPv4 with all options, or 40 for IPv6 plus up to 84 of extension
-/// headers, and 4 for the ports.
+/// Number of bytes captured from the start of each IP packet, enough to reach the 4 bytes of ports. The ports
+/// follow an IPv4 header of up to 60 bytes, or an IPv6 header of 40 bytes and up to 84 bytes of extension
+/// headers.
 pub const HEAD_BYTES: u32 = 128;
 
-// Offsets from the start of the IP packet, because the link-layer header differs between interfaces.
+// Offsets of IP header fields. They count from the start of the IP packet, because the link-layer header
+// differs between interfaces.
 const FRAGMENT_AT: u32 = 6;
 const PROTOCOL_AT: u32 = 9;
 const SOURCE_AT: u32 = 12;
 const IPV6_NEXT_AT: u32 = 6;
 const IPV6_HEADER_BYTES: u32 = 40;
-/// Relative to the end of the IP header, whose length is in the index register.
+/// Offsets of the ports. They count from the end of the IP header, whose length the filter loads into the BPF
+/// index register.
 const SOURCE_PORT_AT: u32 = 0;
 const DESTINATION_PORT_AT: u32 = 2;
 
@@ -27,8 +31,8 @@ const PACKET_OUTGOING: u32 = 4;
 
 const IPV4: u32 = super::tally::IPV4 as u32;
 const IPV6: u32 = super::tally::IPV6 as u32;
-/// IPv6 extension headers that can precede the ports or a later fragment: hop-by-hop, routing, fragment,
-/// destination.
+/// Type numbers of the IPv6 extension headers that can follow the fixed header: hop-by-hop options, routing,
+/// fragment and destination options.
 const EXTENSIONS: [u32; 4] = [0, 43, 44, 60];
 const TCP: u32 = 6;
 const UDP: u32 = 17;
@@ -209,7 +213,7 @@ mod tests {
                 RETURN => return k,
                 _ => panic!("operation {code:#x}"),
             };
-            // Reading beyond the packet ends the program with 0.
+            // As in the kernel, reading beyond the end of the packet rejects the packet.
             let Some(loaded) = loaded else { return 0 };
             a = loaded;
         }

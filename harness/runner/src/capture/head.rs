@@ -7,12 +7,13 @@ use pnet_packet::ip::{IpNextHeaderProtocol, IpNextHeaderProtocols};
 use pnet_packet::ipv4::Ipv4Packet;
 use pnet_packet::ipv6::Ipv6Packet;
 
-/// The IPv4 MF flag, in pnet's order of the three flags.
+/// The "more fragments" bit in the IPv4 flags, as the pnet crate returns them.
 const MORE_FRAGMENTS: u8 = 0b001;
 
 const IPV6_HEADER_BYTES: usize = 40;
 const IPV6_FRAGMENT_HEADER_BYTES: usize = 8;
-/// Maximum number of IPv6 extension headers to walk. Fewer than this fit into a captured header.
+/// Maximum number of IPv6 extension headers that the parser skips. Real packets never reach this limit,
+/// because the captured bytes hold fewer headers.
 const MAX_EXTENSIONS: usize = 16;
 
 /// The datagram that a fragment belongs to.
@@ -20,7 +21,8 @@ const MAX_EXTENSIONS: usize = 16;
 pub struct Datagram {
     source: IpAddr,
     destination: IpAddr,
-    /// 0 for IPv6, where the id alone identifies the datagram.
+    /// The transport protocol. It is 0 for IPv6, where the addresses and the id suffice to identify the
+    /// datagram.
     protocol: u8,
     id: u32,
 }
@@ -89,7 +91,8 @@ pub fn ipv6(packet: &[u8]) -> Option<Head> {
                 else {
                     break;
                 };
-                // The offset in units of eight bytes, two reserved bits, and the more-fragments flag.
+                // This word holds the fragment offset in units of eight bytes, two reserved bits and the
+                // "more fragments" flag.
                 let word = u16::from_be_bytes([offset_high, offset_low]);
                 let id = u32::from_be_bytes([a, b, c, d]);
                 let datagram = Datagram { source, destination, protocol: 0, id };

@@ -15,7 +15,8 @@ pub fn interfaces() -> Vec<NetworkInterface> {
     of_labels(pnet_datalink::interfaces())
 }
 
-/// Moves labelled addresses to their interface. The name of a real interface contains no colon.
+/// Merges each labelled address (`eth0:1`) in `listed` into its real interface (`eth0`). A label is
+/// recognised by a colon in its name or by the index 0.
 fn of_labels(listed: Vec<NetworkInterface>) -> Vec<NetworkInterface> {
     let is_label = |listed: &NetworkInterface| listed.index == 0 || listed.name.contains(':');
     let (labels, mut real): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_label);
@@ -28,7 +29,8 @@ fn of_labels(listed: Vec<NetworkInterface>) -> Vec<NetworkInterface> {
     real
 }
 
-/// Packets and bytes of an interface. Bytes are at the level of [`Count`](super::Count), without Ethernet headers.
+/// The kernel's packet and byte counters of an interface. The bytes exclude Ethernet headers, so that they
+/// can be compared with a capture's [`Count`](super::Count).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InterfaceCounts {
     pub sent_packets: u64,
@@ -59,8 +61,9 @@ impl InterfaceCounts {
     }
 }
 
-/// Parses a line of the form `name: received bytes, packets and six more, sent bytes, packets and six more`.
-/// Subtracts `header_bytes` of link-layer header per packet.
+/// Parses the line of `interface` in `/proc/net/dev`. The line has eight counters for received traffic and
+/// then eight for sent traffic; each group starts with bytes and packets. Subtracts `header_bytes` of
+/// link-layer header per packet.
 fn parse(text: &str, interface: &str, header_bytes: u64) -> Option<InterfaceCounts> {
     let numbers = text.lines().find_map(|line| {
         let (name, numbers) = line.split_once(':')?;

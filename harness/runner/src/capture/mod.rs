@@ -36,7 +36,8 @@ pub struct Settings {
     pub ports: Vec<u16>,
     /// Whether to count all other traffic as port [`OTHER_PORT`]. Not supported on loopback.
     pub others: bool,
-    /// Counts only packets from this address. Used on loopback, which all nodes share.
+    /// If set, only packets from this address are counted. This separates one node's traffic on loopback,
+    /// which all nodes share.
     pub only_from: Option<Ipv4Addr>,
     /// Size of the ring buffer shared with the kernel, in bytes.
     pub buffer_bytes: usize,
@@ -56,19 +57,19 @@ impl Settings {
     }
 }
 
-/// The counts of one interval of about a second.
+/// The packet counts of one capture interval, which lasts about a second.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Interval {
-    /// Start, on CLOCK_MONOTONIC.
+    /// Start of the interval, on CLOCK_MONOTONIC.
     pub from_ns: u64,
-    /// End, on CLOCK_MONOTONIC.
+    /// End of the interval, on CLOCK_MONOTONIC.
     pub until_ns: u64,
-    /// Sorted by port and direction. Zero counts are omitted.
+    /// The packets and bytes of this interval, sorted by port and direction. Zero counts are omitted.
     pub counts: Vec<Count>,
     /// Packets that the kernel dropped because the ring was full. If nonzero, the counts are too low.
     pub dropped_packets: u64,
-    /// Whether the captured packets match those on the wire: no offload that merges or splits packets was on,
-    /// and no packet exceeded the MTU. Always false on loopback.
+    /// Whether the captured packets match those on the wire. That is the case if the interface's offloads,
+    /// which merge or split packets, were off and no packet exceeded the MTU. Always false on loopback.
     pub exact: bool,
     /// The packets and bytes that the kernel has counted for the interface since the capture began.
     pub interface: InterfaceCounts,

@@ -1,9 +1,9 @@
 //! Receives packet headers through shared memory: an AF_PACKET socket with a version 2 receive ring
 //! (`Documentation/networking/packet_mmap.rst` in Linux).
 //!
-//! The kernel copies each packet's header into the next slot, so reading needs no system call and no packet
-//! buffer. With one receive call per packet, as in pnet's channel, a capture took 4 % of a round on two
-//! cores.
+//! The kernel copies each packet's header into the next slot of the ring, so reading needs no system call and
+//! no packet buffer. The alternative, one receive call per packet as in the pnet crate, cost 4 % of a
+//! training round's time on two cores.
 //!
 //! The socket is opened without a protocol and bound to its interface last, so that no packet arrives before
 //! the filter and the ring are set up. It is a SOCK_DGRAM socket, which strips the link-layer header and
@@ -45,12 +45,12 @@ pub struct Ring {
     at: usize,
 }
 
-// SAFETY: the memory belongs to this value alone, and any thread may read it.
+// SAFETY: each `Ring` owns its mapped memory exclusively, and that memory is not tied to a thread.
 unsafe impl Send for Ring {}
 
 impl Ring {
-    /// Starts collecting the packets that pass `filter` on the interface with index `interface`. The ring
-    /// uses about `bytes` of memory, at least 64 KiB, and 256 B per packet.
+    /// Starts collecting the packets that pass `filter` on the interface with index `interface`. The ring has
+    /// a size of about `bytes`, but at least 64 KiB. Each packet takes 256 bytes of it.
     ///
     /// # Errors
     /// OS errors, such as [`io::ErrorKind::PermissionDenied`] without CAP_NET_RAW.
@@ -78,15 +78,17 @@ impl Ring {
     pub fn next(&mut self, count: impl FnOnce(Packet<'_>)) -> bool {
         // SAFETY: `at` is below `slot_count`, so the slot is within the mapping.
         let slot = unsafe { self.slots.add(self.at * SLOT_BYTES) };
-        // SAFETY: the status is the first word of a slot, which is aligned; kernel and process share it as an atomic.
+        // SAFETY: the status is the first word of the slot, so it is aligned. Both the kernel and this
+        // process access it atomically.
         let status = unsafe { AtomicU32::from_ptr(slot.cast().as_ptr()) };
         if status.load(Ordering::Acquire) & libc::TP_STATUS_USER == 0 {
             return false;
         }
-        // SAFETY: the kernel has written a header at the start of the slot and does not touch it until it is
-        // released.
+        // SAFETY: the kernel has written a header at the start of the slot, and does not touch the slot until
+        // this function hands it back.
         let header = unsafe { slot.cast::<libc::tpacket2_hdr>().read() };
-        // SAFETY: as above; the kernel has written the address after that header, aligned.
+        // SAFETY: the kernel has written the address after that header, properly aligned, and does not touch
+        // it either.
         let address = unsafe { slot.add(ADDRESS_AT).cast::<libc::sockaddr_ll>().read() };
         let from = usize::from(header.tp_net).min(SLOT_BYTES);
         let length = (header.tp_snaplen as usize).min(SLOT_BYTES - from);
@@ -154,7 +156,8 @@ impl Ring {
 
 impl Drop for Ring {
     fn drop(&mut self) {
-        // SAFETY: the mapping is this value's own, of this length, and nothing refers to it any more.
+        // SAFETY: this `Ring` owns the mapping, the length is the one that was mapped, and nothing refers to
+        // the mapping any more.
         unsafe { libc::munmap(self.slots.as_ptr().cast(), self.slot_count * SLOT_BYTES) };
     }
 }
@@ -175,7 +178,7 @@ fn set_option<T>(socket: &Socket, option: libc::c_int, value: &T) -> io::Result<
 
 fn map(socket: &Socket, bytes: usize) -> io::Result<NonNull<u8>> {
     let protection = libc::PROT_READ | libc::PROT_WRITE;
-    // SAFETY: a new mapping, at an address of the kernel's choice, touches no memory that is in use.
+    // SAFETY: the kernel chooses the address of the new mapping, so it overlaps no memory that is in use.
     let place = unsafe {
         libc::mmap(std::ptr::null_mut(), bytes, protection, libc::MAP_SHARED, socket.as_raw_fd(), 0)
     };

@@ -1,7 +1,7 @@
 //! Reads and counts the packets of a [`Ring`] on a dedicated thread.
 //!
-//! The thread drains the ring and then sleeps for a fixed time. Waking up for every packet would preempt the
-//! measured process a thousand times a second.
+//! The thread drains the ring and then sleeps for a fixed time. It does not wake up for every packet, because
+//! that would preempt the measured process a thousand times a second.
 
 use std::fmt;
 use std::io;
@@ -21,13 +21,13 @@ use crate::{clock, offload};
 /// of the capturing process.
 pub const BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
-/// How long the thread sleeps after draining the ring. At 1 Gbit/s about 3,300 full packets arrive in this
-/// time, a tenth of the ring. A packet that arrives this close to the end of a second may be counted in the
-/// next one.
+/// How long the capture thread sleeps after it has emptied the ring. The ring does not overflow meanwhile: at
+/// 1 Gbit/s about 3,300 full packets arrive, a tenth of its capacity. Because of the sleep, a packet that
+/// arrives just before the end of a one-second interval may be counted in the next interval.
 const REST: Duration = Duration::from_millis(40);
 /// Maximum number of packets that the capture thread counts before it checks the time again.
 const AT_ONCE: usize = 256;
-/// Timeout for draining the ring at the end.
+/// How long a stopping capture may take to read the packets that remain in the ring.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -48,7 +48,7 @@ pub enum CaptureError {
     System { name: String, source: io::Error },
 }
 
-/// A packet socket and its counts.
+/// Reads the packets of one interface from a packet socket and counts them.
 pub struct Sniffer {
     ring: Ring,
     tally: Tally,
@@ -89,7 +89,8 @@ impl Sniffer {
         let base = InterfaceCounts::of(&name).map_err(failed)?;
         let tally = Tally::new(&settings.ports, settings.others);
         let mtu_bytes = offload::mtu_bytes(&name).map_err(failed)?;
-        // Loopback carries packets of any size, whatever its settings say.
+        // Loopback carries packets of any size whatever its settings are, so treat it as if its offloads were
+        // on.
         let offloads_off = !interface.is_loopback() && are_off(&name);
         let from_ns = clock::monotonic_ns();
         Ok(Self { ring, tally, interface: name, mtu_bytes, offloads_off, base, from_ns })
@@ -134,7 +135,7 @@ impl Sniffer {
         }
     }
 
-    /// Reads until `stop` is set, then drains the ring. Calls `tell` once per second.
+    /// Counts packets until `stop` is set and the ring is empty. Passes the counts to `tell` once per second.
     fn run(mut self, stop: &AtomicBool, mut tell: impl FnMut(Interval)) {
         let mut due = Instant::now() + INTERVAL;
         let mut drained_by = None;
@@ -148,7 +149,7 @@ impl Sniffer {
             let now = Instant::now();
             if drained_by.is_none() && stop.load(Ordering::Acquire) {
                 drained_by = Some(now + DRAIN_TIMEOUT);
-                // Sent packets may still be in flight in the kernel.
+                // Wait once more, because packets that were just sent may not have reached the ring yet.
                 std::thread::sleep(REST);
             }
             if drained_by.is_some_and(|by| now > by) {

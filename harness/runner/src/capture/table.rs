@@ -1,4 +1,4 @@
-//! Formats counts as a table or as CSV rows.
+//! Formats the packet counts of a capture as a terminal table or as CSV rows.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,13 +12,13 @@ use super::{Direction, Interval};
 /// a second.
 const SPANS: [usize; 3] = [2, 10, 40];
 
-/// Total and recent counts.
+/// The packet counts that the table shows: totals, and the recent intervals from which rates are computed.
 #[derive(Debug, Default)]
 pub struct Counts {
     rows: BTreeMap<(u16, Direction), Row>,
     dropped_packets: u64,
     inexact: bool,
-    /// Lengths of the last intervals in ns, the latest first.
+    /// Durations of the most recent capture intervals in ns, newest first.
     spans_ns: VecDeque<u64>,
 }
 
@@ -26,12 +26,13 @@ pub struct Counts {
 struct Row {
     packets: u64,
     bytes: u64,
-    /// Bytes of the last intervals, the latest first.
+    /// Bytes counted in each of the most recent capture intervals, newest first.
     last_bytes: VecDeque<u64>,
 }
 
 row! {
-/// A row of the file that `harness capture --csv` writes. Like capture.csv, but without the node.
+/// A row of the file that `harness capture --csv` writes. It is like a row of a run's capture.csv, but names
+/// no node.
 pub struct PortRow {
     /// The captured interface.
     pub interface: String,
@@ -71,7 +72,7 @@ impl PortRow {
 }
 
 impl Counts {
-    /// Creates zero rows for `ports` in both directions.
+    /// Creates a table with a row for each of `ports` in each direction, with all counts at zero.
     #[must_use]
     pub fn new(ports: &[u16]) -> Self {
         let keys =
@@ -103,7 +104,8 @@ impl Counts {
         self.dropped_packets
     }
 
-    /// Returns whether the counts may include loopback packets or packets merged by an offload.
+    /// Returns whether the counts may differ from the packets on the wire, because they come from loopback or
+    /// because an offload merged packets.
     #[must_use]
     pub const fn is_inexact(&self) -> bool {
         self.inexact

@@ -1,8 +1,9 @@
-//! Turns packet headers into counts. Accepts arbitrary bytes without panicking.
+//! Counts packets and bytes by port, from captured packet headers. Accepts arbitrary bytes without panicking.
 //!
-//! A packet is counted with the total length from its IP header, however much of it was captured. It is
-//! attributed to its destination port if that is counted, otherwise to its source port. Later fragments carry
-//! no ports and are attributed like the first fragment of their datagram, if that was seen.
+//! A packet's size is the total length in its IP header, even if fewer bytes were captured. The packet counts
+//! for its destination port if that is one of the selected ports, otherwise for its source port. Only the
+//! first fragment of a datagram contains the ports, so later fragments count for the same port as the first,
+//! if the first was captured.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::Direction;
 use super::head::{self, Datagram, Head, Piece};
 
-/// Stands for all ports that are not counted separately, and for packets without ports.
+/// The port number under which all remaining packets are counted: those on ports that were not selected, and
+/// those without ports.
 pub const OTHER_PORT: u16 = 0;
 
 /// The ethertype of IPv4. The kernel uses ethertypes on all kinds of interfaces.
@@ -19,7 +21,7 @@ pub const IPV4: u16 = 0x0800;
 /// The ethertype of IPv6.
 pub const IPV6: u16 = 0x86dd;
 
-/// Maximum number of fragmented datagrams that are tracked.
+/// Maximum number of fragmented datagrams whose port is remembered for their later fragments.
 const MAX_FRAGMENTED: usize = 1024;
 
 /// Packets and bytes of one port in one direction.
@@ -30,7 +32,8 @@ pub struct Count {
     pub direction: Direction,
     /// Number of packets. Each fragment of a datagram counts as one packet.
     pub packets: u64,
-    /// Bytes at IP level, including headers. For other protocols, the bytes after the link-layer header.
+    /// Total size of the packets, including IP headers. For packets that are not IP, the bytes after the
+    /// link-layer header.
     pub bytes: u64,
 }
 
@@ -92,8 +95,8 @@ impl Tally {
         self.longest_bytes = self.longest_bytes.max(bytes);
     }
 
-    /// Returns the length of the longest packet so far. A packet longer than the MTU cannot have been on the
-    /// wire.
+    /// Returns the length of the longest packet so far. If it exceeds the MTU, the capture has seen merged
+    /// packets instead of those on the wire.
     #[must_use]
     pub const fn longest_bytes(&self) -> u64 {
         self.longest_bytes

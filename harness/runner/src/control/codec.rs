@@ -5,8 +5,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Maximum line length, including the newline. A start message with a 4 kB identity and 244 nodes needs 20
-/// kB.
+/// Maximum line length, including the newline. This leaves ample room: a start message with 4 kB of
+/// credentials and 244 nodes needs 20 kB.
 pub const MAX_LINE_BYTES: usize = 256 * 1024;
 
 /// How much of a malformed line is quoted in the error.
@@ -28,7 +28,7 @@ pub enum LineError {
     #[error("not a control message ({reason}): {excerpt}")]
     Garbage {
         reason: String,
-        /// The start of the line, control characters escaped; empty where the line may hold a secret.
+        /// The start of the line, with control characters escaped. Empty if the line may contain a secret.
         excerpt: String,
     },
     /// A message to be written exceeds the limit; nothing was written.

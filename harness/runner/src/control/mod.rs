@@ -24,13 +24,14 @@ use crate::capture::Interval;
 use crate::identity::Identity;
 use crate::meter;
 
-/// The protocol version. Both ends run the same binary, unless a remote host has an outdated copy.
+/// Version of the control protocol. The controller and the nodes normally run the same binary, so the
+/// versions differ only if a remote host has an outdated copy.
 pub const VERSION: u32 = 3;
 
 /// The request id in a status that a node sends without being asked.
 pub const UNASKED: u64 = 0;
 
-/// Controller to node.
+/// A message from the controller to a node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum ToNode {
@@ -49,18 +50,19 @@ pub enum ToNode {
     Impair(Impair),
     /// Sets the current members, including this node. Replaces the previous list.
     Peers {
-        /// In ascending order.
+        /// The ids of the members, in ascending order.
         nodes: Vec<NodeId>,
         /// Set if this message answers a request to add a node: the id of the node that forwarded the
         /// request.
         asked_by: Option<NodeId>,
     },
-    /// Asks the aggregator to write a checkpoint of a few bytes.
+    /// Asks the aggregator to write a checkpoint of a few bytes. The election benchmark uses this to add
+    /// entries to the log.
     Put {
         /// The checkpoint's round. Must exceed all rounds written before.
         round: u64,
     },
-    /// Asks the agent on a remote host to signal the node.
+    /// Asks the agent, which supervises the node on a remote host, to send a signal to the node's process.
     Signal {
         signal: Signal,
     },
@@ -70,7 +72,7 @@ pub enum ToNode {
     Finish,
 }
 
-/// A signal that the agent sends to its node.
+/// A signal that `harness agent` sends to the node that it supervises on a remote host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Signal {
@@ -90,10 +92,10 @@ pub struct Impair {
     pub losses: Vec<LinkLoss>,
     /// Delay added to all outgoing traffic.
     pub delay_ns: u64,
-    /// Fraction of frames with a flipped bit, from 0 to 1.
+    /// Fraction of outgoing messages in which a bit is flipped, from 0 to 1.
     #[serde(default)]
     pub corrupt: f64,
-    /// Fraction of messages to other stores that are falsified, from 0 to 1.
+    /// Fraction of replication messages that the node falsifies to act as a Byzantine node, from 0 to 1.
     #[serde(default)]
     #[serde(rename = "lie")]
     pub byzantine: f64,
@@ -120,7 +122,7 @@ pub struct Start {
     pub entry: Entry,
     #[serde(default)]
     pub bootstrap: Bootstrap,
-    /// Where the final aggregator writes the trained model.
+    /// The file to which the node writes the trained model if it is the aggregator at the end of the run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<PathBuf>,
 }
@@ -135,13 +137,15 @@ pub enum Entry {
     /// Joins as the replacement of a node that lost its state.
     Replaces {
         node: NodeId,
-        /// The original node whose training data the replacement uses.
+        /// The node whose share of the training data the replacement takes over. After several replacements
+        /// in a row, this is the first node of that chain.
         device: NodeId,
     },
 }
 
 impl Entry {
-    /// Returns the node whose training data `node` uses.
+    /// Returns the node whose share of the training data `node` uses: `node` itself, unless it replaces
+    /// another node.
     #[must_use]
     pub fn device(self, node: NodeId) -> NodeId {
         match self {
@@ -151,11 +155,11 @@ impl Entry {
     }
 }
 
-/// Node to controller.
+/// A message from a node to the controller.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum FromNode {
-    /// The first line.
+    /// The first message that a node sends.
     Hello {
         /// [`VERSION`] of the node.
         version: u32,
@@ -176,9 +180,10 @@ pub enum FromNode {
         /// The node's CLOCK_MONOTONIC.
         at_ns: u64,
     },
-    /// One second of capture counts.
+    /// The packet counts of about one second, from the node's packet capture.
     Capture(Box<Captured>),
-    /// The agent has signalled the node. After a kill this is the last line.
+    /// The agent that supervises a remote node has sent the node a signal. If the signal was SIGKILL, no
+    /// further message follows.
     Signalled {
         signal: Signal,
         /// When the signal was sent, on the remote host's CLOCK_MONOTONIC.
@@ -207,11 +212,11 @@ pub struct Captured {
 /// A node's status report.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Status {
-    /// The id of the request, starting at 1, or [`UNASKED`].
+    /// The id of the request that this status answers (ids start at 1), or [`UNASKED`].
     pub request_id: u64,
     /// The newest acknowledged global checkpoint whose bytes this node can serve.
     pub latest: Option<HeldCheckpoint>,
-    /// The aggregator, as far as this node knows.
+    /// The current epoch and its aggregator, as far as this node knows.
     pub epoch: Option<Epoch>,
     pub usage: meter::Usage,
     pub learning: Traffic,
@@ -221,7 +226,7 @@ pub struct Status {
     pub liveness: LivenessCount,
 }
 
-/// A snapshot of a node's counters.
+/// A snapshot of a node's traffic counters and CPU time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counted {
     pub learning: Traffic,
@@ -253,7 +258,8 @@ pub enum Lifecycle {
         /// Address of the replication plane.
         replication: String,
     },
-    /// The node's resources, as passed to its store.
+    /// Reports the node's CPU speed, memory, bandwidth and power source. The store uses them to rank the
+    /// nodes.
     Resources {
         /// Measured values, unless the plan overrides them.
         resources: Resources,
@@ -277,7 +283,7 @@ pub enum Lifecycle {
     Connected {
         peers: u64,
     },
-    /// A write command has completed.
+    /// The write that [`ToNode::Put`] requested has succeeded or failed.
     Written {
         round: u64,
         failure: Option<String>,
@@ -285,7 +291,8 @@ pub enum Lifecycle {
     /// The node has been sending or receiving model parameters or checkpoints for a while. Sent periodically,
     /// so that the controller does not mistake a long transfer for a stalled run.
     Transferring,
-    /// A client asks to add a node. The response is [`ToNode::Peers`].
+    /// A client has asked this node to add a node to the cluster. The controller responds with
+    /// [`ToNode::Peers`].
     NodeWanted,
     /// The node has left the cluster and will exit.
     Left,

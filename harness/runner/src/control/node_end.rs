@@ -1,5 +1,6 @@
-//! The node side of the control protocol. Translates between the streams and the channels that the node's
-//! main future (its body) uses.
+//! The node side of the control protocol. The node's own logic is one future, called the body. This module
+//! turns the controller's messages into commands for the body, and writes the body's reports to the
+//! controller.
 //!
 //! When the controller's stream ends, the command channel closes and the body has [`EOF_GRACE`] to return. A
 //! body that is asked to finish while the controller is connected has no time limit; the controller kills it
@@ -25,7 +26,7 @@ pub const OUTBOX_MESSAGES: usize = 16_384;
 /// Number of places in the queue to the controller that are reserved for messages that the controller waits
 /// for, so that a flood of routine events cannot displace them.
 const KEPT_FREE: usize = 1024;
-/// Capacity of the command queue.
+/// Capacity of the queue of commands that the node has not processed yet.
 pub const WAITING_COMMANDS: usize = 64;
 /// How long the node's main future may take to return after the controller has disconnected. Also how long
 /// that future may take to accept a `Finish` command.
@@ -36,16 +37,16 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A command from the controller. A closed channel means that the controller is gone and the node must exit.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// Answer with [`Outbox::status`].
+    /// Report the node's status, by calling [`Outbox::status`].
     Status {
         /// Echoed in the response.
         request_id: u64,
     },
-    /// Replace the impairment of outgoing traffic.
+    /// Replace the network faults that the node applies to its outgoing traffic.
     Impair(Impair),
     /// Replace the list of members.
     Peers {
-        /// Includes this node.
+        /// The ids of all members, including this node.
         nodes: Vec<NodeId>,
         /// Set if this command answers a request to add a node: the id of the node that forwarded the
         /// request.
@@ -226,8 +227,8 @@ async fn obey<R: AsyncBufRead + Unpin>(
             Ok(Some(ToNode::Put { round })) => Command::Put { round },
             Ok(Some(ToNode::Leave)) => Command::Leave,
             Ok(Some(ToNode::Finish)) => {
-                // If the node's main future does not accept the command in time, the node is still starting
-                // and has nothing to shut down.
+                // If the node's main future does not accept the command in time, assume that the node is
+                // still starting. It then has nothing to shut down, so it gets no further time.
                 if tokio::time::timeout(EOF_GRACE, heeded(&commands, Command::Finish)).await.is_err() {
                     return Duration::ZERO;
                 }
@@ -246,7 +247,8 @@ async fn obey<R: AsyncBufRead + Unpin>(
             Err(_) => return EOF_GRACE,
         };
         if commands.send(command).await.is_err() {
-            // The node's main future is about to return, so wait here until it does.
+            // The node's main future has closed the command channel, so it is about to return. Wait here
+            // until it does.
             std::future::pending::<()>().await;
         }
     }

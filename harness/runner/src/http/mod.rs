@@ -1,3 +1,4 @@
-//! An HTTP/1.1 client. The server is that of the daemon: [`checkpoint_store::http::server`].
+//! An HTTP/1.1 client. For serving HTTP, this crate uses the daemon's server,
+//! [`checkpoint_store::http::server`].
 
 pub mod client;

@@ -23,11 +23,13 @@ use crate::meter;
 pub struct Snapshot {
     /// The same status that the controller can request.
     pub status: Status,
-    /// The newest round of a workload that emits no job events. For a key-value store, the newest batch.
+    /// The value of the `round` metric for workloads that have no training rounds. A key-value store reports
+    /// the number of its newest batch of writes.
     pub round: u64,
-    /// The failure detector's suspicion level for each peer.
+    /// For each peer, how close the failure detector is to suspecting it. At a level of 1 or more, the peer
+    /// is suspected.
     pub suspicions: Vec<Suspicion>,
-    /// Peers with live connections on the learning and the replication plane.
+    /// Number of connected peers on the learning plane and on the replication plane, in that order.
     pub connected: [usize; 2],
 }
 
@@ -200,7 +202,8 @@ impl Metrics<'_> {
     }
 }
 
-/// Labels of a count of messages.
+/// One value of a traffic counter, with its Prometheus labels: plane, message class or connection, and
+/// direction.
 type ByClass = ([(&'static str, &'static str); 3], u64);
 
 /// Returns sent and received message counts by plane and class. Omits classes that a plane has not carried.

@@ -58,7 +58,7 @@ impl Drop for Serving {
     }
 }
 
-/// A node's metrics registry and the source of its status.
+/// The data that a node serves: its Prometheus registry for `/metrics`, and the source of its `/status`.
 #[derive(Debug)]
 pub struct Shown {
     registry: Registry,
@@ -93,10 +93,10 @@ pub fn shown(plan: &Plan, node: NodeId, source: Source, observed: Arc<Observed>)
     Shown { registry: everything, asked }
 }
 
-/// Serves `shown` at `at`, on the threads of `runtime`.
+/// Starts an HTTP server for the node's metrics and status at the address `at`, on the threads of `runtime`.
 ///
 /// # Errors
-/// If the address cannot be bound. The error names the option.
+/// If the address cannot be bound. The error message refers to `--metrics`.
 pub fn serve(at: SocketAddr, shown: Shown, runtime: &Handle) -> anyhow::Result<Serving> {
     let listener = TcpListener::bind(at).map_err(|error| in_use(at, &error))?;
     listener.set_nonblocking(true).context("cannot serve metrics")?;

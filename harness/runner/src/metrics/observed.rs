@@ -1,8 +1,9 @@
 //! Values that must be recorded as they happen: operation latencies and the arrival time of the newest
 //! checkpoint.
 //!
-//! They are recorded only if metrics are enabled. Updating a histogram takes a lock that is only ever held to
-//! copy a few numbers. All other values are read at scrape time ([`collect`](super::collect)).
+//! They are recorded only if metrics are enabled. Recording is cheap, because the lock of a histogram is only
+//! held while a few numbers are copied. All other values are read at scrape time
+//! ([`collect`](super::collect)).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +18,8 @@ use replication::{CheckpointId, Observer, Slot, StoreEvent};
 use workloads::federated::Event;
 use workloads::keyvalue::meter::{Meter, Operation};
 
-/// Upper bounds of the buckets, in seconds: a batch on loopback takes half a millisecond, a round of training minutes.
+/// Upper bounds of the latency histogram's buckets, in seconds. The range is wide because a key-value write
+/// on loopback takes half a millisecond, while a training round takes minutes.
 const BUCKETS_S: [f64; 19] = [
     0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.125, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0,
     16.0, 60.0, 240.0,
@@ -44,7 +46,7 @@ pub struct Observed {
     last: Mutex<Last>,
 }
 
-/// Values of which only the latest is kept.
+/// The most recent round, checkpoint and operation durations of a node.
 #[derive(Debug, Clone, Default)]
 pub struct Last {
     /// The newest round that this node has begun, or trained in.

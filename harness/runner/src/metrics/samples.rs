@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Sample {
-    /// Its name, `_total`, `_bucket`, `_sum` or `_count` included.
+    /// The metric's name, including a suffix such as `_total`, `_bucket`, `_sum` or `_count`.
     pub(super) name: String,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) value: f64,

@@ -30,7 +30,8 @@ pub struct NodeStatus {
     pub replicas: Option<usize>,
     /// Bytes that the node has sent, by message class.
     pub sent_bytes: BTreeMap<String, u64>,
-    /// Suspicion level of each monitored peer, in thousandths of the threshold.
+    /// For each monitored peer, how close the failure detector is to suspecting it. At 1000 or more, the peer
+    /// is suspected.
     pub suspicion_milli: BTreeMap<u64, u64>,
     /// Duration of the last operation of each kind.
     pub last_took_ns: BTreeMap<String, u64>,
@@ -50,7 +51,7 @@ impl NodeStatus {
             checkpoint_age_ns: last.checkpoint.map(|(_, at)| nanoseconds(at.elapsed())),
             replicas: last.replicas,
             sent_bytes: sent_bytes([&status.learning, &status.replication], status.liveness.sent_bytes),
-            // The cast saturates.
+            // The cast to `u64` saturates, so even an infinite suspicion level is safe.
             suspicion_milli: snapshot
                 .suspicions
                 .iter()

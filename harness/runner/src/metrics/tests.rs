@@ -179,7 +179,8 @@ fn every_query_of_the_dashboard_and_every_name_of_its_readme_exists() {
         );
     }
     let readme = fs::read_to_string(folder.join("README.md")).unwrap();
-    // The table names a histogram as a whole, and the service that runs the node.
+    // The README names the histogram without the suffixes `_bucket`, `_sum` and `_count`, so accept that name
+    // too.
     names.extend(["harness_operation_seconds".to_owned()]);
     let told: BTreeSet<String> = named(&readme).into_iter().collect();
     assert!(told.iter().all(|name| names.contains(name)), "{:?}", told.difference(&names));

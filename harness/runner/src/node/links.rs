@@ -13,7 +13,7 @@ use schema::plan::Plan;
 use super::simulated::Simulation;
 use crate::control::{Impair, LinkLoss, Start};
 
-/// Injects faults into what a node sends.
+/// A handle for injecting network faults into a node's outgoing traffic, on real sockets or in a simulation.
 #[derive(Debug, Clone)]
 pub(crate) enum Links {
     Sockets(NodeId, Faults),
@@ -47,7 +47,8 @@ pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
         peers: start.peers.iter().copied().collect(),
         guests: Default::default(),
         learning: plan.workload.settings().learning_plane(),
-        // Keeps the bulk connection open between rounds, to avoid reconnecting for each.
+        // Keep the connection for large transfers open for as long as a round may take, so that it is not
+        // reopened in every round.
         bulk_unused_after: plan.job().map(|job| Duration::from_millis(job.round_deadline_ms)),
         faults: faults.clone(),
     };

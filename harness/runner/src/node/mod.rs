@@ -39,7 +39,8 @@ const PEERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interface that all node processes of a host share.
 const LOOPBACK_INTERFACE: &str = "lo";
 
-/// How often a node reports [`Lifecycle::Transferring`]: well within the controller's timeouts.
+/// How often a node reports [`Lifecycle::Transferring`] during a long transfer. This is shorter than the
+/// controller's timeouts, so the controller does not mistake the transfer for a stall.
 const TRANSFER_REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Starts capturing this node's packets, if the plan asks for it.
 pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<Capture>> {
@@ -60,7 +61,8 @@ pub(crate) fn capture(start: &Start, outbox: &Outbox) -> anyhow::Result<Option<C
     started.map(Some).context("cannot capture packets (--capture required)")
 }
 
-/// A running node, with what its controller needs of it.
+/// A running node, together with the state that is needed to execute the controller's commands and report to
+/// it.
 #[derive(Clone)]
 pub(crate) struct Node {
     inner: replication::Node,
@@ -71,7 +73,7 @@ pub(crate) struct Node {
     pub(crate) score: u32,
     /// The time that this process had spent on hashing, encoding and decoding before the store was opened.
     work_before: WorkTime,
-    /// Recorded values for metrics, if they are enabled.
+    /// The latencies and event counts that `/metrics` serves. `None` if metrics are disabled.
     pub(crate) observed: Option<Arc<Observed>>,
 }
 
@@ -104,8 +106,9 @@ fn store_of(start: &Start) -> StoreConfig {
         StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
     store.seed = plan.seed();
     store.settings.shared.exchange = plan.exchange();
-    // Do not limit the retained checkpoints with the profile `prototype`. Its checkpoint index refers to
-    // separately stored parts, which later epochs write again.
+    // Adapt the number of retained checkpoints to the model's size. Keep the default with
+    // `--profile prototype`, because that profile's checkpoint is an index that refers to separately stored
+    // parts, which later epochs write again.
     if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
         store.retained = plan.backend.retained(job.parameter_bytes, plan.disk.is_some());
     }
@@ -164,7 +167,8 @@ impl Node {
         let plan = &start.plan;
         let simulation = Simulation::current();
         let resources = resources_of(start).await?;
-        // Exclude the hashing that the CPU measurement did.
+        // Measuring the CPU speed hashes data. Take the baseline now, so that this hashing does not count as
+        // work of the store.
         let work_before = work::spent();
         let observed: Option<Arc<Observed>> = plan.metrics.map(|_| Arc::default());
         let (network, links) = links::network(start)?;
@@ -189,7 +193,7 @@ impl Node {
                 without_batches: plan.service().is_some(),
                 observed: observed.clone(),
             }),
-            // This generator is seeded in simulations.
+            // In a simulation `rand::random` is seeded, so the nonce is reproducible.
             nonce: Some(rand::random()),
         };
         let starting = replication::Node::bind(config).await?;
@@ -213,7 +217,7 @@ impl Node {
     }
 
     /// Executes the controller's commands until `job` ends, or the node is asked to finish or has left. Then
-    /// closes the node. Write commands call `put` with their round.
+    /// closes the node. For each [`Command::Put`], calls `put` with the command's round.
     pub(crate) async fn work(
         self,
         plan: &Plan,
@@ -281,7 +285,7 @@ impl Node {
     }
 
     /// Serves this node's metrics, if the plan enables them, until the result is dropped. `round` supplies
-    /// the round for workloads without a job.
+    /// the value of the `round` metric for workloads that have no training rounds.
     pub(crate) fn show_metrics(
         &self,
         start: &Start,
@@ -324,7 +328,8 @@ impl Node {
         outbox.event(NodeEvent::Node(Lifecycle::JobBegun { counted }));
     }
 
-    /// Returns the newest checkpoint on this node, from a built-in workload or else from an external job.
+    /// Returns the newest checkpoint that this node stores. If no built-in workload has written one, looks
+    /// for one of a named job, such as a Flower app.
     pub(crate) fn held(&self) -> Option<replication::HeldCheckpoint> {
         self.store.held().or_else(|| checkpoint_store::jobs::held(&*self.store))
     }
@@ -341,8 +346,8 @@ impl Node {
         }
     }
 
-    /// Returns the disk error if there is one, otherwise `ended`. A disk failure stops the store, and the
-    /// job's resulting error would hide the cause.
+    /// Returns the node's disk error if there is one, otherwise the job's result `ended`. A disk failure also
+    /// makes the job fail, but the job's error would not name the cause.
     pub(crate) async fn because_of_its_disk(&self, ended: anyhow::Result<()>) -> anyhow::Result<()> {
         self.check_disk().await?;
         ended
@@ -369,8 +374,9 @@ impl Node {
         Ok(())
     }
 
-    /// Closes the node. Reports its checkpoint first, because closing may be slow. Reports its traffic
-    /// afterwards, so that the final counts can be compared with those of the capture and the interface.
+    /// Closes the node, and sends its status both before and after. The first status reports the newest
+    /// checkpoint early, because closing may be slow. The second includes the traffic of closing, so that its
+    /// counts can be compared with those of the packet capture and the interface.
     pub(crate) async fn close(self, outbox: &Outbox) {
         let before = self.status(UNASKED);
         outbox.status(before.clone());

@@ -21,7 +21,8 @@ use schema::plan::Plan;
 use crate::clock;
 use crate::control::{Impair, Start};
 
-/// Minimum one-way delay. Typical of a LAN, and the resolution of tokio's timers.
+/// Minimum one-way delay of a simulated link. It is typical of a LAN, and tokio's timers cannot resolve
+/// shorter delays.
 const LEAST_DELAY: Duration = Duration::from_millis(1);
 /// Combined with the run's seed, so that the replication plane's network gets other random numbers than the
 /// learning plane's.
@@ -88,7 +89,8 @@ impl Simulation {
 
     /// Returns this thread's simulation, if any.
     pub(crate) fn current() -> Option<Self> {
-        // A finished simulation stays in `CURRENT` until the next one replaces it.
+        // Check for virtual time first, because a finished simulation stays in `CURRENT` until the next one
+        // replaces it.
         clock::virtual_time().and_then(|_| CURRENT.with_borrow(Clone::clone))
     }
 

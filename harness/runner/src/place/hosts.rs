@@ -25,7 +25,7 @@ use crate::control::codec::MAX_LINE_BYTES;
 use crate::control::{Signal, ToNode};
 use crate::reach::{Reach, SSH_FAILED};
 
-/// Capacity of each connection's signal queue.
+/// Number of signals (kill, stop, continue) that can wait to be sent to one host.
 const WAITING_SIGNALS: usize = 16;
 /// Size of the buffers between the controller and a connection.
 const BUFFER_BYTES: usize = 64 * 1024;
@@ -33,13 +33,13 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval of the heartbeats to each host. They are sent even while the controller is busy.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
-/// How long hosts may take to clean up after their nodes are killed. Each final message can take a few
-/// seconds.
+/// How long the agents on the hosts may take to clean up after their nodes are killed. This is generous
+/// because an agent has several final messages to send, and each can take a few seconds.
 const TIDY_TIMEOUT: Duration = Duration::from_secs(16);
-/// A shell reports death by signal as this plus the signal number.
+/// If a signal kills a command, a shell reports the exit code 128 plus the signal number.
 const SIGNAL_BASE: i32 = 128;
 
-/// Connections to hosts, one for each node.
+/// A placement that runs each node on a remote host, over one connection per node.
 #[derive(Debug)]
 pub struct Hosts {
     hosts: Vec<Host>,
@@ -52,7 +52,7 @@ pub struct Hosts {
     keepers: Vec<Remote>,
 }
 
-/// A node's connection.
+/// The connection to the agent that runs one node: a local ssh or launcher process.
 #[derive(Debug)]
 struct Remote {
     command: Child,
@@ -66,7 +66,7 @@ impl Remote {
         if self.fate == Fate::Runs {
             let _ = self.signals.try_send(Signal::Kill);
         }
-        // The host's stdin closes after the last queued signal.
+        // Dropping the sender closes the agent's stdin, once all queued signals have been sent.
         drop(self.signals);
         self.command
     }
@@ -157,7 +157,8 @@ impl Placement for Hosts {
 
     fn without_power(&mut self, node: NodeId) {
         if let Some(remote) = self.remotes.get_mut(&node) {
-            // A host without power cannot close the connection.
+            // Kill the local ssh or launcher process, because a host without power cannot close the
+            // connection.
             let _ = remote.command.start_kill();
         }
     }
@@ -213,7 +214,8 @@ impl Hosts {
         let mut connections: Vec<Child> = remotes.map(Remote::hang_up).collect();
         let deadline = Instant::now() + TIDY_TIMEOUT;
         for command in &mut connections {
-            // The command exits after the agent does. By then the ports are free and the stores are removed.
+            // The local ssh or launcher process exits after the remote agent does. By then the host's ports
+            // are free and its stores are removed.
             let _ = timeout_at(deadline, command.wait()).await;
         }
         Processes::end(connections.iter_mut());
@@ -231,7 +233,7 @@ async fn run_hook(words: &[String]) -> anyhow::Result<()> {
     let (program, arguments) = words.split_first().context("no command is configured")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
-    // Keep Ctrl-C from interrupting the hook halfway.
+    // Use a separate process group, so that Ctrl-C does not interrupt the command halfway.
     command.process_group(0);
     let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
     match timeout(HOOK_TIMEOUT, child.wait()).await {
@@ -259,7 +261,8 @@ async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, 
                 line.push(b'\n');
                 host.write_all(&line).await
             }
-            // The agent exits if it receives no heartbeats.
+            // Send a clock probe as a heartbeat, because the agent exits if it hears nothing from the
+            // controller.
             _ = alive.tick() => {
                 let mut line = serde_json::to_vec(&ToNode::ClockProbe { request_id: 0 }).unwrap_or_default();
                 line.push(b'\n');
@@ -279,7 +282,8 @@ async fn pass_orders(orders: DuplexStream, mut signals: mpsc::Receiver<Signal>, 
     }
 }
 
-/// Forwards the host's lines up to the report that the node was killed, which is always the last one.
+/// Forwards the host's output to the controller. Stops after the report that the node was killed, because
+/// that is always the last line.
 async fn pass_news(host: ChildStdout, mut news: DuplexStream) {
     let mut host = BufReader::new(host);
     let last = br#"{"type":"signalled","signal":"kill""#;
@@ -324,7 +328,7 @@ mod tests {
         let (signals, waiting) = mpsc::channel(4);
         let passing = tokio::spawn(pass_orders(near, waiting, cat.stdin.take().unwrap()));
         let mut said = BufReader::new(cat.stdout.take().unwrap()).lines();
-        // On a slow machine, heartbeats arrive in between.
+        // Skip heartbeats, which arrive between the expected lines on a slow machine.
         let mut next = async || loop {
             let line = said.next_line().await.unwrap();
             if line.as_deref() != Some(SIGN) {

@@ -1,6 +1,6 @@
 //! Where nodes run. A placement starts a node, provides its two control streams, terminates it and cleans up.
 //!
-//! It does not interpret the data on the streams.
+//! A placement does not interpret the messages on the control streams.
 
 pub mod hosts;
 pub mod netns;
@@ -49,7 +49,7 @@ pub struct HostRecord {
     pub before: HostInfo,
     /// The last hardware status that the host reported, if any.
     pub after: Option<Board>,
-    /// Whether the board throttled during the run.
+    /// Whether the host's CPU was throttled during the run.
     pub throttled: bool,
 }
 
@@ -78,7 +78,7 @@ pub trait Placement: fmt::Debug {
         let database = disk.file(node);
         let chunks = replication::Storage::chunk_file(&database);
         [database, chunks].iter().try_for_each(|file| match fs::remove_file(file) {
-            // The node was killed before it created its store.
+            // The file is missing if the node was killed before it created its store.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.with_context(|| format!("cannot delete {}", file.display())),
         })
@@ -97,8 +97,8 @@ pub trait Placement: fmt::Debug {
     /// If it could not be resumed.
     fn resume(&mut self, node: NodeId) -> anyhow::Result<()>;
 
-    /// Drops all traffic from `node` to `others` from now on, and restores its other links. Used for nodes
-    /// that cannot impair their own traffic.
+    /// Drops all traffic from `node` to `others` from now on, and restores its other links. Used for members
+    /// of an external system such as etcd, which cannot drop their own traffic on command.
     ///
     /// # Errors
     /// If the placement does not support this.
@@ -106,8 +106,8 @@ pub trait Placement: fmt::Debug {
         anyhow::bail!("node {node} has no network of its own")
     }
 
-    /// Returns a future that cuts the power of the host of `node` within a bounded time. Several may run
-    /// concurrently. Call [`without_power`](Placement::without_power) after it succeeds.
+    /// Returns a future that cuts the power of the host of `node` within a bounded time. Several such futures
+    /// may run concurrently. Call [`without_power`](Placement::without_power) after the future succeeds.
     ///
     /// # Errors
     /// If its power cannot be cut.
@@ -121,8 +121,8 @@ pub trait Placement: fmt::Debug {
     /// Returns how `node` exited, if it has. Does not wait.
     fn ended(&mut self, node: NodeId) -> Option<String>;
 
-    /// Returns the resource usage of `node`, observed from outside. Returns `None` if the node is gone or
-    /// remote; a remote host reports usage with each signal.
+    /// Returns the memory and CPU usage of `node`, as read from `/proc`. Returns `None` if the node is gone
+    /// or runs on a remote host. A remote host instead reports the usage whenever it signals the node.
     fn usage(&self, _node: NodeId) -> Option<Usage> {
         None
     }

@@ -1,4 +1,4 @@
-//! Nodes as child processes of the controller, from its own executable.
+//! Runs nodes as child processes of the controller, using the controller's own executable.
 //!
 //! No child outlives the controller: each asks the kernel for SIGKILL when its parent dies (PDEATHSIG). This
 //! also covers a stopped child, which cannot see its stdin close. PDEATHSIG follows the *thread* that forked,
@@ -26,7 +26,7 @@ use crate::meter::{self, Usage};
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 const REAP_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Child processes on this host.
+/// A placement that runs each node as a child process on this machine.
 #[derive(Debug)]
 pub struct Processes {
     program: PathBuf,
@@ -81,7 +81,7 @@ impl Processes {
         }
     }
 
-    /// Starts `node` in `namespace`, or in that of this process.
+    /// Starts `node` in the network namespace `namespace`, or in this process's namespace if that is `None`.
     pub(super) fn start_in(
         &mut self,
         node: NodeId,
@@ -167,8 +167,8 @@ pub(crate) fn dependent_command(program: &Path, namespace: Option<OwnedFd>) -> C
     // down.
     command.process_group(0);
     let controller = getpid();
-    // SAFETY: between fork and exec only async-signal-safe calls are allowed; prctl, setns and getppid are system
-    // calls, and making an error from a number does not allocate.
+    // SAFETY: between fork and exec only async-signal-safe calls are allowed. prctl, setns and getppid are
+    // plain system calls, and making an error from a number does not allocate.
     unsafe {
         command.pre_exec(move || {
             set_parent_process_death_signal(Some(Signal::KILL))?;
@@ -196,7 +196,7 @@ mod tests {
 
     use super::*;
 
-    /// A shell script in the role of a node.
+    /// Returns a placement that runs the shell script `text` instead of a node.
     fn script(text: &str) -> Processes {
         Processes {
             program: "/bin/sh".into(),
@@ -277,8 +277,8 @@ mod tests {
         placement.resume(NodeId(1)).unwrap();
     }
 
-    /// A test cannot kill its own process, but PDEATHSIG also fires when the forking thread exits. The child
-    /// ignores its stdin and SIGHUP, so only PDEATHSIG can end it.
+    /// A test cannot kill its own process, so this test lets the parent thread exit, which also triggers the
+    /// parent-death signal. The child ignores its stdin and SIGHUP, so only that signal can end it.
     #[test]
     fn the_kernel_kills_a_child_whose_parent_dies() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::{Pipes, Placement};
 use crate::node::simulated::Simulation;
 
-/// Runs a node on these control streams until it exits.
+/// A function that runs a node until it exits, given the node's input and output control streams.
 pub(crate) type Serve =
     fn(BufReader<DuplexStream>, DuplexStream) -> LocalBoxFuture<'static, anyhow::Result<()>>;
 
@@ -122,7 +122,7 @@ impl Placement for Tasks {
     fn kill_all(&mut self) {
         let nodes: Vec<NodeId> = self.lives.keys().copied().collect();
         for node in nodes {
-            // Never fails.
+            // Killing a simulated node never fails.
             let _ = self.kill(node);
         }
     }

@@ -1,5 +1,5 @@
-//! Builds the rows of capture.csv and capture_totals.csv, and compares three traffic counts: those of the
-//! capture, the interface and the transport.
+//! Builds the rows of capture.csv and capture_totals.csv. Also cross-checks three independent counts of the
+//! same traffic: the packet capture, the kernel's interface counters and the nodes' own transport counters.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::control::{Captured, Status};
 /// IPv4 and UDP header bytes per datagram.
 const HEADER_BYTES: u64 = 28;
 
-/// Maximum relative difference between a capture and its interface's counters.
+/// A run's traffic counts are invalid if a capture differs from its interface's counters by more than this
+/// fraction.
 const TOLERANCE: f64 = 0.001;
 
 /// Returns the rows of one capture interval.
@@ -93,7 +94,7 @@ impl CaptureBook {
         let nothing = Traffic::default();
         let (learning, replication) =
             status.map_or((&nothing, &nothing), |status| (&status.learning, &status.replication));
-        // TCP payload only; the headers are not counted.
+        // Liveness connections use TCP. Only their payload is counted, not their headers.
         let liveness = status.map(|status| status.liveness).unwrap_or_default();
         let rows = [Direction::Egress, Direction::Ingress].map(|direction| {
             let mut transport = [learning, replication].map(|traffic| at_ip_level(traffic, direction));
@@ -179,7 +180,8 @@ fn at_ip_level(traffic: &Traffic, direction: Direction) -> (u64, u64) {
 /// Total traffic of all nodes. Each packet is counted once, at its sender.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficSummary {
-    /// How the traffic was counted. If the nodes used different methods, this is the least reliable of them.
+    /// How the traffic was counted: by a packet capture or by the nodes' transports. If the nodes used
+    /// different methods, this is the least reliable of them.
     pub source: Source,
     /// Bytes of the learning plane at IP level.
     pub learning_bytes: u64,
@@ -191,13 +193,15 @@ pub struct TrafficSummary {
     pub transport_bytes: u64,
     /// Bytes of all traffic as counted by the interfaces. `None` if nodes have no interface of their own.
     pub interface_bytes: Option<u64>,
-    /// Largest relative difference between a node's capture and its interface. `None` if nothing was
-    /// compared.
+    /// Largest relative difference between a node's packet capture and the kernel's counters for its
+    /// interface. `None` if nothing was compared.
     pub interface_difference: Option<f64>,
-    /// Difference between all captures and all transports on the two planes, relative to the captures. `None`
-    /// without captures. Liveness probes and the last packets of killed nodes explain part of it.
+    /// How much the bytes that the nodes' transports counted differ from the captured bytes, as a fraction of
+    /// the captured bytes. Covers both planes and is `None` without captures. Some difference is normal,
+    /// because of liveness probes and the last packets of killed nodes.
     pub transport_difference: Option<f64>,
-    /// Number of packet captures that ended early, among those on an interface that belongs to a single node.
+    /// Number of packet captures that ended early. Captures on loopback are not counted, because they end
+    /// whenever their node is killed.
     pub incomplete_captures: u64,
     pub dropped_packets: u64,
     /// Whether all counts come from captures without offloads, and so match the packets on the wire.
@@ -227,7 +231,8 @@ impl TrafficSummary {
             interface_bytes: captured.then(|| sum(|row| row.interface_bytes.unwrap_or(0))),
             interface_difference: differences.reduce(f64::max),
             transport_difference: None,
-            // On loopback the capture dies with a killed node, which is expected.
+            // Leave out captures on loopback. They run inside the node, so they end early whenever the node
+            // is killed.
             incomplete_captures: sent().filter(|row| row.source == Source::Capture && !row.complete).count()
                 as u64,
             dropped_packets: sum(|row| row.dropped_packets),

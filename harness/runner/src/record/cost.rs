@@ -1,5 +1,5 @@
 //! Splits a run's replication traffic into three parts: idle traffic such as heartbeats, traffic per
-//! checkpoint written, and traffic per fault. No I/O.
+//! checkpoint written, and traffic per fault. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::NodeView;
 use crate::control::Counted;
 
-/// The IPv4 and UDP headers of a datagram.
+/// Size of the IPv4 and UDP headers of a datagram.
 const HEADER_BYTES: u64 = 28;
 /// Estimated bytes that a small message adds to its own size: the headers of its packet and its share of an
 /// acknowledgement. An estimate is needed because transports count this overhead per connection, not per
@@ -63,7 +63,8 @@ fn work_bytes(traffic: &Traffic) -> u64 {
 }
 
 impl Totals {
-    /// Sums up all `incarnations` of the nodes, after `checkpoints` acknowledged checkpoints.
+    /// Adds up the traffic of all `incarnations` of the nodes. `checkpoints` is the number of checkpoints
+    /// acknowledged so far.
     pub(crate) fn of(incarnations: &[(NodeId, &NodeView)], checkpoints: u64) -> Self {
         let (mut totals, mut by_node) = (Self { checkpoints, ..Self::default() }, BTreeMap::new());
         for (node, view) in incarnations {

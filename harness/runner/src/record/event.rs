@@ -41,7 +41,7 @@ pub enum ControllerEvent {
     /// A member was due to leave the cluster but was not asked to, because it was dead or affected by a
     /// fault.
     MemberMissed {
-        /// The change, as written on the command line.
+        /// The membership change, as written on the command line.
         member: String,
     },
     /// A node is gone.

@@ -1,4 +1,5 @@
-//! Builds failovers.csv from events: the stages of each change of aggregator after a fault.
+//! Builds failovers.csv from the nodes' events. Each row describes one failover and the time from the fault
+//! to each of its stages, such as suspicion, election and the first new checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,7 @@ pub const UNCERTAIN_SHARE_PERCENT: u64 = 5;
 /// Summary of all failovers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverSummary {
-    /// Rows of failovers.csv whose fault affected the aggregator.
+    /// Number of failovers that followed a fault on the aggregator.
     pub count: u64,
     /// Number of failovers whose timing error may exceed [`UNCERTAIN_SHARE_PERCENT`] of their duration.
     #[serde(default)]
@@ -50,15 +51,15 @@ struct Injection {
     at_ns: u64,
     /// The fault may have taken effect up to this long after its recorded time.
     uncertainty_ns: u64,
-    /// Nodes that reported when the fault reached them.
+    /// The target nodes whose remote host has reported when the fault took effect.
     reached: BTreeSet<NodeId>,
     fault: String,
     nodes: Vec<NodeId>,
-    /// The nodes that remain to agree on a new aggregator.
+    /// The nodes that were healthy after the fault. They must all learn of the new aggregator.
     survivors: Vec<NodeId>,
 }
 
-/// The times at which the stages of one aggregator's epoch were first reported.
+/// When the aggregator of one epoch first reached each stage of taking over the job.
 #[derive(Debug, Clone, Default)]
 struct Leadership {
     /// When each node learned of this epoch.
@@ -114,7 +115,8 @@ impl Failovers {
         }
     }
 
-    /// Records a fault that affected `nodes` at `at_ns` and left `survivors`.
+    /// Records that a fault was injected on `nodes` at `at_ns`. `survivors` are the nodes that are still
+    /// healthy.
     pub fn injected(&mut self, at_ns: u64, fault: String, nodes: &[NodeId], survivors: Vec<NodeId>) {
         let (nodes, reached, uncertainty_ns) = (nodes.to_vec(), BTreeSet::new(), 0);
         self.injections.push(Injection { at_ns, uncertainty_ns, reached, fault, nodes, survivors });
@@ -153,7 +155,8 @@ impl Failovers {
         self.leadership(epoch).transferring_leadership = Some(at_ns);
     }
 
-    /// Records that a node has exited, so that it need not agree on a new aggregator.
+    /// Records that a node has exited. A failover then counts as agreed even if this node never learned of
+    /// the new aggregator.
     pub fn gone(&mut self, node: NodeId) {
         self.gone.insert(node);
     }
@@ -174,10 +177,10 @@ impl Failovers {
 
     /// Returns a row for each change of aggregator after a fault, attributed to the most recent fault.
     /// Leadership transfers are excluded.
-    #[must_use]
     ///
     /// `uncertainties_ns` is the maximum timestamp error per node. It omits nodes that share the controller's
     /// clock.
+    #[must_use]
     pub fn rows(&self, uncertainties_ns: &BTreeMap<NodeId, u64>) -> Vec<Failover> {
         // The election time is the time at which the new aggregator itself learned of its epoch.
         let elected = self.leaderships.iter().filter_map(|(epoch, leadership)| {

@@ -1,4 +1,4 @@
-//! manifest.json: what was run, where, with what, and how it ended.
+//! The contents of a run's manifest.json: the plan, the machine, the program version and the outcome.
 
 use std::path::PathBuf;
 
@@ -48,10 +48,11 @@ impl Outcome {
 /// The timeouts and intervals of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timers {
-    /// The shortest time without contact after which a node suspects that the aggregator has failed, as the
-    /// backend actually configures it.
+    /// Lower bound of the failure detection timeout: a node suspects the aggregator after at least this long
+    /// without contact. This is the value that the backend really uses.
     pub detection_lo_ns: u64,
-    /// The longest time without contact that a node waits before it suspects that the aggregator has failed.
+    /// Upper bound of the failure detection timeout: a node suspects the aggregator after at most this long
+    /// without contact.
     pub detection_hi_ns: u64,
     /// Interval of heartbeats or gossip.
     pub heartbeat_ns: u64,
@@ -85,7 +86,8 @@ pub enum Kind {
     Election,
 }
 
-/// The fields common to all manifest versions, for both runs and experiments.
+/// The version fields of a manifest.json. Every manifest has them, so they can be checked before the rest is
+/// parsed.
 #[derive(Debug, Deserialize)]
 pub struct Versions {
     /// The kind of results. `None` means a run.
@@ -121,7 +123,7 @@ impl Versions {
 pub struct Manifest {
     #[serde(default)]
     pub kind: Kind,
-    /// [`LAYOUT`].
+    /// Version of the results folder's layout; see [`LAYOUT`].
     pub layout: u32,
     pub outcome: Outcome,
     /// The outcome in a sentence.
@@ -130,7 +132,7 @@ pub struct Manifest {
     pub exit_code: Option<u8>,
     /// The command line, as it was given.
     pub command: String,
-    /// The command that repeats the trial, every option and the seed spelled out.
+    /// A command that repeats this run, with every option and the seed spelled out.
     pub repeat: String,
     /// The results folder of the run that this one resumes.
     #[serde(default)]
@@ -138,7 +140,7 @@ pub struct Manifest {
     /// The last round that earlier runs finished, or 0.
     #[serde(default)]
     pub rounds_before: u64,
-    /// The seed every choice is derived from.
+    /// The seed from which all random choices of the run are derived.
     pub seed: u64,
     /// Start in UTC, RFC 3339.
     pub started_utc: String,
@@ -155,13 +157,14 @@ pub struct Manifest {
     #[serde(default)]
     pub hosts: Vec<HostRecord>,
     pub machine: Machine,
-    /// The trial, which is sufficient to repeat or resume the run.
+    /// The full description of the run, which is sufficient to repeat or resume it.
     #[serde(flatten)]
     pub trial: Trial,
 }
 
 impl Manifest {
-    /// Records the hardware status of the host of `node`. Returns a warning the first time that it throttles.
+    /// Records the hardware status of the host of `node`. Returns a warning the first time that the host
+    /// reports CPU throttling.
     pub fn board(&mut self, node: NodeId, board: Board, throttled: bool) -> Option<String> {
         let host = self.hosts.iter_mut().find(|host| host.node == node)?;
         let news = (throttled && !host.throttled)

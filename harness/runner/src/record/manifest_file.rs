@@ -11,10 +11,10 @@ use serde::Serialize;
 
 use super::pretty;
 
-/// Reserved space, larger than any manifest.
+/// Disk space that is reserved for writing the final manifest. It is more than any manifest needs.
 const ROOM_BYTES: usize = 1 << 20;
 
-/// Replaces the manifest of a folder.
+/// The `manifest.json` of a results folder, which is rewritten as the run progresses.
 #[derive(Debug)]
 pub struct ManifestFile {
     dir: PathBuf,
@@ -41,7 +41,7 @@ impl ManifestFile {
     /// Replaces the manifest atomically, releasing the reserved space if necessary.
     ///
     /// # Errors
-    /// If it still cannot be written.
+    /// If the manifest cannot be written even after the reserved space is released.
     pub fn replace(&self, manifest: &impl Serialize) -> anyhow::Result<()> {
         let text = pretty(manifest)?;
         let write = || write_whole(&self.dir, "manifest.json", &text);

@@ -1,5 +1,6 @@
 //! Writes the results folder of a run. Rows are written as they occur, so a controller that dies loses at
-//! most the last row. Files that are written in one piece go to a temporary name first.
+//! most the last row. All other files are written under a temporary name and then renamed, so they are never
+//! incomplete.
 //!
 //! docs/RESULTS.md explains every file and column.
 
@@ -149,8 +150,8 @@ impl Recorder {
         self.manifest.replace(manifest)
     }
 
-    /// Records an event of `node` in the timeline and the tables. `at_ns` is its time on the controller's
-    /// clock, and `shown_ns` on the node's.
+    /// Writes an event of `node` to events.jsonl and to any CSV table that has a row for it. `at_ns` is the
+    /// event's time on the controller's clock, and `shown_ns` its time on the node's clock.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -187,7 +188,7 @@ impl Recorder {
         table.flush().context("cannot write a row")
     }
 
-    /// Adds a comparison of a node's clock with the controller's.
+    /// Writes the measured offset between a node's clock and the controller's to clocks.csv.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -203,7 +204,7 @@ impl Recorder {
         self.table("capture_totals.csv", rows)
     }
 
-    /// Adds an event of the controller to the timeline, stamped with the time now.
+    /// Writes an event of the controller to events.jsonl, with the current time.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -234,7 +235,7 @@ impl Recorder {
         self.table("failovers.csv", last.failovers)
     }
 
-    /// Creates a workload-specific table, with its header, to append to during the run.
+    /// Creates a workload-specific CSV file and writes its header. The caller appends rows during the run.
     ///
     /// # Errors
     /// If it cannot be written.
@@ -242,7 +243,7 @@ impl Recorder {
         growing(&self.dir, name, columns)
     }
 
-    /// Writes a complete table.
+    /// Writes the CSV file `name` with all its `rows` at once.
     ///
     /// # Errors
     /// If it cannot be written.

@@ -1,4 +1,5 @@
-//! The summary of a run, as written to summary.json and printed by `--json`. All numbers are raw.
+//! The summary of a run, as written to summary.json and printed by `--json`. Numbers are not rounded, and are
+//! in the unit that the field's name gives.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -24,7 +25,7 @@ pub struct FinalCheckpoint {
     pub replicas: Vec<u64>,
 }
 
-/// The summary fields common to all workloads. All numbers are raw.
+/// The summary fields common to all workloads.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct RunSummary {
     pub outcome: Outcome,
@@ -35,7 +36,8 @@ pub struct RunSummary {
     /// `federated`, `kv` or `leaderboard`.
     #[serde(default)]
     pub workload: String,
-    /// The backend, or the external system that ran instead of this suite's nodes.
+    /// The name of the backend, or of the external system, such as etcd, that ran instead of the harness's
+    /// own nodes.
     pub backend: String,
     /// How checkpoint bytes were replicated. `None` if they were not.
     pub payload: Option<Payload>,
@@ -51,13 +53,13 @@ pub struct RunSummary {
     pub failovers: FailoverSummary,
     /// Number of nodes that joined the cluster during the run.
     pub nodes_joined: u64,
-    /// Nodes that left on purpose.
+    /// Number of nodes that left the cluster on request.
     pub nodes_left: u64,
     /// Nodes that lost their state and rejoined under a new id.
     pub nodes_replaced: u64,
     #[serde(alias = "faults_struck")]
     pub faults_injected: u64,
-    /// Nodes that died without a fault.
+    /// Number of nodes that exited although no fault was injected on them.
     pub unexpected_deaths: u64,
     /// Events that nodes dropped because the controller did not read them in time. If nonzero, tables lack
     /// rows.
@@ -69,7 +71,7 @@ pub struct RunSummary {
     pub false_suspicions: u64,
     /// Pairs of nodes that acted as aggregator at the same time, each counted once.
     pub rival_aggregators: u64,
-    /// Responses whose bytes did not match their digest.
+    /// Number of times that a node received blob data that did not match its digest.
     pub corrupt_blobs: u64,
     /// How often a node claimed to store a blob that it did not have.
     pub false_claims: u64,
@@ -77,14 +79,14 @@ pub struct RunSummary {
     pub rss_peak_bytes: Option<u64>,
     /// Total CPU time that the nodes reported.
     pub cpu_ns: Option<u64>,
-    /// From the first start of a node until every node was ready.
+    /// Time from the start of the first node until every node was ready.
     pub start_ns: Option<u64>,
     /// Bytes sent, and how reliable the counts are.
     pub traffic: TrafficSummary,
-    /// Nodes whose board throttled during the run. Their timings are unreliable.
+    /// Number of nodes whose host throttled its CPU during the run. Their timings are unreliable.
     #[serde(default)]
     pub throttled_nodes: u64,
-    /// From the start of the run to its end.
+    /// Time from the start of the run to its end.
     pub elapsed_ns: u64,
     /// The command that repeats the trial.
     pub repeat: String,
@@ -141,7 +143,9 @@ pub trait AnySummary: fmt::Debug + Send {
 pub struct Summary {
     #[serde(flatten)]
     pub run: RunSummary,
-    /// The level of self-recovery, 0 to 4 (docs/RECOVERY.md).
+    /// How much the configuration can recover by itself after a crash, on the scale of Dautov and Husom
+    /// (2024). It ranges from 0 (the job stops if the aggregator crashes) to 4 (a new aggregator resumes the
+    /// job, and restarted workers recover their own state). See docs/RECOVERY.md.
     pub level: u8,
     /// Rounds that were asked for.
     pub rounds: u64,
@@ -165,13 +169,14 @@ pub struct Summary {
     /// Number of leadership transfers after which another node began to serve as aggregator.
     #[serde(rename = "hand_overs")]
     pub leadership_transfers: u64,
-    /// Median time from the start of a transfer until the next aggregator accepted its first worker.
+    /// Median time from the start of a leadership transfer until the next aggregator accepted its first
+    /// worker.
     #[serde(rename = "hand_over_ns_median")]
     pub leadership_transfer_ns_median: Option<u64>,
-    /// Failovers: aggregators killed by a fault, after which another one served.
+    /// Number of times that a fault killed the aggregator and another aggregator then took over.
     #[serde(rename = "take_overs")]
     pub crash_failovers: u64,
-    /// Median time from the kill until the next aggregator accepted its first worker.
+    /// Median time from the kill of an aggregator until the next aggregator accepted its first worker.
     #[serde(rename = "take_over_ns_median")]
     pub crash_failover_ns_median: Option<u64>,
     /// UDP payload bytes that all nodes sent on the learning plane during the job, as counted by their
@@ -180,7 +185,8 @@ pub struct Summary {
     /// UDP payload bytes that all nodes sent on the replication plane during the job, as counted by their
     /// transports.
     pub replication_sent_bytes: u64,
-    /// Learning traffic per finished round, as a multiple of the number of workers times the model size.
+    /// Bytes sent on the learning plane per finished round, divided by (number of workers × model size). A
+    /// value of 2 means that the model was sent once to and once from each worker.
     pub learning_ws_per_round: Option<f64>,
     /// Replication traffic per acknowledged global checkpoint, as a multiple of the model size.
     pub replication_s_per_checkpoint: Option<f64>,
@@ -198,7 +204,7 @@ pub struct Summary {
     /// state.
     #[serde(default)]
     pub checkpoints_lost: u64,
-    /// The traffic of the job, by cause.
+    /// The traffic of the job, split into idle traffic, traffic per checkpoint and traffic per fault.
     #[serde(default)]
     pub cost: Cost,
 }

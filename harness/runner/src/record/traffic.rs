@@ -1,4 +1,5 @@
-//! traffic.csv: what nodes sent and received, by class and by connection, as their transports counted it.
+//! Builds traffic.csv: what each node sent and received according to its own transport counters, by message
+//! class and by connection.
 
 use replication::NodeId;
 use replication::liveness::LivenessCount;
@@ -103,7 +104,8 @@ impl Counted {
         }
     }
 
-    /// Returns the counts since `begin`, or zeros if these counts are older.
+    /// Returns how much each counter has grown since the snapshot `begin`. If this snapshot is the older one,
+    /// the result is zero.
     pub(super) fn since(&self, begin: &Self) -> Self {
         Self {
             learning: since(&self.learning, &begin.learning),
@@ -188,7 +190,8 @@ mod tests {
         let begin = Counted { learning: traffic(10), replication: traffic(100), ..Counted::default() };
         let last = Status { learning: traffic(50), replication: traffic(1000), ..Status::default() };
         let rows = traffic_of(NodeId(3), Some(&begin), Some(&last));
-        // Two spans, each with 2 + 5 frame classes and two lanes per plane.
+        // There are two periods (startup and job). Each has rows for 2 learning and 5 replication message
+        // classes, and for the 2 connections (control and bulk) of each plane.
         assert_eq!(rows.len(), 2 * (2 + 5 + 2 * 2));
         let find = |span, plane, class| {
             let is = |row: &&rows::Traffic| (&*row.span, &*row.plane, &*row.class) == (span, plane, class);

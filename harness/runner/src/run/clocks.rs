@@ -1,8 +1,9 @@
 //! Probes the clocks of remote nodes periodically over the control streams, and translates their timestamps
 //! to the controller's clock.
 //!
-//! [`ClockBook`] computes offsets from probes and responses, without I/O. The fastest exchange bounds the
-//! offset best, but clocks drift, so the uncertainty of an exchange grows with its age.
+//! [`ClockBook`] computes the offsets from the probes and their responses, without I/O. A probe's uncertainty
+//! is half of its round trip, plus the drift that the clocks may have accumulated since. The probe with the
+//! smallest uncertainty determines the offset.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,8 +23,8 @@ const EXCHANGES: u32 = 4;
 pub(super) const INTERVAL_NS: u64 = 2_000_000_000;
 /// Number of recent clock probes whose results are kept per node. They cover about two minutes.
 const KEPT: usize = 256;
-/// The assumed maximum drift between two clocks is 1 ns per this many ns, or 100 ppm. Real quartz clocks
-/// drift less.
+/// Two clocks are assumed to drift apart by at most 1 ns in this many ns, that is, by 100 ppm. Real quartz
+/// clocks drift less.
 const DRIFT_PER_NS: u64 = 10_000;
 
 /// An unanswered probe.
@@ -47,10 +48,10 @@ struct Clock {
     worst_ns: u64,
 }
 
-/// What to do after a response.
+/// What the controller does after a node has answered a clock probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
-    /// Ask again.
+    /// Send the next probe of the burst. `left` more probes follow that one.
     Ask { left: u32, starts: bool },
     /// The burst is complete. `starts` is set if the node is waiting for the start command.
     Over { starts: bool },
@@ -88,7 +89,8 @@ impl ClockBook {
         (now_ns.saturating_sub(last_ns) >= INTERVAL_NS).then(|| clock.asked.is_some_and(|asked| asked.starts))
     }
 
-    /// Returns the offset of the clock of `node` at its time `shown_ns`.
+    /// Returns the best estimate of the clock offset of `node` for the moment when its clock showed
+    /// `shown_ns`.
     fn offset(&self, node: NodeId, shown_ns: u64) -> Option<Offset> {
         let samples = self.nodes.get(&node)?.samples.iter();
         let offsets = samples.filter_map(|sample| {
@@ -116,12 +118,13 @@ impl ClockBook {
 }
 
 impl Controller {
-    /// Starts the first burst of probes, between a node's hello and the start command.
+    /// Starts the first burst of clock probes to `node`. The node gets its start command only after this
+    /// burst.
     pub(super) fn compare_clock_first(&mut self, node: NodeId) {
         self.ask_clock(node, FIRST_EXCHANGES - 1, true);
     }
 
-    /// Starts a burst for every node that is due.
+    /// Starts a burst of clock probes to every node whose last probe is at least [`INTERVAL_NS`] old.
     pub(super) fn compare_clocks(&mut self) {
         let now_ns = clock::monotonic_ns();
         for node in self.cluster.running() {
@@ -168,7 +171,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Sends a single probe to a starting node that shares our clock.
+    /// Sends a single clock probe to a starting node on this machine. Its clock needs no correction, so the
+    /// offset is only recorded in the manifest.
     pub(super) fn probe_clock(&mut self, node: NodeId) {
         self.ask_clock(node, 0, false);
     }
@@ -185,7 +189,8 @@ mod tests {
 
     const NODE: NodeId = NodeId(3);
 
-    /// Records an exchange at `asked_ns` that takes `span_ns`, with a clock that is a day ahead.
+    /// Records a clock probe that is sent at `asked_ns` and has a round trip of `span_ns`. The node's clock
+    /// is a day ahead.
     fn sample(book: &mut ClockBook, asked_ns: u64, span_ns: u64) -> Option<Next> {
         book.asked(NODE, asked_ns, asked_ns, 1, false);
         book.answered(NODE, asked_ns, asked_ns + span_ns / 2 + DAY_NS, asked_ns + span_ns)
@@ -202,7 +207,7 @@ mod tests {
         sample(&mut book, 3000, 600_000);
         assert_eq!(book.here(NODE, DAY_NS + 12_000), 12_000);
         assert_eq!(book.uncertainties_ns()[&NODE], 10_000, "half of the quickest");
-        // A minute later, a fresh exchange is more accurate than the fastest one.
+        // A minute later, drift has made the fastest probe less accurate than a new, slower one.
         let minute_ns = 60_000_000_000;
         sample(&mut book, minute_ns, 600_000);
         assert_eq!(book.here(NODE, DAY_NS + minute_ns), minute_ns);

@@ -27,18 +27,18 @@ impl Controller {
         mut workload: W,
         ending: Ending,
     ) -> anyhow::Result<W::Summary> {
-        // Statuses from now on are final.
+        // Treat the answers to all later status requests as the nodes' final statuses.
         self.cluster.over(self.requests + 1);
-        // Attempt both, even if the first fails.
+        // Wait for pending power cuts and end the active faults. Do the second step even if the first fails.
         let (cut, repaired) = (self.end_power_cuts().await, self.repair());
         // Query the survivors while they can still answer. Defer errors, so that they cannot leave nodes
         // running.
         let surveyed = match ending {
             Ending::Stopped(_) => Ok(()),
-            // Members of an external system report no status.
+            // Members of an external system such as etcd cannot be asked for a status.
             _ if self.trial.plan.peer().is_some() => Ok(()),
-            // Ask after a completed run too. If a node then fails to shut down cleanly, this status is its
-            // final one.
+            // Ask for the statuses even if the run has completed. If a node then fails to shut down cleanly,
+            // this answer serves as its final status.
             _ => self.survey().await,
         };
         let mut summary = workload.summary(&self, &ending);
@@ -53,7 +53,8 @@ impl Controller {
         let captured = self.take_captures();
         self.progress.clear();
         match &self.timeline.remaining()[..] {
-            // Report only the number. Many entries remain when a run ends before its availability trace does.
+            // With four or more faults and joins left, report only their number. A run that replays an
+            // availability trace can end with very many left.
             many @ [_, _, _, _, ..] => {
                 self.progress.note(&format!("{} later faults and joins did not happen", many.len()))
             }
@@ -211,11 +212,12 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks live nodes to finish and waits for them to exit. A second signal cancels the wait.
+    /// Asks live nodes to finish and waits for them to exit. SIGINT or SIGTERM cancels the wait.
     async fn finish(&mut self) -> anyhow::Result<()> {
         self.ending = true;
         self.leave_away();
-        // Members of an external system accept no commands and send no final status.
+        // Members of an external system such as etcd accept no commands and send no final status. So read
+        // their resource usage now, and then kill them.
         let others = self.trial.plan.peer().is_some();
         if others {
             self.ask_all();

@@ -1,4 +1,5 @@
-//! Executes the actions of the fault timeline: signals nodes and impairs their links.
+//! Injects and ends faults when the timeline says that they are due, by signalling nodes or disturbing their
+//! network links.
 
 use std::time::Duration;
 
@@ -157,7 +158,7 @@ impl Controller {
         })
     }
 
-    /// Ends all active faults, so that the cluster can settle.
+    /// Ends all active faults, so that the cluster can recover.
     pub(crate) fn repair(&mut self) -> anyhow::Result<()> {
         let actions = self.timeline.repair();
         self.carry_out(actions)
@@ -169,8 +170,8 @@ impl Controller {
         for node in self.cluster.alive() {
             let impair = self.timeline.impairment(node);
             if self.trial.plan.peer().is_some() {
-                // Loss on these links is total, because the plan allows no other link faults for an external
-                // system.
+                // Cut every link that has any loss. For an external system, the plan allows only faults that
+                // drop all traffic on a link.
                 let others: Vec<NodeId> = impair.losses.iter().map(|loss| loss.to).collect();
                 self.placement.cut(node, &others)?;
             } else if !self.links.send(node, ToNode::Impair(impair)) {

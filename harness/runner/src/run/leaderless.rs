@@ -1,7 +1,8 @@
 //! Computes how long a run had no aggregator, from events with timestamps on a common clock.
 //!
-//! A span starts when an aggregator begins a leadership transfer or is killed by a fault. It ends when the
-//! aggregator of a later epoch accepts its first worker. Events of different nodes may arrive in any order.
+//! A period without an aggregator starts when an aggregator begins a leadership transfer or is killed by a
+//! fault. It ends when the aggregator of a later epoch accepts its first worker. Events of different nodes
+//! may arrive in any order.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +12,13 @@ use workloads::federated::Event;
 /// When each aggregator started and stopped serving.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LeaderlessSpans {
-    /// When each epoch began its leadership transfer.
+    /// When each epoch's aggregator began to transfer leadership.
     transferring_leadership: BTreeMap<Epoch, u64>,
     /// When each epoch's aggregator was killed.
     crashed: BTreeMap<Epoch, u64>,
     /// Kills that were requested but not yet confirmed, by node.
     ordered: BTreeMap<NodeId, Epoch>,
-    /// When each epoch accepted its first worker.
+    /// When each epoch's aggregator accepted its first worker.
     serving: BTreeMap<Epoch, u64>,
 }
 
@@ -49,8 +50,8 @@ impl LeaderlessSpans {
         self.ordered.insert(epoch.node, epoch);
     }
 
-    /// Corrects the time of the kill of `node` to `at_ns`, when it took effect. Only kills of aggregators
-    /// matter.
+    /// Records that the kill of `node` really took effect at `at_ns`, as reported by its remote host. Does
+    /// nothing unless the node was the aggregator.
     pub(super) fn reached(&mut self, at_ns: u64, node: NodeId) {
         let epoch = self.ordered.remove(&node);
         if let Some(from_ns) = epoch.and_then(|epoch| self.crashed.get_mut(&epoch)) {
@@ -105,7 +106,7 @@ mod tests {
         );
         leaderless.reached(190, NodeId(7));
         leaderless.reached(201, NodeId(1));
-        // A later kill, when the node is only a worker.
+        // This later kill is ignored, because node 1 is no longer the aggregator.
         leaderless.reached(5000, NodeId(1));
         leaderless.observe(1201, &serving(7));
         leaderless.observe(1300, &serving(7));

@@ -20,11 +20,12 @@ const WAITING_ORDERS: usize = 64;
 pub(crate) enum News {
     Message(FromNode),
     Unreadable(String),
-    /// Its stream ended.
+    /// The node's output stream has ended.
     Gone,
 }
 
-/// Every node's streams.
+/// The controller's connections to all nodes: one command queue per node, and one shared queue of incoming
+/// messages.
 #[derive(Debug)]
 pub(crate) struct Links {
     orders: BTreeMap<NodeId, mpsc::Sender<ToNode>>,
@@ -60,7 +61,7 @@ impl Links {
         tokio::spawn(async move {
             let mut writer = LineWriter::new(pipes.stdin);
             while let Some(order) = waiting.recv().await {
-                // The reader task reports the broken connection.
+                // Just stop if the connection is broken, because the reader task above reports that.
                 if writer.send(&order).await.is_err_and(|error| !error.is_skippable()) {
                     return;
                 }

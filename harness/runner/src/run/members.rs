@@ -25,7 +25,8 @@ impl Controller {
     pub(crate) fn admit(&mut self, node: NodeId) -> anyhow::Result<()> {
         let free = |newcomer: &NodeId| !self.entries.contains_key(newcomer);
         let Some(newcomer) = self.trial.plan.newcomers().into_iter().find(free) else {
-            // An unchanged member list tells the node that none was added.
+            // The plan has no unused node. Answer with the unchanged member list, which tells `node` that no
+            // node was added.
             self.links.send(node, ToNode::Peers { nodes: self.peers(), asked_by: Some(node) });
             return Ok(());
         };
@@ -38,7 +39,8 @@ impl Controller {
         self.launch(newcomer, 1)
     }
 
-    /// Marks the store folder as not reusable, because later runs could not derive the membership from it.
+    /// Marks the store folder as not reusable after a membership change, because a later run could not tell
+    /// from the files which nodes are members.
     fn members_change(&self) -> anyhow::Result<()> {
         self.folder.as_ref().map_or(Ok(()), Folder::members_change)
     }
@@ -86,7 +88,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Returns the node whose training data `node` uses.
+    /// Returns the node whose share of the training data `node` uses: `node` itself, unless it replaces
+    /// another node.
     fn device(&self, node: NodeId) -> NodeId {
         self.entry(node).device(node)
     }
@@ -104,7 +107,7 @@ impl Controller {
     /// node's request to add a member.
     pub(super) fn tell_peers(&self, asked_by: Option<NodeId>) {
         let nodes = self.peers();
-        // Nodes that have not sent their hello yet get the list with the start command.
+        // Skip nodes that have not sent `Hello` yet. They get the list with their start command.
         for node in self.cluster.running().into_iter().filter(|node| self.introduced.contains(node)) {
             if !self.links.send(node, ToNode::Peers { nodes: nodes.clone(), asked_by }) {
                 self.progress.warn(&format!("cannot send the member list: node {node} is not reading"));

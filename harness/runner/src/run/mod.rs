@@ -7,8 +7,9 @@
 //!                   (implementations are in `workload`)
 //! ```
 //!
-//! The controller acts on node reports ([`cluster`](crate::cluster)) and on [`Timeouts`]. It does not know
-//! where nodes run ([`Placement`]).
+//! The controller bases its decisions on the nodes' reports, which [`cluster`](crate::cluster) collects, and
+//! on [`Timeouts`]. It starts and signals nodes through a [`Placement`], so it does not need to know where
+//! they run.
 
 mod clocks;
 
@@ -105,7 +106,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Creates the setup of a new, standalone run. `command` is its command line.
+    /// Creates the setup of a new run that is not part of an experiment. `command` is its command line.
     #[must_use]
     pub fn new(trial: Trial, command: String) -> Self {
         let timeouts = Timeouts::of(&trial.plan);
@@ -161,7 +162,7 @@ pub enum Heard {
     /// A node event, which the controller has already processed.
     Event {
         node: NodeId,
-        /// When, on the controller's clock.
+        /// When the event happened, on the controller's clock.
         at_ns: u64,
         event: Box<NodeEvent>,
     },
@@ -187,7 +188,7 @@ fn open_folders(trial: &mut Trial, dir: Option<PathBuf>) -> anyhow::Result<(Path
     match disk::open_stores(trial, &dir) {
         Ok(folder) => Ok((dir, folder)),
         Err(refused) => {
-            // Nothing is in it yet.
+            // Remove the results folder again, which is still empty.
             let _ = fs::remove_dir(&dir);
             Err(refused)
         }
@@ -239,7 +240,7 @@ pub struct Controller {
     /// Power-off commands in progress.
     power_cuts: JoinSet<inject::Cut>,
     faults_injected: u64,
-    /// How many nodes have left on purpose.
+    /// How many nodes have left the cluster on request.
     leavers: u64,
     clocks: ClockBook,
     requests: u64,
@@ -269,7 +270,8 @@ impl Controller {
         let mut everyone = trial.plan.nodes();
         everyone.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
         let identities = issue(&everyone).context("cannot create the nodes' credentials")?;
-        // Only a standalone run saves its model, because an experiment may have thousands of trials.
+        // Save the trained model only if the run is not part of an experiment, because an experiment may have
+        // thousands of runs.
         let is_alone = dir.is_none();
         let (dir, folder) = open_folders(&mut trial, dir)?;
         let model = (is_alone && learns_here(&trial)).then(|| path::absolute(dir.join(MODEL)));
@@ -463,7 +465,8 @@ impl Controller {
         }
     }
 
-    /// Sends the start command to a node after its hello.
+    /// Sends the start command to a node that has sent `Hello`, followed by any network faults that are
+    /// already active.
     fn order_start(&mut self, node: NodeId) -> anyhow::Result<()> {
         let identity = self.identities.get(&node).cloned();
         let identity = identity.with_context(|| format!("there are no credentials for node {node}"))?;
@@ -581,7 +584,8 @@ impl Controller {
         if self.cluster.has_departed(node) && !self.ending {
             self.tell_peers(None);
         }
-        // After an unexpected death the cluster must not count as ready.
+        // The node may have been the last one that was still starting. If its exit was expected, the cluster
+        // is ready now. An unexpected exit must fail the startup instead.
         if expected && !self.ending {
             self.note_if_ready()?;
         }
@@ -603,7 +607,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Collects the counts of the placement's captures.
+    /// Records the new packet counts from the captures that the placement runs.
     fn take_captures(&mut self) -> anyhow::Result<()> {
         let captured = self.placement.captured();
         captured.iter().try_for_each(|(node, captured)| self.captured(*node, captured))
@@ -614,8 +618,8 @@ impl Controller {
         self.links.send(node, order)
     }
 
-    /// Requests every node's status. For members of an external system, samples their resource usage from
-    /// outside instead.
+    /// Requests every node's status. Members of an external system such as etcd cannot answer, so their
+    /// resource usage is read from `/proc` instead.
     pub(crate) fn ask_all(&mut self) {
         self.asked = Instant::now();
         self.requests += 1;

@@ -1,5 +1,5 @@
-//! Restarts nodes that a fault killed. The new process has the same id, plan, credentials and store. After a
-//! wipe the store is empty.
+//! Restarts nodes that a fault killed. The new process has the same id, plan, credentials and store. If the
+//! fault was `wipe`, the store is deleted first.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Controller;
 
-/// Longer than any run.
+/// A restart delay that is longer than any run, for nodes that stay down until they are explicitly restarted.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The state of a node whose restart was still pending at the end of the run.
 const NOT_AGAIN: &str = "killed, not started again";
@@ -47,7 +47,8 @@ impl Controller {
     pub(super) fn bring_back(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
         let due = |node: &NodeId| self.returning.get(node).is_some_and(|at| *at <= now);
-        // The old process must have exited, to release its sockets and the lock on its store.
+        // Restart only nodes whose old process has exited, because that process holds the sockets and the
+        // lock on the store.
         let due: Vec<NodeId> = self.cluster.returning().into_iter().filter(due).collect();
         for node in due {
             if self.to_wipe.remove(&node)

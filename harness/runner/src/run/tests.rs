@@ -1,4 +1,5 @@
-//! The controller against fake nodes in this process, which speak the real control protocol over in-memory pipes.
+//! Tests the controller against fake nodes in this process, which speak the real control protocol over
+//! in-memory pipes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,7 +19,7 @@ use crate::place::{Pipes, PowerCut};
 use crate::record::{Outcome, Summary};
 use crate::workload::federated::Federated;
 
-/// Long enough for a kill to arrive in the middle of a round.
+/// Number of 10 ms steps in a fake round. A round must be long enough for a kill to arrive in its middle.
 const ROUND_STEPS: u32 = 5;
 
 /// Enough rounds for the controller to see some round in progress before it ends, even on a busy machine.
@@ -64,7 +65,7 @@ struct Fakes {
     quirks: BTreeMap<NodeId, Quirk>,
     /// Makes the power-off commands wait for each other.
     plugs: Arc<Barrier>,
-    /// Makes the power-off command fail after the last round instead.
+    /// If set, the power-off command does not cut the power, but fails after the last round.
     plug_fails: bool,
 }
 
@@ -131,7 +132,7 @@ impl Placement for Fakes {
                 while fakes.world.lock().unwrap().rounds < ROUNDS_WITH_A_PLUG {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
-                // By now the controller waits for nothing else.
+                // Fail only when the controller has finished everything else and waits for this command.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 anyhow::bail!("plug failed (exit code 1)");
             }
@@ -289,7 +290,8 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     (job.rounds, job.min_fit_clients) = (rounds, fakes.min_fit_clients);
     let job = job.clone();
     let faults = faults.iter().map(|text| text.parse().unwrap()).collect();
-    // Misbehaving fakes always hit the timeout, so keep it short. Others need enough time for a busy machine.
+    // With misbehaving nodes the test always waits for a timeout, so keep it short. Otherwise allow enough
+    // time for a busy machine.
     let within = if fakes.stuck || !fakes.quirks.is_empty() { 700 } else { 10_000 };
     let within = Duration::from_millis(within);
     let setup = Setup {
@@ -354,7 +356,8 @@ async fn a_run_completes_and_every_file_is_written() {
     ran.assert_nothing_is_left();
 }
 
-/// Each of the two commands ends only if the other runs at the same time.
+/// Each of the two fake power-off commands waits for the other, so the test passes only if they run
+/// concurrently.
 #[tokio::test]
 async fn power_cuts_run_concurrently_while_the_run_continues() {
     let faults = ["power-off@node:4,round:2", "power-off@node:5,round:2"];

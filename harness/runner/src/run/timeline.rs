@@ -82,7 +82,8 @@ struct Lane {
     waiting: Vec<Planned>,
     /// When the next entry is due, once its random time has been sampled.
     drawn_ns: Option<u64>,
-    /// Whether a voter has been replaced since the previous fault or change of this sequence.
+    /// Whether a voter has been replaced since the previous entry of this sequence happened. An entry with
+    /// the trigger `voters-changed` waits for this.
     voters_changed: bool,
 }
 
@@ -92,12 +93,13 @@ impl Lane {
     }
 }
 
-/// The round in progress, as far as it was observed.
+/// The training round in progress, according to the events received so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Motion {
     epoch: Epoch,
     round: u64,
-    /// When the aggregator's `RoundStarted` was seen. Events of different nodes may arrive in any order.
+    /// When the aggregator's `RoundStarted` event arrived. This can still be `None`, because a worker's event
+    /// for the round may arrive first.
     started_ns: Option<u64>,
     /// Living workers that began to train, in the order seen.
     training: Vec<NodeId>,
@@ -115,7 +117,7 @@ struct ActiveFault {
 struct Repeated {
     fault: Fault,
     every_ns: u64,
-    /// When it is due next, once the load has begun.
+    /// When the next injection is due. `None` until [`Timeline::begin_load`] is called.
     due_ns: Option<u64>,
 }
 
@@ -135,9 +137,11 @@ pub(crate) struct Timeline {
     dead: BTreeSet<NodeId>,
     /// Dead nodes that are to be started again.
     away: BTreeSet<NodeId>,
-    /// The newest aggregator that a store reported. Used when there are no rounds.
+    /// The newest aggregator that a store reported. It identifies the target of a fault while no round is in
+    /// progress.
     aggregator: Option<Epoch>,
-    /// When the load began, or all nodes were ready.
+    /// The time from which timed faults count: when the clients' load began or, without clients, when all
+    /// nodes were ready.
     begun_ns: Option<u64>,
     /// Once set, no further faults or changes start.
     job_is_over: bool,
@@ -219,7 +223,8 @@ impl Timeline {
         }
     }
 
-    /// Sets the origin for timed faults to `now_ns`, when the load starts or all nodes are ready.
+    /// Starts the clock for timed faults at `now_ns`. Called when the clients' load starts or, without
+    /// clients, when all nodes are ready.
     pub(crate) fn begin_load(&mut self, now_ns: u64) {
         self.begun_ns = Some(now_ns);
         for index in 0..self.repeated.len() {
@@ -352,7 +357,7 @@ impl Timeline {
         self.comes(new);
     }
 
-    /// Records that `node` joined without a planned change.
+    /// Records that `node` has joined at a client's request, rather than through a planned change.
     pub(crate) fn joined(&mut self, node: NodeId) {
         self.comes(node);
     }
@@ -367,7 +372,7 @@ impl Timeline {
         self.nodes.sort_unstable();
     }
 
-    /// Returns the entries that have not happened yet, in order, faults first.
+    /// Returns the faults and then the membership changes that have not happened yet, each in planned order.
     #[must_use]
     pub(crate) fn remaining(&self) -> Vec<Planned> {
         self.lanes.iter().flat_map(|lane| lane.waiting.iter().rev().copied()).collect()
@@ -379,8 +384,8 @@ impl Timeline {
         self.lanes.iter().flat_map(|lane| &lane.waiting).any(joins)
     }
 
-    /// Returns the combined effect of all active faults on traffic sent by `from`. Omits peers without loss.
-    /// Delays add up.
+    /// Returns the combined effect of all active faults on the traffic that `from` sends. The delays of
+    /// several faults add up. Only peers with some packet loss are listed.
     #[must_use]
     pub(crate) fn impairment(&self, from: NodeId) -> Impair {
         let share = |to: NodeId| {
@@ -411,7 +416,8 @@ impl Timeline {
         self.active.iter().any(stops)
     }
 
-    /// Removes a node from the current round.
+    /// Removes an unavailable node from the round in progress. If the node is the round's aggregator, forgets
+    /// the whole round.
     fn lost(&mut self, node: NodeId) {
         self.motion.take_if(|motion| motion.epoch.node == node);
         if let Some(motion) = &mut self.motion {
@@ -462,9 +468,9 @@ impl Timeline {
         }
     }
 
-    /// Returns whether the nodes that `planned` targets can be identified now. A target that depends on the
-    /// aggregator needs a round in progress, so between rounds the fault or change waits. If it is triggered
-    /// by time, the aggregator that the stores report is sufficient.
+    /// Returns whether the target nodes of `planned` can be identified now. A target such as the aggregator
+    /// or a worker is normally taken from the round in progress, so between rounds the fault or change waits.
+    /// One that is triggered by time does not wait if the stores report a healthy aggregator.
     fn has_target(&self, planned: Planned) -> bool {
         let anyone = matches!(planned.who(), None | Some(Who::Node(_) | Who::Random | Who::All));
         let timed = matches!(planned.when(), When::Time(_) | When::Every(_));
@@ -483,7 +489,8 @@ impl Timeline {
         let worker = self.motion.as_ref().and_then(|motion| motion.training.first().copied());
         let mut nodes: Vec<NodeId> = match who {
             Who::Aggregator => aggregator.into_iter().collect(),
-            // At a random time, no worker may have started training yet.
+            // Prefer the first worker that began to train. If the fault is due before any worker has begun,
+            // pick a random node other than the aggregator.
             Who::Worker => worker.or_else(|| self.draw(&well, aggregator, 1).pop()).into_iter().collect(),
             Who::Random => self.draw(&well, None, 1),
             Who::Node(node) => vec![node],

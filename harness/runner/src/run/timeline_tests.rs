@@ -1,4 +1,4 @@
-//! Tests of the timeline of faults and members.
+//! Tests when, and on which nodes, the timeline schedules faults and membership changes.
 
 use replication::Digest;
 
@@ -43,7 +43,8 @@ fn seeded(faults: &[&str], seed: u64) -> Timeline {
     Timeline::new(&faults, &[], &[1, 2, 3, 4, 5].map(NodeId), &[], seed)
 }
 
-/// Returns the affected nodes in order, with 0 for a missed fault.
+/// Returns the ids of the nodes that `actions` inject faults on, in order. A fault that found no target
+/// appears as 0.
 fn affected(actions: &[Action]) -> Vec<u64> {
     let nodes = |action: &Action| match action {
         Action::Inject { nodes, .. } => nodes.iter().map(|node| node.0).collect(),
@@ -215,8 +216,8 @@ fn majority_and_minority_have_the_right_size_and_include_the_aggregator() {
             let actions = begin(&mut faults);
             let Action::Inject { nodes, .. } = &actions[0] else { panic!("{actions:?}") };
             assert_eq!((nodes.len(), nodes.contains(&NodeId(1))), (size, true), "{actions:?}");
-            // An aggregator with a majority continues and can be killed next. One without a majority counts
-            // as gone.
+            // If the aggregator is on the majority side of the partition, it keeps leading, so the next fault
+            // can kill it. On the minority side it no longer counts as the aggregator.
             let continues = faults.motion_of(epoch(1, 1), 2).is_some() || actions.len() == 2;
             assert_eq!(continues, who == "majority", "{actions:?}");
         }
@@ -238,7 +239,7 @@ fn members_join_and_leave_on_schedule_and_only_members_get_faults() {
     let faults = ["kill@node:6,round:1", "kill@node:1,round:3"].map(|text| text.parse().unwrap());
     let (nodes, newcomers) = ([1, 2, 3].map(NodeId), [6, 7].map(NodeId));
     let mut timeline = Timeline::new(&faults, &changes, &nodes, &newcomers, 7);
-    // A fault misses a node that has not joined yet.
+    // The fault on node 6 finds no target, because that node has not joined yet.
     let first = begin(&mut timeline);
     assert!(matches!(&first[..], [Action::Missed { .. }, Action::Join { node: NodeId(6) }]), "{first:?}");
     timeline.observe(0, NodeId(1), &finished(epoch(1, 1), 1, 5));

@@ -11,15 +11,16 @@ use crate::record::Timers;
 /// Time allowed per node for startup and shutdown, when many nodes share few cores.
 const START_PER_NODE: Duration = Duration::from_secs(4);
 const FINISH_PER_NODE: Duration = Duration::from_millis(250);
-/// The lowest total throughput of all links that is assumed when computing how long the final checkpoint may
-/// take to reach all nodes.
+/// Assumed worst-case throughput of the whole network. The wait for the final checkpoint is extended by the
+/// time that sending it to all nodes takes at this rate.
 const SLOWEST_BYTES_PER_MS: u64 = 5000;
 
-/// A longer gap between two clock reads means that the controller was suspended.
+/// If more than this time passes between two calls of [`Awake::at`], the controller is assumed to have been
+/// suspended. The excess is not counted.
 const LONGEST_LOOK: Duration = Duration::from_secs(1);
 
-/// Measures the time that this process was not suspended, so that a suspension is not mistaken for silent
-/// nodes.
+/// A stopwatch that leaves out the time during which the controller was suspended, for example by Ctrl-Z.
+/// Otherwise a suspension would look as if the nodes had stalled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Awake {
     looked: Instant,
@@ -55,8 +56,9 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Derives the timeouts from `plan`. They allow for a round that uses its deadline twice (fit and
-    /// evaluate), a few failed elections, slow startup of many nodes, and the transfer of large parameters.
+    /// Derives the timeouts from `plan`. They are long enough for a round in which both training and
+    /// evaluation use the full round deadline. They also allow for a few failed elections, the slow startup
+    /// of many nodes and the transfer of a large model.
     #[must_use]
     pub fn of(plan: &Plan) -> Self {
         let (deadline, parameter_bytes) = plan.job().map_or((Duration::ZERO, 0), |job| {

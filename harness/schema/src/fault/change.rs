@@ -13,7 +13,7 @@ use super::{When, Who};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Change {
-    /// The next node joins.
+    /// A new node joins: the next one in the plan that has not been started yet.
     Join {
         when: When,
     },

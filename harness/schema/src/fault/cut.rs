@@ -15,7 +15,7 @@ const MAX_LINKS: usize = 24;
 pub struct CutLinks([(u16, u16); MAX_LINKS]);
 
 impl CutLinks {
-    /// Node ids start at 1, so unused entries are 0.
+    /// Returns the cut links. Skips the unused entries of the array, which hold the invalid node id 0.
     fn links(&self) -> impl Iterator<Item = [NodeId; 2]> {
         self.0.into_iter().filter(|(a, _)| *a != 0).map(|(a, b)| [a, b].map(|end| NodeId(end.into())))
     }
@@ -26,7 +26,7 @@ impl CutLinks {
         self.links().any(|link| link == [a, b] || link == [b, a])
     }
 
-    /// The ends of all links; a node may occur more than once.
+    /// Returns the nodes at both ends of each cut link. A node may occur more than once.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.links().flatten()
     }

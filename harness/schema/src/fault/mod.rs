@@ -3,15 +3,16 @@
 //! A fault is written `KIND@WHO,WHEN[,for:DURATION|,after:DURATION]`, for example `kill@aggregator,round:2`
 //! or `restart@all,round:2,after:3s`. WHEN is the trigger:
 //!
-//! - `round:N`: the middle of the first round from N on, that is, after its `RoundStarted` and a worker's
-//!   `FitStarted`.
+//! - `round:N`: during round N, as soon as a worker has started to train. If round N does not run, the next
+//!   round that does is used.
 //! - `random:N`: a random time in round N, derived from the seed.
-//! - `time:T`: T after the load started.
+//! - `time:T`: the duration T after the clients started or, in federated learning, after all nodes were
+//!   ready.
 //! - `every:T`: repeatedly, at random times, while no other fault is active.
 //!
-//! Faults other than `every:T` are injected once each, in the order given. A fault that does not kill is
-//! repaired after its duration, or at the latest when the job finishes. A [`Change`] adds or removes a member
-//! and uses the same triggers.
+//! Faults other than `every:T` are injected once each, in the order given. A fault that leaves its nodes
+//! alive, such as a partition, is repaired after its `for:` duration, or at the latest when the job finishes.
+//! A [`Change`] adds or removes a member and uses the same triggers.
 
 mod change;
 mod cut;
@@ -51,7 +52,7 @@ pub enum Kind {
     Stop,
     /// No datagram passes between the affected nodes and the others.
     Partition,
-    /// Blocks all datagrams on single links. Written `cut:1-3+1-4,WHEN`, without `@WHO`.
+    /// Blocks all datagrams between the listed pairs of nodes. Written `cut:1-3+1-4,WHEN`, without `@WHO`.
     Cut(CutLinks),
     /// A percentage of the datagrams to and from the affected nodes is lost.
     Loss { percent: u8 },
@@ -102,7 +103,8 @@ impl Kind {
         matches!(self, Self::Wipe { .. })
     }
 
-    /// Returns whether the nodes inject the fault themselves, into their outgoing traffic.
+    /// Returns whether the fault affects messages rather than processes. The nodes inject such a fault
+    /// themselves, by dropping, delaying or altering what they send.
     #[must_use]
     pub const fn affects_links(self) -> bool {
         matches!(
@@ -162,7 +164,7 @@ pub enum When {
     /// runs. The offset from the round's start is a fraction of the previous round's duration. The seed
     /// determines the fraction.
     Random(u64),
-    /// In the middle of a round, once a voter has been replaced since the previous fault.
+    /// In the middle of a round, but only after `raft-subset` has replaced a voter since the previous fault.
     VotersChanged,
     /// This many nanoseconds after the load started or, in federated learning, after all nodes were ready.
     Time(u64),

@@ -1,6 +1,7 @@
-//! Turns an availability trace into faults and joins at fixed times. docs/NETWORKS.md has the formats.
+//! Turns an availability trace, which records when machines appear and disappear, into faults and joins at
+//! fixed times. docs/NETWORKS.md has the formats.
 //!
-//! A machine that is removed takes its disk with it. The next machine that arrives takes over its node id with
+//! A machine that the trace removes loses its disk. The next machine that arrives takes over its node id with
 //! an empty store, as a replaced spot instance would. A machine that has an outage returns with its store.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -42,11 +43,11 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Reads a trace, to be replayed `speed` times as fast as it was recorded. With `nodes`, only that many of its
-    /// machines take part at a time. Events after [`MAX_DURATION`] are left out.
+    /// Reads a trace, to be replayed `speed` times as fast as it was recorded. If `nodes` is given, only that
+    /// many of the trace's machines take part at a time. Events after [`MAX_DURATION`] are left out.
     ///
     /// # Errors
-    /// Returns the line and the problem.
+    /// If the input is invalid. The error gives the line number and the problem.
     pub fn load(source: &str, nodes: Option<u64>, speed: f64) -> Result<Self, Usage> {
         if !(speed.is_finite() && speed > 0.0) {
             return Err(Usage::option(
@@ -66,7 +67,7 @@ impl Replay {
     /// Like [`load`](Self::load), from the text of a trace.
     ///
     /// # Errors
-    /// Returns the line and the problem.
+    /// If the input is invalid. The error gives the line number and the problem.
     pub fn parse(text: &str, nodes: Option<u64>, speed: f64) -> Result<Self, String> {
         let events =
             if text.trim_start().starts_with('[') { parse_outages(text)? } else { parse_spot(text)? };
@@ -102,7 +103,8 @@ struct Replayer<'a> {
     /// Nodes whose machine was removed and not yet replaced, each with the index of the fault that killed the
     /// node.
     vacant: VecDeque<(NodeId, usize)>,
-    /// For machines that are down: the number of overlapping outages, and the index of the fault.
+    /// Machines that have an outage, each with its number of overlapping outages and the index of the fault
+    /// that killed its node.
     down: BTreeMap<&'a str, (u32, usize)>,
     /// Whether an arriving machine joins as a new member when there is no removed machine for it to replace.
     may_grow: bool,
@@ -157,7 +159,8 @@ impl<'a> Replayer<'a> {
     }
 }
 
-/// Parses lines of `milliseconds,add|remove,name`, the format of Bamboo's spot traces.
+/// Parses lines of `milliseconds,add|remove,name`, the format of the spot-instance traces of the Bamboo
+/// project (see docs/NETWORKS.md).
 fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
     let (mut events, mut is_present) = (Vec::<Event>::new(), BTreeMap::new());
     for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
@@ -181,11 +184,12 @@ fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
     Ok(events)
 }
 
-/// An event of the InfiniteHBD fault trace.
+/// The start or end of a machine's outage, in the format of the InfiniteHBD fault trace (see
+/// docs/NETWORKS.md).
 #[derive(Deserialize)]
 struct Outage {
     node_id: serde_json::Value,
-    /// In days.
+    /// Time of the event, in days.
     event_time: f64,
     event_type: String,
 }

@@ -1,7 +1,7 @@
 //! Reads an inventory with `ansible-inventory --list`, which takes about a second.
 //!
-//! Ansible's output is authoritative and includes `group_vars/`, `host_vars/` and the user's Ansible
-//! configuration. Templates in values are not evaluated. Only static files are allowed: dynamic inventory
+//! Letting Ansible parse the file means that `group_vars/`, `host_vars/` and the user's Ansible configuration
+//! apply as usual. Templates in values are not evaluated. Only static files are allowed: dynamic inventory
 //! scripts are not run.
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
     if let Some(listing) = known.get(path) {
         return Ok(Some(listing.clone()));
     }
-    // A single argument, so that the path cannot be mistaken for an option.
+    // Pass `--inventory=PATH` as a single argument, so that the path cannot be mistaken for an option.
     let mut inventory = OsString::from("--inventory=");
     inventory.push(path);
     let mut command = Command::new(PROGRAM);
@@ -48,11 +48,11 @@ pub(super) fn list(path: &Path, is_yaml: bool) -> Result<Option<Listing>, Invent
         Err(cause) => return Err(error(format!("{PROGRAM} cannot be started ({cause})"))),
         Ok(output) => output,
     };
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if !output.status.success() {
-        return Err(error(format!("{PROGRAM} rejected it: {}", complaint(&said, is_yaml))));
+        return Err(error(format!("{PROGRAM} rejected it: {}", complaint(&stderr, is_yaml))));
     }
-    for warning in warnings(&said) {
+    for warning in warnings(&stderr) {
         print_warning(&format!("{PROGRAM} of {}: {warning}", path.display()));
     }
     let listing = parse(&output.stdout)?;
@@ -66,8 +66,8 @@ pub(super) fn parse(listing: &[u8]) -> Result<Listing, InventoryError> {
 }
 
 /// Extracts the warnings from Ansible's standard error, each as a single line.
-fn warnings(said: &str) -> Vec<String> {
-    let words: Vec<&str> = said.split_whitespace().collect();
+fn warnings(stderr: &str) -> Vec<String> {
+    let words: Vec<&str> = stderr.split_whitespace().collect();
     let line = words.join(" ");
     let until_error = |part: &str| {
         let end = ERRORS.iter().filter_map(|error| part.find(error)).min();
@@ -78,15 +78,15 @@ fn warnings(said: &str) -> Vec<String> {
 
 /// Extracts the reason why Ansible rejected an inventory. Ansible tries YAML (unless the file name rules it
 /// out), then INI, and prints a warning for each failure.
-fn complaint(said: &str, is_yaml: bool) -> String {
-    let mut failures = warnings(said).into_iter().filter_map(|warning| {
+fn complaint(stderr: &str, is_yaml: bool) -> String {
+    let mut failures = warnings(stderr).into_iter().filter_map(|warning| {
         let (_, why) = warning.split_once("Failed to parse ")?.1.split_once(" plugin: ")?;
-        // Newer versions repeat the message.
+        // Newer versions of Ansible repeat the message, so keep only the first copy.
         Some(why.split(" Failed to parse ").next().unwrap_or(why).to_owned())
     });
     let failure = if is_yaml { failures.next() } else { failures.next_back() };
     failure.unwrap_or_else(|| {
-        let words: Vec<&str> = said.split_whitespace().collect();
+        let words: Vec<&str> = stderr.split_whitespace().collect();
         let line = words.join(" ");
         ERRORS.iter().find_map(|error| Some(line.split_once(error)?.1.to_owned())).unwrap_or(line)
     })
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn ansible_errors_are_reduced_to_one_line() {
-        // Versions 2.14 and 2.19.
+        // `older` is the output of Ansible 2.14, and `newer` that of 2.19.
         let older = "[WARNING]:  * Failed to parse /x/a.ini with ini plugin:\n/x/a.ini:3: Expected key=value host variable \
                      assignment, got: x\nERROR! Completely failed to parse inventory source /x/a.ini\n";
         assert_eq!(

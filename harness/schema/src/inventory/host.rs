@@ -26,7 +26,7 @@ pub struct Host {
     pub address: Ipv4Addr,
     /// Network interface; `None` uses the interface that has `address`.
     pub interface: Option<String>,
-    /// Path of the program on the host.
+    /// Path of the `harness` binary on the host.
     pub program: String,
     /// Overrides the host's measured CPU speed, in MB hashed with BLAKE3 per second.
     pub cpu_mb_per_s: Option<u64>,
@@ -40,7 +40,7 @@ pub struct Host {
     pub power_off: Option<Vec<String>>,
 }
 
-/// Default path of the program on a host.
+/// Default path of the `harness` binary on a host.
 pub const DEFAULT_PROGRAM: &str = "/usr/local/bin/harness";
 
 const PREFIX: &str = "harness_";
@@ -158,8 +158,8 @@ fn parsed<T: FromStr>(
     given.map(parse).transpose()
 }
 
-/// Returns whether `text` is safe as an ssh destination: ssh must not read it as an option or as more than a
-/// host name.
+/// Returns whether `text` is a plain host name or address that is safe to pass to ssh. This rejects text that
+/// ssh could interpret as an option, or as `user@host`.
 pub(super) fn is_host_name(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-:".contains(c);
     !text.is_empty() && !text.starts_with('-') && text.chars().all(plain)

@@ -31,7 +31,8 @@ impl Listing {
     /// Returns the hosts of `group` with their variables: direct members first, then those of its
     /// descendants, breadth first.
     pub(super) fn hosts(&self, group: &str) -> Result<Vec<(&str, Variables)>, InventoryError> {
-        // Empty groups are listed as children only.
+        // Ansible gives an empty group no entry of its own, so also look for it among the children of other
+        // groups.
         let is_child =
             || self.groups.values().any(|parent| parent.children.iter().any(|child| child == group));
         if !self.groups.contains_key(group) && !is_child() {

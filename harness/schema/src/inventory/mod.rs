@@ -61,7 +61,7 @@ pub enum Source {
     Names {
         /// Comma-separated `NAME` or `NAME=ADDRESS` entries.
         names: String,
-        /// Path of the program on every host.
+        /// Path of the `harness` binary on every host.
         program: String,
     },
 }
@@ -139,7 +139,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// Returns the resource overrides that the inventory sets.
+    /// Returns the hardware values, such as `harness_memory_bytes`, that the inventory sets in place of the
+    /// nodes' own measurements.
     #[must_use]
     pub fn resources(&self) -> Vec<Override> {
         let given = (1..).map(NodeId).zip(&self.hosts).map(|(node, host)| Override {
@@ -221,7 +222,8 @@ pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
         "start from a copy of scripts/pi/inventory.example.ini"
     };
     let invalid = |error: InventoryError| Usage::option("--inventory", path.display(), error, remedy);
-    // Ansible also accepts folders, and reports no clear error for a missing file.
+    // Check the path first, because Ansible would accept a folder, and gives no clear error for a missing
+    // file.
     let metadata = fs::metadata(path).map_err(|cause| invalid(error(format!("cannot be read ({cause})"))))?;
     if !metadata.is_file() {
         return Err(invalid(error("is no file")));

@@ -16,10 +16,11 @@
 //! netem = false              # whether the kernel's netem applies the last four instead of the nodes
 //! ```
 //!
-//! The kernel enforces the rate, so a rate needs the placement `netns`. The nodes apply the other settings to
-//! their outgoing datagrams, with a random generator seeded from the trial. This works in every placement,
-//! but a capture does not see the lost datagrams. With `netem` the kernel applies them to every packet,
-//! without a seed; this needs `netns` and a kernel with netem.
+//! With real processes, the kernel enforces the rate, so a rate needs `--placement netns`. The nodes
+//! themselves apply delay, jitter, loss and reordering to their outgoing datagrams, with a seeded random
+//! generator. This works in every placement, but a packet capture does not see the lost datagrams. With
+//! `netem = true`, the kernel applies these four settings instead, to every packet and without a seed. That
+//! needs `--placement netns` and a kernel with netem.
 
 mod model;
 mod topology;
@@ -44,9 +45,9 @@ const BUILT_IN: [(&str, &str); 3] = [
 
 /// Maximum delay, jitter or queueing time, in milliseconds.
 const MAX_MS: f64 = 10_000.0;
-/// Maximum number of packets that netem delays at a node at once.
+/// Size of netem's queue at each node: the number of delayed packets that it can hold before it drops any.
 const NETEM_QUEUE_PACKETS: u32 = 16_384;
-/// Maximum rate; more than any single host can send.
+/// The highest rate that `--link` accepts, which is more than any single host can send.
 const MAX_MBIT_PER_S: f64 = 100_000.0;
 
 /// The network conditions of a run.
@@ -55,7 +56,8 @@ const MAX_MBIT_PER_S: f64 = 100_000.0;
 pub struct Link {
     /// Rate in Mbit/s at Ethernet level.
     pub rate_mbit_per_s: Option<f64>,
-    /// Whether all nodes share the rate.
+    /// Whether the rate is the total for all nodes, as on one Wi-Fi channel, rather than the rate of each
+    /// node.
     pub shared_air: bool,
     /// Number of nodes with a slower link: those with the highest ids.
     pub slow_nodes: usize,
@@ -101,8 +103,8 @@ impl Default for Link {
 }
 
 impl Link {
-    /// Returns the value of `--link`: a profile name, or the settings that differ from the default. Returns
-    /// `None` for the default link.
+    /// Returns the `--link` value that reproduces these settings: a profile name, or the settings that differ
+    /// from the default. Returns `None` for the default link.
     #[must_use]
     pub fn in_words(&self) -> Option<String> {
         if let Some((name, _)) = BUILT_IN.iter().find(|(name, text)| parse(name, text).as_ref() == Ok(self)) {
@@ -118,7 +120,8 @@ impl Link {
         Some(words.collect::<Vec<_>>().join(",")).filter(|words| !words.is_empty())
     }
 
-    /// Returns the link of the node at index `place` of `nodes` nodes, ordered by id.
+    /// Returns the settings for one node, with the lower rate if it is one of the slow nodes. `place` is the
+    /// node's index, in the order of ids, in a cluster of `nodes` nodes.
     #[must_use]
     pub fn at(&self, place: usize, nodes: usize) -> Self {
         let slow = place + self.slow_nodes >= nodes;
@@ -143,15 +146,16 @@ impl Link {
         rates.into_iter().flatten().fold(f64::INFINITY, f64::min) * 1e6
     }
 
-    /// Returns the round-trip time in nanoseconds while `bytes` are in flight, including the time spent in
-    /// the queue behind them.
+    /// Estimates the round-trip time, in nanoseconds, of a small message that is sent during a transfer of
+    /// `bytes`. It includes the time that the message is queued behind that transfer.
     #[must_use]
     pub fn answer_ns(&self, bytes: u64) -> u64 {
         let queued_ms = (bytes as f64 * 8e3 / self.slowest_bits_per_s()).min(self.queue_ms.into());
         ((2.0 * (self.delay_ms + self.jitter_ms) + queued_ms) * 1e6) as u64
     }
 
-    /// Returns the impairment that nodes apply to outgoing datagrams, if any.
+    /// Returns the delay, jitter, loss and reordering that nodes apply to their outgoing datagrams. Returns
+    /// `None` if there are none, or if netem applies them.
     #[must_use]
     pub fn impairment(&self) -> Option<Impairment> {
         if self.netem { None } else { self.wanted_impairment() }
@@ -162,7 +166,8 @@ impl Link {
     pub fn netem_arguments(&self) -> Option<String> {
         self.wanted_impairment().filter(|_| self.netem)?;
         let us = |ms: f64| (ms * 1000.0).round() as u64;
-        // netem's jitter is symmetric around the delay, whereas `jitter_ms` only adds to it.
+        // netem varies the delay in both directions, whereas `jitter_ms` only adds to it. To get the same
+        // range, add half of the jitter to the delay and pass the other half as netem's jitter.
         let (delay, jitter) = (us(self.delay_ms + self.jitter_ms / 2.0), us(self.jitter_ms / 2.0));
         let mut words = format!("limit {NETEM_QUEUE_PACKETS} delay {delay}us {jitter}us");
         for (name, share) in [("loss", self.loss), ("reorder", self.reorder)] {

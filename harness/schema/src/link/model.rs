@@ -27,10 +27,11 @@ const BUILT_IN: [(&str, &str); 2] = [
     ("cellular-down", include_str!("../../../../profiles/cellular.down")),
 ];
 
-/// Parses a Mahimahi trace.
+/// Parses a bandwidth trace in the format of the Mahimahi network emulator: each line is a time in
+/// milliseconds at which the link can deliver one packet.
 ///
 /// # Errors
-/// Returns the line and the problem.
+/// If the input is invalid. The error gives the line number and the problem.
 pub fn parse_trace(text: &str) -> Result<Trace, String> {
     let mut times_ms: Vec<u64> = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty()) {
@@ -65,7 +66,8 @@ enum Paths {
     Mesh(MeshRoutes),
 }
 
-/// The routes between all nodes of a plan, in addition to the delay, jitter and loss that all links share.
+/// The network path between each pair of nodes, with its delay and rate limits. The delay, jitter and loss of
+/// [`Link`] are not included: they are the same for all pairs, and are applied separately.
 #[derive(Debug)]
 pub struct Links {
     /// For each node, the rate limits on its outgoing and its incoming traffic, if any.
@@ -98,8 +100,9 @@ impl Links {
     }
 }
 
-/// Each node replays the traces from its own `position`, from 0 to 1, so that nodes do not all lose coverage
-/// at once.
+/// Returns the rate limits on the outgoing and the incoming traffic of the node at `index`. The node starts
+/// replaying `traces` at the fraction `position` (0 to 1) of their length. Each node gets a different
+/// position, so that the nodes do not all lose coverage at once.
 fn interface(
     link: &Link,
     index: usize,

@@ -1,4 +1,5 @@
-//! Networks in which pairs of nodes differ: a routed radio mesh, or a matrix of round-trip times.
+//! Topologies, which give each pair of nodes its own network conditions: a multi-hop radio mesh, or a matrix
+//! of round-trip times.
 //!
 //! docs/NETWORKS.md describes the file formats and what is modelled.
 
@@ -35,7 +36,7 @@ const BUILT_IN: [(&str, &str); 2] = [
 pub struct Topology {
     /// The value of `--topology`.
     pub source: String,
-    /// The names of the nodes in the source.
+    /// The names of the nodes, as given in the topology's file.
     pub names: Vec<String>,
     #[serde(flatten)]
     pub shape: Shape,
@@ -54,7 +55,7 @@ pub enum Shape {
 /// A link of a mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct RadioLink {
-    /// Indexes into [`Topology::names`].
+    /// The two nodes that the link connects, as indexes into [`Topology::names`].
     pub ends: (usize, usize),
     /// Probability that a frame and its acknowledgement both arrive.
     pub quality: f64,
@@ -71,7 +72,7 @@ impl Topology {
     /// each node.
     ///
     /// # Errors
-    /// Returns the file, the line and the problem.
+    /// If the topology is unreadable or invalid. The error names the file, the line and the problem.
     pub fn load(source: &str) -> Result<Self, Usage> {
         let refuse = |problem: String| Usage::option("--topology", source, problem, "see docs/NETWORKS.md");
         let path = Path::new(source);
@@ -131,10 +132,11 @@ impl Topology {
 /// The names of the nodes, and their connections.
 pub type Parsed = (Vec<String>, Shape);
 
-/// Parses a mesh, or a file of round-trip times with a `[NAME]` line before those of each node.
+/// Parses the text of a topology file: either a mesh in JSON, or round-trip times with one `[NAME]` section
+/// per node.
 ///
 /// # Errors
-/// Returns the line and the problem.
+/// If the input is invalid. The error gives the line number and the problem.
 pub fn parse(text: &str) -> Result<Parsed, String> {
     if text.trim_start().starts_with('{') {
         return parse_mesh(text);
@@ -216,12 +218,12 @@ fn matrix(rows: Vec<(String, Row)>) -> Result<Parsed, String> {
     Ok((names, Shape::RoundTripsUs(times)))
 }
 
-/// A mesh file of meshnet-lab.
+/// A JSON file that describes a mesh, in the format of the emulator meshnet-lab.
 #[derive(Deserialize)]
 struct MeshFile<'a> {
     #[serde(default)]
     nodes: Vec<MeshNode>,
-    /// Raw, so that an error can name the line of a link.
+    /// The links are kept as unparsed JSON, so that an error message can give the line of an invalid link.
     #[serde(borrow)]
     links: Vec<&'a serde_json::value::RawValue>,
 }
@@ -299,12 +301,13 @@ fn neighbours(nodes: usize, links: &[RadioLink]) -> Vec<Vec<Hop>> {
     neighbours
 }
 
-/// Each node's first hop towards `to`, on the path with the fewest expected transmissions (ETX; De Couto and
-/// others, 2003).
+/// Returns each node's first hop towards `to`, on the path with the fewest expected transmissions (ETX; De
+/// Couto and others, 2003).
 fn shortest_paths(neighbours: &[Vec<Hop>], to: usize) -> Vec<Option<Hop>> {
     let (mut costs, mut hops) = (vec![f64::INFINITY; neighbours.len()], vec![None; neighbours.len()]);
     costs[to] = 0.0;
-    // Non-negative floats sort like their bits.
+    // Dijkstra's priority queue. Costs are stored as their bit patterns, because `f64` is not `Ord` and
+    // non-negative floats sort in the same order as their bits.
     let mut open = BTreeSet::from([(0, to)]);
     while let Some((_, node)) = open.pop_first() {
         for &(next, quality) in &neighbours[node] {

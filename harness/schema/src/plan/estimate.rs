@@ -1,7 +1,8 @@
-//! Estimates the overhead of a trial on top of its workload. No I/O.
+//! Estimates how long a trial will take. This module covers start-up, shutdown and recovery from faults; each
+//! workload adds the time of its own work.
 //!
-//! The constants were measured on the machine that the shipped experiments were sized on (two cores, release
-//! build). On other machines the error cancels out once some trials have been measured.
+//! The constants were measured with a release build on two cores. They need not be accurate on other
+//! machines, because an experiment rescales its estimate by the measured duration of its finished trials.
 
 use super::{Plan, Trial};
 

@@ -9,10 +9,11 @@ use super::{Durability, PlacementKind, Trial, spares_for, validate_nodes};
 use crate::exit::Usage;
 use crate::files;
 
-/// The remedy for an invalid plan file.
+/// The advice that ends every error message about the file given to `--plan`.
 const REMEDY: &str = "use the manifest.json of a run, or a copy of it";
 
-/// Values that a manifest repeats outside of the plan.
+/// The top-level `seed` of a manifest, which duplicates the seed in its plan. It is read to detect a file in
+/// which only one of the two was edited.
 #[derive(Deserialize)]
 struct Stated {
     seed: Option<u64>,
@@ -45,8 +46,8 @@ impl Trial {
         Ok(trial)
     }
 
-    /// Checks the invariants that hold by construction for a plan built from options: members are numbered
-    /// from 1, and there are enough of them for all joins and restarts.
+    /// Checks the list of members, which may be inconsistent in a hand-edited file. Members must be numbered
+    /// from 1, suffice for all joins and restarts, and match the hosts of the inventory.
     pub fn check_members(&self) -> Result<(), String> {
         let plan = &self.plan;
         validate_nodes(plan.initial_members, plan.placement).map_err(|error| error.to_string())?;

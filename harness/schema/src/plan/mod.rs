@@ -35,11 +35,13 @@ use crate::link::{Link, Links, Topology};
 pub const TRAIN_EXAMPLES: u64 = 50_000;
 /// Number of test samples in CIFAR-10 and in the synthetic dataset.
 pub const TEST_EXAMPLES: u64 = 10_000;
-/// Offset of the last address byte: node i gets 10 + i.
+/// Determines the last byte of a node's IPv4 address: node i has the address `x.y.z.(10 + i)`.
 pub const HOST_BYTE_BASE: u8 = 10;
-/// Maximum number of nodes in one /24 (node i at .(10+i), excluding .255).
+/// Maximum number of real nodes. All nodes share one /24 network, in which they use the addresses .11 to
+/// .254.
 pub const MAX_NODES: u64 = 254 - HOST_BYTE_BASE as u64;
-/// Maximum number of simulated nodes. Their addresses extend beyond the /24 but are never bound.
+/// Maximum number of simulated nodes. They need not fit in one /24 network, because no socket is bound to
+/// their addresses.
 pub const MAX_SIMULATED_NODES: u64 = 2000;
 pub const MAX_ROUNDS: u64 = 1_000_000;
 
@@ -146,7 +148,7 @@ pub struct Plan {
     #[serde(flatten)]
     pub workload: WorkloadPlan,
     pub backend: Settings,
-    /// Overrides for the resources that nodes measure.
+    /// Values from `--suitability` that replace what nodes measure about their own hardware.
     pub suitability: Vec<Override>,
     pub placement: PlacementKind,
     /// All potential nodes in ascending order: initial members, then nodes that join later, then spares.
@@ -191,7 +193,7 @@ pub struct Trial {
     /// The remote hosts that nodes run on, if any.
     #[serde(default)]
     pub inventory: Option<Inventory>,
-    /// Folder that receives the results folder.
+    /// The folder in which the run creates its results folder (`--out`).
     #[serde(default)]
     pub out: PathBuf,
 }
@@ -216,8 +218,8 @@ mod texts {
     }
 }
 
-/// Returns how many spares a cluster of up to `most` nodes needs. A node that restarts without a disk loses
-/// its state and must rejoin under a new id.
+/// Returns how many spare node ids the `restart` faults need in a cluster of up to `most` nodes. A node that
+/// restarts without a disk loses its state, so it must rejoin under a spare id.
 #[must_use]
 pub fn spares_for(faults: &[Fault], durability: &Durability, most: u64) -> u64 {
     if *durability != Durability::Memory {
@@ -298,8 +300,8 @@ impl Plan {
         workers_of(self.initial_members, self.aggregator_trains())
     }
 
-    /// Returns a description of the missing workers if too few are alive to complete a round, otherwise
-    /// `None`.
+    /// If too few workers are alive to complete a round, returns how many are alive and how many are needed.
+    /// Otherwise returns `None`.
     #[must_use]
     pub fn shortfall_of_workers(&self, membership: &Membership) -> Option<Shortfall> {
         let workers = |nodes: &[NodeId]| workers_of(nodes.len() as u64, self.aggregator_trains()) as usize;
@@ -308,7 +310,8 @@ impl Plan {
         (alive < needed).then_some(Shortfall { alive, of, what: "workers", needed, why: QuorumRule::Workers })
     }
 
-    /// Returns the level of self-recovery (Dautov and Husom 2024, Table 1), 0 to 4.
+    /// Returns the level of self-recovery, which says how much of the job survives a crash: from 0 (nothing)
+    /// to 4 (even the workers' state). See docs/RECOVERY.md, and Dautov and Husom (2024, Table 1).
     #[must_use]
     pub fn level(&self) -> u8 {
         match self.backend.description() {
@@ -320,7 +323,7 @@ impl Plan {
         }
     }
 
-    /// Returns the resource override of `node`, if any.
+    /// Returns the values that replace the hardware measurements of `node`, if any.
     #[must_use]
     pub fn override_of(&self, node: NodeId) -> Option<Override> {
         self.suitability.iter().find(|given| given.node == node).copied()
@@ -386,7 +389,8 @@ impl Plan {
         used.map(|(_, (port, option), whose)| TcpPort { port, option, whose }).collect()
     }
 
-    /// Returns the strategy for distributing blobs to several nodes, adjusted to the link.
+    /// Returns how a blob is sent to several nodes. On a shared medium such as Wi-Fi, a swarm is limited to
+    /// two receivers at a time, because more concurrent transfers only cause packet loss.
     #[must_use]
     pub fn exchange(&self) -> Exchange {
         match self.backend.shared.exchange {

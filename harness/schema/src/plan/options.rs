@@ -28,8 +28,9 @@ impl Trial {
         shell::line(&words)
     }
 
-    /// Returns every option that affects the trial. Defaults are included, so that changing a default later
-    /// does not change the trial. The store folder is omitted because it holds the final state of the run.
+    /// Returns every option that affects the trial. Options at their default values are included, so that the
+    /// list still describes the same trial if a default changes later. `--store` is left out, because a
+    /// repetition must start with empty stores and that folder holds the final state of this run.
     #[must_use]
     pub fn options(&self) -> Vec<Given> {
         let plan = &self.plan;

@@ -135,7 +135,8 @@ impl Trial {
         } else {
             "use --durability disk, or kill"
         };
-        // Only federated learning supports rejoining under a new id.
+        // Rejoining under a new id needs a workload that accepts new members, which only the federated job
+        // does.
         let takes_newcomers = self.plan.workload.settings().takes_newcomers();
         if !takes_newcomers || !backend.elects {
             let taker = if takes_newcomers { backend.name } else { "this workload" };

@@ -36,7 +36,7 @@ impl Plan {
                 "use for example 10.X.Y.0",
             ),
             PlacementKind::Ssh | PlacementKind::Command => {
-                (is_of_host, "not a unicast address", "correct harness_address in the inventory, or --hosts")
+                (is_unicast, "not a unicast address", "correct harness_address in the inventory, or --hosts")
             }
             PlacementKind::Simulated => (|_| true, "", ""),
         };
@@ -109,7 +109,8 @@ impl Plan {
     }
 }
 
-/// Checks that each of `overrides` names a different one of `devices`.
+/// Checks the `--suitability` options: each of `overrides` must name a node in `devices`, and no node may be
+/// named twice.
 ///
 /// # Errors
 /// Returns the first override with an unknown or repeated node.
@@ -141,7 +142,7 @@ fn validate_ports(learning_port: u16, replication_port: u16) -> Result<(), Usage
     Ok(())
 }
 
-fn is_of_host(ip: &Ipv4Addr) -> bool {
+fn is_unicast(ip: &Ipv4Addr) -> bool {
     !ip.is_unspecified() && !ip.is_multicast() && !ip.is_broadcast()
 }
 

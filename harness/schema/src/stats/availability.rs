@@ -13,10 +13,10 @@ pub struct Availability {
     pub outages: u64,
     /// Total duration of the outages.
     pub outage_ns: u64,
-    /// Uptime in millionths of the span, rounded down; `None` if the span is empty.
+    /// Share of the time span in which the service was up, in parts per million, rounded down; `None` if the
+    /// span is empty.
     pub available_ppm: Option<u64>,
-    /// Mean time to failure: uptime per outage. `None` if there was no outage, because the span was too short
-    /// to measure it.
+    /// Mean time to failure: uptime per outage. `None` if there was no outage.
     pub mttf_ns: Option<u64>,
     /// Mean time to repair: the mean length of an outage.
     pub mttr_ns: Option<u64>,

@@ -1,7 +1,8 @@
 //! Medians with percentile confidence intervals from a seeded bootstrap.
 //!
-//! The lower median is used, so it is always a measured value. Intervals come from resampling with
-//! replacement. The seed is fixed, so results are exactly reproducible.
+//! Of an even number of values, the lower of the two middle ones is taken, so a median is always a measured
+//! value. Intervals come from resampling with replacement. The seed is fixed, so results are exactly
+//! reproducible.
 
 use std::fmt;
 
@@ -10,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 
 /// Number of bootstrap resamples that lie outside the confidence interval on each side. The total number of
 /// resamples follows from it: 2,000 at 95 % confidence, and more at a higher confidence.
-const BEYOND: usize = 50;
+const TAIL_RESAMPLES: usize = 50;
 /// Seed for resampling; arbitrary but fixed.
 const SEED: u64 = 0x626f_6f74;
 
@@ -57,8 +58,8 @@ pub fn median(values: &[u64]) -> Option<u64> {
     quantile(values, 0.5)
 }
 
-/// Returns the smallest value that at least the fraction `share` of the values does not exceed, or `None` if
-/// there are no values.
+/// Returns the nearest-rank quantile of `values`, for example the 99th percentile for a `share` of 0.99.
+/// Returns `None` if there are no values.
 #[must_use]
 pub fn quantile(values: &[u64], share: f64) -> Option<u64> {
     let mut sorted = values.to_vec();
@@ -99,10 +100,11 @@ pub fn ratio(of: &[u64], by: &[u64], confidence: f64) -> Option<Ratio> {
     Some(Ratio { n, ratio: upper as f64 / lower as f64, lo: ratios[lo], hi: ratios[hi] })
 }
 
-/// Returns the indices of the interval's ends among the sorted resamples. Both tails have the same size.
+/// Returns the indices of the lower and upper bound of the confidence interval among the sorted resamples.
+/// `TAIL_RESAMPLES` resamples lie beyond each bound.
 fn ends(confidence: f64) -> (usize, usize) {
-    let draws = (2.0 * BEYOND as f64 / (1.0 - confidence)).round() as usize;
-    (BEYOND, draws - 1 - BEYOND)
+    let draws = (2.0 * TAIL_RESAMPLES as f64 / (1.0 - confidence)).round() as usize;
+    (TAIL_RESAMPLES, draws - 1 - TAIL_RESAMPLES)
 }
 
 fn redrawn_median(values: &[u64], rng: &mut ChaCha8Rng) -> u64 {

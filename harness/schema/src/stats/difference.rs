@@ -1,16 +1,16 @@
-//! Tests which of several pairs of samples differ, with one family-wise error rate. No I/O.
+//! Tests which of several pairs of samples differ significantly, correcting for multiple comparisons.
 //!
-//! Each pair gets a rank-sum test (Wilcoxon, Mann and Whitney). The p-value is exact, including ties, over
-//! all assignments of the values to the two samples. Samples too large for that use the normal approximation,
-//! which has heavier tails. The procedure of Holm (1979) controls the family-wise error rate under any
-//! dependence between pairs. Following Tarone (1990), pairs that are too small ever to be significant are not
-//! counted.
+//! Each pair gets a rank-sum test (Wilcoxon, Mann and Whitney). The p-value is exact, even with tied values,
+//! unless the samples are so large that the more conservative normal approximation is needed. The procedure
+//! of Holm (1979) then limits the probability of any false positive among all pairs, even if the pairs are
+//! not independent. Following Tarone (1990), pairs that are too small ever to be significant are left out of
+//! this correction.
 
 /// The family-wise error rate: the probability of reporting any difference when there is none.
 pub const ERROR_RATE: f64 = 0.05;
 /// Maximum number of additions that the exact rank-sum test may take, reached at about 40 values per sample.
 /// Larger samples use the normal approximation, which is just as good at that size.
-const MOST_STEPS: usize = 20_000_000;
+const MAX_EXACT_STEPS: usize = 20_000_000;
 
 /// The test result for one of several pairs of samples.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -22,7 +22,8 @@ pub struct Verdict {
     pub differ: Option<bool>,
 }
 
-/// Tests `pairs` together, at the family-wise [`ERROR_RATE`].
+/// Tests each of `pairs` for a significant difference. The probability of any false positive among all pairs
+/// is at most [`ERROR_RATE`].
 #[must_use]
 pub fn judge(pairs: &[(&[u64], &[u64])]) -> Vec<Verdict> {
     let least: Vec<f64> = pairs.iter().map(|(a, b)| least_p(a.len(), b.len())).collect();
@@ -40,7 +41,8 @@ pub fn judge(pairs: &[(&[u64], &[u64])]) -> Vec<Verdict> {
             return verdicts;
         }
         found.iter().for_each(|pair| verdicts[*pair].differ = Some(true));
-        // Holm's step-down: pairs found to differ no longer take a share of the error rate.
+        // Holm's step-down: remove the pairs that differ, and test the rest again with the more lenient
+        // threshold that fewer pairs allow.
         open = rest;
     }
 }
@@ -56,8 +58,8 @@ pub fn may_be_as_good(names: &[&str]) -> String {
     }
 }
 
-/// Returns the sample size at which a difference can be significant among `pairs` pairs, regardless of the
-/// other pairs.
+/// Returns how many values each sample needs so that a difference can be significant when `pairs` pairs are
+/// tested together, whatever the results of the other pairs.
 #[must_use]
 pub fn enough_among(pairs: usize) -> usize {
     let limit = ERROR_RATE / pairs.max(1) as f64;
@@ -72,10 +74,11 @@ fn limit(least: &[f64]) -> f64 {
     (1..=least.len()).find(|by| can_use(by) <= *by).as_ref().map_or(ERROR_RATE, share)
 }
 
-/// Returns the smallest attainable p-value, for one sample lying entirely below or entirely above the other.
+/// Returns the smallest p-value that samples of sizes `a` and `b` can give. It occurs when all values of one
+/// sample are below all values of the other.
 fn least_p(a: usize, b: usize) -> f64 {
     let (few, all) = (a.min(b), a + b);
-    // One over the number of ways to choose the smaller sample.
+    // The probability of one particular assignment of ranks to the samples: 1 / (`all` choose `few`).
     let one = (0..few).fold(1.0, |one, chosen| one * (chosen + 1) as f64 / (all - chosen) as f64);
     (2.0 * one).min(1.0)
 }
@@ -86,7 +89,7 @@ fn rank_sum_p(a: &[u64], b: &[u64]) -> f64 {
     let few = if a.len() <= b.len() { a } else { b };
     let mut all = [a, b].concat();
     all.sort_unstable();
-    // Tied values share the mean of their ranks, which is an integer when doubled.
+    // Tied values share the mean of their ranks. All ranks are doubled, so that this mean is an integer.
     let rank = |value: &u64| {
         all.partition_point(|other| other < value) + all.partition_point(|other| other <= value) + 1
     };
@@ -94,7 +97,7 @@ fn rank_sum_p(a: &[u64], b: &[u64]) -> f64 {
     let mean = few.len() * (all.len() + 1);
     let uneven = few.iter().map(rank).sum::<usize>().abs_diff(mean);
     let most: usize = ranks.iter().rev().take(few.len()).sum();
-    if all.len() * few.len() * most <= MOST_STEPS {
+    if all.len() * few.len() * most <= MAX_EXACT_STEPS {
         let ways = ways(&ranks, few.len(), most);
         let at_least = ways.iter().enumerate().filter(|(sum, _)| sum.abs_diff(mean) >= uneven);
         at_least.map(|(_, ways)| ways).sum::<f64>() / ways.iter().sum::<f64>()
@@ -102,13 +105,13 @@ fn rank_sum_p(a: &[u64], b: &[u64]) -> f64 {
         let (size, of_few) = (all.len() as f64, few.len() as f64);
         let squares: f64 = ranks.iter().map(|rank| (*rank as f64 - size - 1.0).powi(2)).sum();
         let variance = squares * of_few * (size - of_few) / (size * (size - 1.0));
-        // Continuity correction of half a step.
+        // Subtract 1 as the continuity correction: half a rank, doubled like all ranks here.
         let z = (uneven as f64 - 1.0).max(0.0) / variance.sqrt();
         if variance > 0.0 { libm::erfc(z / std::f64::consts::SQRT_2) } else { 1.0 }
     }
 }
 
-/// Returns the number of ways to choose `count` of these ranks, indexed by their sum.
+/// Returns, for each sum from 0 to `most`, the number of ways to choose `count` of `ranks` with that sum.
 fn ways(ranks: &[usize], count: usize, most: usize) -> Vec<f64> {
     let mut ways = vec![vec![0.0; most + 1]; count + 1];
     ways[0][0] = 1.0;

@@ -11,14 +11,15 @@ use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 
-/// Gives a relative error below 0.1 %.
+/// Precision of the histograms. Three digits keep the relative error of a value below 0.1 %.
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// Number of linear sub-buckets for this precision, a power of two. Printed in the last line of a .hgrm file.
+/// Number of sub-buckets that HdrHistogram uses for three significant digits. It is needed only for the last
+/// line of a .hgrm file.
 const SUB_BUCKETS: u32 = 2048;
 /// Resolution of a percentile distribution: the number of lines printed from 0 % to 50 %, again from 50 % to
 /// 75 %, and so on.
 const TICKS_PER_HALF_DISTANCE: u32 = 5;
-/// Percentile distributions and interval logs are in milliseconds by convention.
+/// Converts samples to milliseconds, the unit that HdrHistogram's tools expect.
 const NS_PER_MS: f64 = 1e6;
 
 /// Returns a histogram of `samples_ns`, in nanoseconds.
@@ -55,15 +56,16 @@ fn percentiles(histogram: &Histogram<u64>) -> String {
 
 /// A line of a percentile distribution.
 struct Step {
-    /// At least the fraction `share` of the samples does not exceed this value.
+    /// The value at the quantile `share`.
     value: u64,
     share: f64,
     /// Number of samples up to this value.
     counted: u64,
 }
 
-/// Returns the lines that HdrHistogram's reference writers print. The crate's `iter_quantiles` is not used
-/// because it accumulates rounding errors: it counts 30 % of ten samples as four.
+/// Computes the lines of a percentile distribution, exactly as HdrHistogram's Java implementation does. The
+/// crate's `iter_quantiles` is not used because it accumulates rounding errors: it counts 30 % of ten samples
+/// as four.
 fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
     let (total, ticks) = (histogram.len(), u64::from(TICKS_PER_HALF_DISTANCE));
     let (mut steps, mut step, mut counted) = (Vec::new(), 0_u64, 0);
@@ -71,7 +73,8 @@ fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
         let value = bucket.value_iterated_to();
         counted += bucket.count_at_value();
         loop {
-            // The distance to 100 % halves every `ticks` steps and falls linearly in between.
+            // The percentile of this step is 1 - `left` / `whole`. Its distance to 100 % halves every `ticks`
+            // steps, and falls linearly in between.
             let (halvings, left) = (step / ticks, 2 * ticks - step % ticks);
             let whole = u128::from(2 * ticks) << halvings;
             if u128::from(total - counted) * whole > u128::from(left) * u128::from(total) {
@@ -88,8 +91,9 @@ fn steps(histogram: &Histogram<u64>) -> Vec<Step> {
     steps
 }
 
-/// Writes into `dir` a percentile distribution `<name>.hgrm` for each set of samples, and one interval log
-/// `<log>.hlog` for all sets, covering `lasted` from `started`. `tags` describes what the names mean.
+/// Writes histogram files into `dir`: a percentile distribution `<name>.hgrm` for each named set of samples,
+/// and one interval log `<log>.hlog` with all sets. The log covers the period that begins at `started` and
+/// has the length `lasted`. `tags` explains the names of the sets, in a comment in the log.
 ///
 /// # Errors
 /// If the files cannot be written.

@@ -11,7 +11,8 @@ use crate::cli::{EngineArg, ProfileArg, RunArgs, Span};
 
 /// Lower bound of the default `--round-deadline`.
 const SHORTEST_ROUND_DEADLINE: Duration = Duration::from_secs(120);
-/// The throughput, summed over all links, that is assumed when computing the default `--round-deadline`.
+/// Assumed total throughput of a slow network (1 MB/s). The default `--round-deadline` leaves enough time to
+/// send the parameters to all workers and back at this rate.
 const SLOWEST_BYTES_PER_MS: u64 = 1000;
 
 impl RunArgs {

@@ -13,8 +13,9 @@ use crate::cli::RunArgs;
 /// Options of the workload `flower`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct FlowerArgs {
-    /// Folder of a Flower app that trains for at least --rounds rounds. With remote hosts, a path on each
-    /// host [default: a built-in app with the paper's CNN, padded to --parameter-bytes].
+    /// Folder of the Flower app to run with --workload flower. The app must train for at least --rounds
+    /// rounds. With remote hosts, a path on each host [default: a built-in app that trains a small CIFAR-10
+    /// CNN, padded to --parameter-bytes].
     #[arg(long, value_name = "APP_DIR", help_heading = "Flower")]
     pub app: Option<PathBuf>,
     /// Python interpreter on each host, with the packages flwr and checkpoint-store installed [default:
@@ -48,7 +49,8 @@ impl FlowerArgs {
 impl RunArgs {
     pub(super) fn flower(&self, seed: u64) -> Result<Flower, Usage> {
         let FlowerArgs { app, python, run_config } = self.workload.flower.clone();
-        // Keep a bare name as it is, so that each host looks it up on its own PATH.
+        // Make the interpreter's path absolute, but keep a bare name such as `python3`, so that each host
+        // looks it up on its own PATH.
         let python = match python {
             Some(path) if path.components().count() > 1 => std::path::absolute(&path)
                 .map_err(|error| Usage::option("--python", path.display(), error, "name a program"))?,

@@ -22,11 +22,13 @@ use crate::cli::values::{self, Span};
 /// Read consistency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ReadsArg {
-    /// Linearizable: the aggregator first confirms its leadership with a majority.
+    /// Linearizable: before answering, the aggregator confirms with a majority that it is still the leader
+    /// (Raft's read index).
     Index,
-    /// Linearizable if clocks run at the same rate: relies on the aggregator's lease.
+    /// Linearizable if clocks run at the same rate: the aggregator answers without asking a majority while
+    /// its leader lease is valid.
     Lease,
-    /// From any node's own copy; may be stale.
+    /// Any node answers from its own copy of the data, which may be stale.
     Local,
 }
 
@@ -75,14 +77,16 @@ impl fmt::Display for KeysArg {
 /// workload can be detected.
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub struct ServiceArgs {
-    /// Run another system instead of this suite's nodes, for comparison. etcd is taken from each host's PATH,
-    /// runs without TLS, and keeps its data in the folder for --durability disk. Store options have no
-    /// effect. --fault supports kill, restart and stop, and with --placement netns also partition, omit-send
-    /// and omit-receive.
+    /// Run the load against another system (etcd) instead of this project's store, for comparison.
+    ///
+    /// etcd must be on each host's PATH. It runs without TLS and keeps its data where --durability disk would
+    /// keep the stores. Options such as --backend have no effect. --fault supports kill, restart and stop,
+    /// and with --placement netns also partition, omit-send and omit-receive.
     #[arg(long, value_enum, value_name = "NAME", help_heading = "Backend for comparison")]
     pub peer: Option<Peer>,
-    /// Number of clients, each with its own connection, 0 to 1024. With 0, the cluster only serves until it
-    /// is stopped [default: 64; 1 for the leaderboard, where each vote opens a connection].
+    /// Number of clients, each with its own connection, 0 to 1024. With 0, no load is generated, and the
+    /// cluster serves external clients until it is stopped [default: 64; 1 for the leaderboard, where each
+    /// vote opens a connection].
     #[arg(long, value_name = "N", help_heading = "Workload kv")]
     pub clients: Option<u32>,
     /// Number of keys, or of leaderboard players [default: 1000 keys, 20 players].
@@ -91,38 +95,40 @@ pub struct ServiceArgs {
     /// Size of each value in bytes, 16 to 65536 [default: 100].
     #[arg(long, value_name = "BYTES", help_heading = "Workload kv")]
     pub value_size: Option<u32>,
-    /// Share of operations that read, 0 to 1 [default: 0.5].
+    /// Fraction of operations that are reads, 0 to 1 [default: 0.5].
     #[arg(long, value_name = "SHARE", help_heading = "Workload kv")]
     pub read_ratio: Option<f64>,
-    /// Share of operations that delete, 0 to 1 [default: 0].
+    /// Fraction of operations that are deletes, 0 to 1 [default: 0].
     #[arg(long, value_name = "SHARE", help_heading = "Workload kv")]
     pub delete_ratio: Option<f64>,
-    /// Key distribution: uniform, or zipf:S, where a key's probability is proportional to rank^-S [default:
-    /// uniform].
+    /// How clients choose keys: uniform, or zipf:S to make a few keys popular. With zipf:S, the k-th most
+    /// popular key is chosen with a probability proportional to 1/k^S [default: uniform].
     #[arg(long, value_name = "uniform|zipf:S", help_heading = "Workload kv")]
     pub keys: Option<KeysArg>,
-    /// Total operations per second across all clients (open loop) [default: closed loop, one operation at a
-    /// time per client; 200 for the leaderboard].
+    /// Operations to start per second, summed over all clients (open loop) [default: each client starts its
+    /// next operation when the previous one ends (closed loop); 200 for the leaderboard].
     #[arg(long, value_name = "PER_SECOND", help_heading = "Workload kv")]
     pub rate: Option<f64>,
-    /// Duration of the load (seconds unless a unit is given) [default: 10s].
+    /// How long the clients generate load (seconds unless a unit is given) [default: 10s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub duration: Option<Span>,
-    /// Read consistency [default: index with raft and raft-subset, otherwise local].
+    /// How reads are served, which decides whether they can return stale values [default: index with raft and
+    /// raft-subset, otherwise local].
     #[arg(long, value_enum, help_heading = "Workload kv")]
     pub reads: Option<ReadsArg>,
     /// Whether a retried write is applied only once [default: exactly-once].
     #[arg(long, value_enum, help_heading = "Workload kv")]
     pub delivery: Option<DeliveryArg>,
-    /// How long an operation may take before its outcome counts as unknown (seconds unless a unit is given) [default: 5s].
+    /// How long a client waits for an operation before it gives up and records the outcome as unknown
+    /// (seconds unless a unit is given) [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub operation_timeout: Option<Span>,
-    /// Maximum staleness allowed for reads that are not linearizable (seconds unless a unit is given)
-    /// [default: 2s].
+    /// With --reads local, fail the run if a read returns data that has been out of date for longer than this
+    /// (seconds unless a unit is given) [default: 2s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub staleness: Option<Span>,
-    /// Load balancer in front of the leaderboard. It listens on port 8000 at address .254 of the nodes'
-    /// network, or on this machine if the nodes are remote [default: haproxy].
+    /// Load balancer in front of the leaderboard. It listens on port 8000 of the address in --network that
+    /// ends in .254, or of this machine if the nodes are remote [default: haproxy].
     #[arg(long, value_enum, help_heading = "Workload leaderboard")]
     pub balancer: Option<Balancer>,
     /// Write the connection details for `harness kv --cluster FILE` to this file during the run. It contains
@@ -136,7 +142,7 @@ const NOT_OF_A_LEADERBOARD: [&str; 9] =
     ["peer", "value-size", "read-ratio", "delete-ratio", "keys", "reads", "delivery", "staleness", "cluster"];
 
 impl ServiceArgs {
-    /// Returns the service's part of a plan.
+    /// Converts the options to the plan of a key-value or leaderboard workload.
     ///
     /// # Errors
     /// Fails if `--cluster` is combined with `--peer`.

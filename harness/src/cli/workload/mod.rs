@@ -19,11 +19,13 @@ pub enum WorkloadArg {
     /// Federated learning: few large checkpoints.
     #[default]
     Federated,
-    /// A Flower app that survives server failures; Flower runs on every node.
+    /// An app of the federated-learning framework Flower. Flower runs on every node, so the app survives the
+    /// failure of its server.
     Flower,
     /// A replicated key-value store under a load of small operations.
     Kv,
-    /// A leaderboard that takes votes over HTTP, behind a load balancer. Uses the applicable kv options.
+    /// A leaderboard that takes votes over HTTP, behind a load balancer. Takes some of the kv options, such
+    /// as --rate and --duration.
     Leaderboard,
 }
 
@@ -42,16 +44,16 @@ pub struct WorkloadArgs {
     /// only --rounds and --parameter-bytes.
     #[arg(long = "workload", value_enum, default_value_t = WorkloadArg::Federated, help_heading = "Job")]
     pub kind: WorkloadArg,
-    /// The workload flower.
+    /// Options for `--workload flower`.
     #[command(flatten)]
     pub flower: FlowerArgs,
-    /// The workloads kv and leaderboard.
+    /// Options for `--workload kv` and `--workload leaderboard`.
     #[command(flatten)]
     pub kv: ServiceArgs,
 }
 
 impl RunArgs {
-    /// Returns the workload's part of a plan.
+    /// Converts the options of the selected workload to the workload section of the run's plan.
     ///
     /// # Errors
     /// Fails if an option does not apply to the workload or is out of range.

@@ -1,4 +1,6 @@
-"""The socket to the daemon. A frame is a line of JSON, `[message, [[name, size], ...]]`, and then the bytes of those files.
+"""The socket between this Python process and the daemon.
+
+Each frame is a line of JSON, `[message, [[name, size], ...]]`, followed by the bytes of the listed files.
 
 The messages are listed in daemon/src/flower/protocol.rs.
 """

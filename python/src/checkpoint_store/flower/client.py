@@ -51,7 +51,8 @@ class _State:
             return self
         lineage = header["lineage"]
         is_stored = any(token == self.token and self.round < stored for token, stored in lineage)
-        # `lineage` lists only the most recent servers. Changes made under an older server are kept.
+        # `lineage` has the last round that each recent server stored. A server that is too old to be listed
+        # is assumed to have stored its round, so the changes made under it are kept.
         is_ancient = bool(lineage) and self.token < lineage[0][0]
         return replace(now, base=self.current) if is_stored or is_ancient else replace(now, current=self.base)
 
@@ -136,7 +137,8 @@ class Client:
 
     def _write(self, state: _State) -> None:
         data = state.base + state.current
-        # An app without state never writes to its disk.
+        # Write the file only if the state has changed and there is something to save or clear, so that a
+        # stateless app never touches the disk.
         if self._path is not None and state != self._state and (data or self._state.base or self._state.current):
             line = json.dumps([state.run_id, state.token, state.round, len(state.base), hashlib.blake2b(data).hexdigest()])
             unfinished = self._path.with_suffix(".new")

@@ -1,4 +1,4 @@
-"""All uses of flwr's private API. Tested with 1.22, 1.30 and 1.42."""
+"""Wraps every use of flwr's private API, which can change between releases. Tested with flwr 1.22, 1.30 and 1.42."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def make_message(
         dst_node_id=route[1],
         reply_to_message_id=ids[1],
         group_id=group_id,
-        # Use the local clock: the sender may be a board whose clock is off by years.
+        # Use the local clock, because the sender may be a single-board computer whose clock is off by years.
         created_at=time.time(),
         ttl=ttl_s,
         message_type=kind,

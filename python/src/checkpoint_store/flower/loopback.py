@@ -1,4 +1,4 @@
-"""Runs an app in one process, with the runtime's own server and clients but without a daemon."""
+"""Runs a Flower app's server and clients in one process, without a daemon, for tests and for `self_check()`."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ class Loopback:
 
 
 def self_check() -> None:
-    """Train one round with FedAvg, and resume for two more. Raises if the installed flwr does not work as expected."""
+    """Check that checkpointing works with the installed flwr, and raise if it does not.
+
+    Trains one round with FedAvg, then resumes from the checkpoint and trains two more.
+    """
     results = []
 
     def add_one(message: Message, _: Context) -> Message:

@@ -28,7 +28,8 @@ from .packing import Json
 from .recorder import RoundFailed, log
 from .server import Server
 
-# Training must not delay the daemon's heartbeats on a host with few cores.
+# The ClientApp runs at a lower priority, so that training does not delay the daemon's heartbeats on a host
+# with few cores.
 _CLIENT_NICENESS = 10
 
 
@@ -42,7 +43,7 @@ def main() -> None:
     parser.add_argument("--run-config", action="append", default=[])
     parser.add_argument("--node-config", action="append", default=[])
     given = parser.parse_args()
-    # The app may parse the command line itself.
+    # Hide these arguments from the app, which may parse the command line itself.
     del sys.argv[1:]
     channel = Channel()
     compat.color_only_terminals()
@@ -69,12 +70,15 @@ def main() -> None:
         if given.role == "client":
             _serve_client(channel, Client(app, node_config, given.state_dir / f"{job}.context"))
         channel.send(_run_server(channel, app, job, code, run_config), {})
-    # The daemon terminates this process.
+    # Wait until the daemon terminates this process.
     threading.Event().wait()
 
 
 def digest_of(app_dir: Path) -> str:
-    """Hash pyproject.toml and the Python files, except those in hidden folders, virtual environments and build folders."""
+    """Hash the app's code, so that hosts can check that they run the same app.
+
+    Covers pyproject.toml and the Python files, except those in hidden folders, virtual environments and build folders.
+    """
     digest = hashlib.sha256()
     for folder, folders, names in os.walk(app_dir):
         is_foreign = (name for name in folders if name.startswith(".") or name == "build" or Path(folder, name, "pyvenv.cfg").exists())

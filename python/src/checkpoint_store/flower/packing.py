@@ -1,4 +1,7 @@
-"""Serializes values as JSON plus named tensors, and tensors as safetensors files. Deserializing runs no code."""
+"""Serializes values as JSON, with their tensors in separate safetensors files.
+
+Unlike with pickle, deserializing cannot run code.
+"""
 
 from __future__ import annotations
 
@@ -16,22 +19,26 @@ from safetensors.numpy import load, save
 Json: TypeAlias = Any
 Files: TypeAlias = dict[str, bytes]
 
-# File name for both a message's arrays and a checkpoint's model, so that the two share chunks.
+# The file name for both a message's arrays and a checkpoint's model. With the same name, the store can reuse
+# the chunks of one for the other.
 MODEL = "model.safetensors"
-# The dtypes that round-trip through safetensors.
+# The dtypes that safetensors can save and load unchanged.
 DTYPES = frozenset("bool int8 int16 int32 int64 uint8 uint16 uint32 uint64 float16 float32 float64".split())
 
-# Shorter byte strings stay in the JSON.
+# Byte strings of at least this size are stored as tensors. Shorter ones are embedded in the JSON as base64.
 _MIN_TENSOR_BYTES = 1024
 _METADATA_KEY = "checkpoint_store"
 _RECORDS: dict[str, Any] = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
 
 
 class Packer:
-    """Packs the values of a Flower message. A type that JSON lacks becomes an object with one key: `{"bytes": ...}`."""
+    """Converts the values of a Flower message to JSON, and collects their tensors for a safetensors file.
+
+    A value of a type that JSON lacks becomes an object whose only key names the type, such as `{"bytes": ...}`.
+    """
 
     def __init__(self) -> None:
-        # The tensors since the last `take_file()`, each with the object that it was made from.
+        # The tensors added since the last `take_file()`, by name, each with the object that it was made from.
         self._tensors: dict[str, tuple[Any, NDArray[Any]]] = {}
         self._references: dict[int, tuple[Any, Json]] = {}
         self._names = {"__metadata__"}
@@ -51,7 +58,7 @@ class Packer:
         """
         tensors, self._tensors = self._tensors, {}
         metadata = None if about is None else {_METADATA_KEY: json.dumps(about, separators=(",", ":"))}
-        # safetensors copies memory as it is, so it must be in C order.
+        # Convert each tensor to C order, because safetensors copies raw memory and ignores strides.
         return save({name: np.asarray(tensor, order="C") for name, (_, tensor) in tensors.items()}, metadata)
 
     def pack(self, value: Any, name: str) -> Json:
@@ -90,7 +97,8 @@ class Packer:
                 name += "'"
             self._names.add(name)
             self._tensors[name] = source, tensor
-            # Memory order affects the rounding of sums, so it is preserved.
+            # Record the memory order so that it can be restored. It affects the rounding of sums, and thus
+            # whether a resumed run gives identical results.
             self._references[id(source)] = source, [name, "F" if np.isfortran(tensor) else "C"]
         return self._references[id(source)][1]
 

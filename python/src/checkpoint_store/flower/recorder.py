@@ -1,8 +1,12 @@
-"""Checkpoints a ServerApp from outside, by intercepting the public methods of its strategies.
+"""Checkpoints an unmodified ServerApp by intercepting the public methods of its strategies.
 
-A checkpoint is written when a round has been aggregated, before any client sees the result. After a failover the app starts
-from its first line, and finished rounds are *replayed*: `configure_*` returns no messages, and the other methods return their
-recorded results, with the last model of the same *fit* in place of each round's model. A fit is one `start()` or legacy run.
+A checkpoint is written when a round has been aggregated, before any client sees the result.
+
+After a failover, the app starts again from its first line, and the finished rounds are *replayed*. In a replayed round,
+the `configure_*` methods return no messages, so no client trains. The other methods return their recorded results.
+
+A *fit* is one call of a strategy's `start()`, or one run of Flower's legacy API. Normally only the last model of each
+fit is stored, so a replayed round returns that model instead of its own.
 
 A checkpoint is a folder:
 
@@ -52,7 +56,8 @@ KEPT_AGGREGATE_BYTES = 64 << 20
 # A new results file is started when the current one reaches this size. The full file no longer changes, so
 # the store does not send its chunks again with every checkpoint.
 _RESULTS_FILE_BYTES = 32 * 1024
-# The records in which Flower's workflows keep the model and the round.
+# The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
+# are not saved with the rest of that state, because the replay rebuilds them.
 _WORKFLOW_RECORDS = ("parameters", "config")
 
 log = logging.getLogger("flwr.checkpoint_store")
@@ -92,7 +97,8 @@ class _Fit:
     # Number of messages sent in a round that is not aggregated yet.
     awaited: int = 0
     has_ended: bool = False
-    # The strategy's scalar attributes, kept after its full state is dropped.
+    # The strategy's changed scalar attributes, such as an early-stop flag. They remain in the checkpoint
+    # after the rest of a finished fit's state is dropped.
     flags: Json = None
     # `is_replayed`: the training of `round` was replayed from the checkpoint instead of being run.
     # `has_model`: the app has been given the checkpoint's model.
@@ -127,8 +133,9 @@ class _Call:
 class Recorder:
     """Writes the checkpoints of one job, and resumes it from `checkpoint`.
 
-    `write(round, pack)` durably stores the files that `pack()` returns. Rounds are numbered across all fits. `notes` is
-    caller data that is stored with each checkpoint.
+    The callback `write(round, pack)` must durably store the files that `pack()` returns. Round numbers keep increasing
+    across the app's `start()` calls. The caller may put its own data in the attribute `notes`, which is stored with
+    each checkpoint.
     """
 
     def __init__(self, job: str, checkpoint: Files | None, write: Callable[[int, Callable[[], Files]], None]) -> None:
@@ -136,11 +143,14 @@ class Recorder:
         self.notes: Json = {}
         self.stored_round = 0
         self.ignore: set[str] = set()
-        # Failed attempts at the next round. Each attempt samples different clients.
+        # The number of failed attempts at the next round. It is part of the sampling seed, so that each
+        # attempt samples different clients.
         self.failures = 0
-        # The newest `History` of the legacy API, if the caller knows it. Replayed rounds are added to it.
+        # The `History` object in which Flower's legacy API collects metrics, if the caller has set it. The
+        # metrics of replayed rounds are added to it.
         self.history: Any = None
-        # Why clients have failed in this round, by node id, and whether that is the app's fault. The caller may add to it.
+        # For each client that failed in this round, by node id: the reason, and whether the app was at fault.
+        # The caller may add entries.
         self.errors: dict[int, tuple[str, bool]] = {}
         self._write = write
         self._context: Context | None = None
@@ -163,11 +173,11 @@ class Recorder:
 
     @property
     def is_recording(self) -> bool:
-        """Whether the app has used a strategy, or `restore()`."""
+        """Whether checkpoints are being written, which is so once the app has used a strategy or called `restore()`."""
         return bool(self._fits) or self._is_manual
 
     def track(self, context: Context) -> None:
-        """Also save the ServerApp's `Context.state`."""
+        """Include the ServerApp's `Context.state` in every checkpoint."""
         self._context = context
 
     def close(self) -> None:
@@ -177,7 +187,7 @@ class Recorder:
         self._check_previous_round()
 
     def abandon(self) -> None:
-        """Call this when the app has exited, whether or not it succeeded."""
+        """Unmute Flower's log, which a replay mutes. Call this when the app has exited, even if it failed."""
         _mute(False)
 
     def wrap(self, strategy: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -214,7 +224,7 @@ class Recorder:
     # Custom loops.
 
     def restore(self, value: _T) -> tuple[int, _T]:
-        """See `restore()`."""
+        """Implement the module-level `restore()`: return the last saved round and its value."""
         self._is_manual = True
         if self._saved is None:
             return self.stored_round, value
@@ -225,7 +235,7 @@ class Recorder:
         return self.stored_round, value
 
     def save(self, server_round: int, value: Any) -> None:
-        """See `save()`."""
+        """Implement the module-level `save()`: store `value` as the checkpoint of `server_round`."""
         if not self._is_manual or server_round <= self.stored_round:
             raise Refused(f"save({server_round}, ...): call restore() first, and continue after the round that it returns")
         packer = StatePacker()
@@ -304,7 +314,10 @@ class Recorder:
         return messages
 
     def _keep_aggregates(self, fit: _Fit, model: Any, last_round: int) -> None:
-        """Keep every round's aggregate if the app's loop derives the next model from it, because the replay needs them."""
+        """Keep each round's aggregated model if the app modifies the model between rounds.
+
+        Such an app computes the next model from the aggregate, so a replay must return the aggregate of every round.
+        """
         if not last_round or not fit.aggregates and _bytes_of(model) == _bytes_of(fit.model):
             return
         if not fit.aggregates and fit.previous is not None:
@@ -396,7 +409,10 @@ class Recorder:
             self._in_call = False
 
     def _sample(self, fit: _Fit, call: _Call, phase: str) -> list[Any]:
-        """Sample clients with `random` seeded by the round, so that a seeded app gets the same sample after a failover."""
+        """Call the strategy's `configure_*` method with `random` seeded from the round number.
+
+        An app that sets its own seed then samples the same clients after a failover as it would have without one.
+        """
         if fit.is_legacy and type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
             manager.clients = _SortedClients(manager.clients)
         with _seeded(repr((self._sampling_seed, self._round, phase, self.failures if phase == "train" else 0))):
@@ -454,7 +470,8 @@ class Recorder:
         fit = self._current
         if fit and fit.is_replayed and not fit.has_model and self._round == self.stored_round and len(self._fits) == 1:
             raise self._other_job("the app does not aggregate a round without messages; use restore() and save()")
-        # SecAgg+ ends a round without aggregating it if too many clients fail.
+        # Fail if the previous round sent messages but was never aggregated. Flower's secure aggregation
+        # (SecAgg+) silently skips the aggregation if too many clients fail.
         if fit and fit.is_legacy and fit.awaited and self.errors:
             raise self._round_failed(fit)
 
@@ -564,7 +581,10 @@ class Recorder:
 
 
 def restore(value: _T) -> tuple[int, _T]:
-    """Return the last round stored by `save()` and its value, or `(0, value)`. For a ServerApp with a custom loop.
+    """Resume a ServerApp that has its own training loop instead of a strategy.
+
+    Returns the last round that `save()` stored and the value that it saved. If there is no checkpoint, returns `(0,
+    value)`.
 
     Objects with `state_dict()` in `value` are restored in place. From this call on, strategies are no longer checkpointed
     automatically. Under `flwr run` it always returns `(0, value)`.
@@ -578,7 +598,9 @@ def restore(value: _T) -> tuple[int, _T]:
 
 
 def save(server_round: int, value: Any) -> None:
-    """Store `value` as the checkpoint of a round, counted from 1, and return once it is replicated. See `restore()`.
+    """Store `value` as the checkpoint of `server_round`, and return once it is replicated.
+
+    Rounds count from 1. Call `restore()` first; its documentation has an example.
 
     Raises `Refused` if `value` holds something that cannot be stored. Under `flwr run` it does nothing.
     """
@@ -592,7 +614,7 @@ def _freeze(fit: _Fit) -> None:
 
 
 def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
-    """Sort the replies, because their order of arrival would affect the rounding of sums."""
+    """Sort the replies by client, so that the rounding of the aggregate does not depend on their order of arrival."""
     replies: Iterable[Any] = call.get(1, "replies", "results")
     ordered = sorted(replies, key=lambda reply: str(reply[0].cid) if fit.is_legacy else reply.metadata.src_node_id)
     call.set(ordered, 1, "replies", "results")
@@ -600,7 +622,11 @@ def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
 
 
 class _SortedClients(dict[str, Any]):
-    """Clients in sorted order. The legacy API samples them in connection order, which a failover changes."""
+    """A dictionary of clients that iterates in sorted order.
+
+    Flower's legacy API samples from the clients in the order in which they connected. A failover changes that order,
+    and would therefore change the sample.
+    """
 
     def __iter__(self) -> Iterator[str]:
         return iter(sorted(self.keys()))
@@ -613,7 +639,10 @@ def _bytes_of(model: Any) -> list[bytes]:
 
 
 def _copy_of(model: Any) -> Any:
-    """Copy a model, sharing its bytes. Flower empties records and `Parameters` when it converts them."""
+    """Return a shallow copy of a model, which shares the bytes of its arrays.
+
+    The copy is needed because Flower empties records and `Parameters` when it converts them.
+    """
     if isinstance(model, ArrayRecord):
         return ArrayRecord({name: copy.copy(array) for name, array in model.items()})
     return Parameters(list(model.tensors), model.tensor_type) if isinstance(model, Parameters) else model

@@ -1,4 +1,4 @@
-"""Checkpoints for an app that runs on a stock SuperLink. Uses only flwr's public API."""
+"""Adds checkpoints to an app that runs on Flower's own server, the SuperLink. Uses only flwr's public API."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ _jobs: dict[tuple[str, str], tuple[Lease, Recorder]] = {}
 class Replicated:
     """Wraps a strategy so that it stores every round, and resumes from the last stored round.
 
-    `ignore` names attributes that need not be stored. For `job`, `url` and `timeout_s`, see `Store`. Under
-    `checkpoint-store serve --flower`, which checkpoints every strategy, only `ignore` has an effect.
+    `ignore` names attributes of the strategy that need not be stored. For `job`, `url` and `timeout_s`, see `Store`.
+    `checkpoint-store serve --flower` already checkpoints every strategy, so under that command only `ignore` has an
+    effect.
     """
 
     def __init__(self, strategy: Strategy, job: str, url: str | None = None, timeout_s: float = 60.0, ignore: Iterable[str] = ()) -> None:
@@ -43,9 +44,12 @@ class Replicated:
         self._ignore = set(ignore)
 
     def start(self, *args: Any, **kwargs: Any) -> Result:
-        """Like `start()` of the strategy. The first call waits for the job's lease, which this process then keeps.
+        """Call the strategy's `start()`, with checkpoints.
 
-        Raises `LeaseLost` if another ServerApp has taken over, `OtherJob`, or `RoundFailed`.
+        The first call waits for the job's lease, which this process then keeps.
+
+        Raises `LeaseLost` if another ServerApp has taken over, `OtherJob` if the job's checkpoints do not match this
+        app, and `RoundFailed` if no client returns a result.
         """
         if recorder.active is not None:
             recorder.active.ignore |= self._ignore
@@ -62,7 +66,8 @@ class Replicated:
         try:
             return self.strategy.start(*args, **kwargs)
         except BaseException:
-            # Another attempt, here or elsewhere, resumes from the last checkpoint.
+            # Discard the in-memory state and release the lease, so that the next attempt, on this host or
+            # another, resumes from the last checkpoint.
             job.abandon()
             del _jobs[key]
             lease.release()

@@ -1,4 +1,4 @@
-"""One run of a ServerApp: its `Grid` over the daemon, and its checkpoints."""
+"""Runs a ServerApp, and implements Flower's `Grid` for it by sending its messages through the daemon."""
 
 from __future__ import annotations
 
@@ -76,8 +76,9 @@ class Server(Grid):
         self._is_saved = False
         self._has_warned = False
         self._recorder = Recorder(job, files or None, self._write)
-        # `lineage` has the last round that each earlier server has stored. `partitions` has a node id for each partition.
-        # `stateful` has the nodes whose Context.state is not empty.
+        # Metadata that is stored with every checkpoint. `lineage` has the last round that each recent server
+        # stored. `partitions` has the node id that trains on each data partition. `stateful` lists the nodes
+        # whose `Context.state` is not empty.
         self._notes = self._recorder.notes = self._recorder.notes or {
             "run_id": secrets.randbits(63),
             "code": code,
@@ -150,7 +151,8 @@ class Server(Grid):
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         ids: list[str] = []
-        # Consecutive messages with equal arrays are one broadcast.
+        # Group consecutive messages with equal arrays into one batch, so that the arrays are passed to the
+        # daemon only once.
         batches: list[tuple[Packer, list[Json]]] = []
         content = packed = None
         for message in messages:
@@ -242,7 +244,8 @@ class Server(Grid):
         message, files = pending.reply
         if message["type"] == "no_reply":
             return Error(compat.CLIENT_APP_RAISED_EXCEPTION if message["is_crash"] else compat.NODE_UNAVAILABLE, message["reason"])
-        # A trainer is not trusted, and must not be able to stop the server.
+        # Turn any parsing failure into an error reply, so that a malformed reply from an untrusted client
+        # cannot stop the server.
         try:
             header = json.loads(message["header"])
             if "error" in header:

@@ -36,7 +36,8 @@ _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, fro
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _DELETED = {"deleted": None}
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
-# Attributes that need no saving: copies of the last model, which `configure_train` sets before they are read.
+# Attributes that are not saved, each with the Flower strategies that have it. They hold a copy of the last
+# model, which `configure_train` sets again before it is read.
 _SET_ANEW = {
     "current_arrays": {"FedOpt", "DifferentialPrivacyServerSideAdaptiveClipping", "DifferentialPrivacyServerSideFixedClipping"},
     "current_bst": {"FedXgbBagging"},
@@ -44,7 +45,11 @@ _SET_ANEW = {
 
 
 class StatePacker(Packer):
-    """Also packs collections, paths, arrays, PyTorch tensors, objects with `state_dict()`, and objects of the app's classes."""
+    """A `Packer` for the state of a strategy, which supports more types than a message needs.
+
+    It also packs collections, paths, arrays, PyTorch tensors, objects with `state_dict()`, and instances of the app's
+    own classes.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,11 +97,15 @@ class StatePacker(Packer):
 
 
 class StateUnpacker(Unpacker):
-    """The inverse of `StatePacker`, for checkpoints only: it creates objects of classes that are already imported."""
+    """The inverse of `StatePacker`.
+
+    Use it only for checkpoints, never for client messages, because it can create an instance of any imported class.
+    """
 
     def __init__(self, *files: bytes) -> None:
         super().__init__(*files)
-        # Preserves aliasing: two references unpack to the same array. Clear this to get new copies.
+        # The arrays unpacked so far, by name, so that two references to one array unpack to the same object.
+        # Clear this to get new copies.
         self.arrays: dict[str, Any] = {}
 
     def unpack(self, packed: Json, current: Any = None) -> Any:
@@ -168,8 +177,9 @@ class StateUnpacker(Unpacker):
 class Tracker:
     """Tracks the attributes of a strategy and of its nested objects, and other mappings that change between rounds.
 
-    A value is saved once it differs from its initial value. A new server thus keeps its own paths and settings, but inherits
-    an adaptive clipping norm. Arrays are always saved, because they may change in place.
+    A value is saved only after it has changed from its initial value. After a failover, the new server therefore keeps
+    its own paths and settings, but inherits learnt values such as an adaptive clipping norm. Arrays are always saved,
+    because they may change in place.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
@@ -180,7 +190,7 @@ class Tracker:
         self._first_keys: dict[str, list[str]] = {}
         self._originals: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._ignored: set[tuple[str, str]] = set()
-        # The values that have not changed yet.
+        # The initial value, in packed form, of each attribute that has not changed yet.
         self._settings: dict[tuple[str, str], Json] = {}
 
     def add_object(self, name: str, owner: Any, ignore: Iterable[str] = ()) -> None:
@@ -258,7 +268,9 @@ class Tracker:
                     yield holder, key, value
 
     def _values(self, holder: str) -> Iterator[tuple[str, Any, Json, list[Any]]]:
-        """Yield each value that can be saved, packed separately, with its arrays. Warns about the other values."""
+        """Yield the key, value, packed form and arrays of each entry of `holder`. Warn about entries that cannot be
+        saved.
+        """
         for key, value in list(self._holders[holder].items()):
             if (holder, key) in self._ignored or _is_stateless(value) or self._is_holder(value):
                 continue
@@ -276,13 +288,15 @@ class Tracker:
 
 
 def reseed() -> None:
-    """Seed every generator of Python and NumPy, and the global one of PyTorch, from the system.
+    """Reseed all Python and NumPy random generators, and PyTorch's global one, from the operating system.
 
-    An app that has seeded them would otherwise reuse the privacy noise of its first rounds.
+    This is done after a failover. An app with a fixed seed would otherwise draw the same differential-privacy noise as
+    in its first rounds.
     """
     np.random.seed()
     for value in gc.get_objects():
-        # Not isinstance(), which runs the code of proxy objects.
+        # Avoid isinstance() here, because it reads `__class__`, which can run arbitrary code in proxy
+        # objects.
         if issubclass(type(value), np.random.BitGenerator):
             with suppress(TypeError, NotImplementedError):
                 value.state = type(value)(secrets.randbits(128)).state
@@ -302,7 +316,10 @@ def _in_place(current: Any, value: Any) -> Any:
 
 
 def _is_stateless(value: Any) -> bool:
-    """Return whether `value` is code or part of the runtime. A bound method has the state of its object."""
+    """Return whether `value` has no state to save, as is the case for functions, classes and Flower's runtime objects.
+
+    A bound method counts as stateful if its object may have state that is not tracked elsewhere.
+    """
     if isinstance(value, functools.partial):
         return _is_stateless(value.func)
     if inspect.isroutine(value):
@@ -327,7 +344,10 @@ def _is_plain_object(value: Any) -> bool:
 
 
 def _is_of_app(file: str | None) -> bool:
-    """Return whether `file` belongs to the app. Excludes libraries, and compiled modules, which have state outside `vars()`."""
+    """Return whether `file` is a Python source file of the app itself.
+
+    Libraries and compiled modules do not count, because their objects may have state outside `vars()`.
+    """
     if not file or not file.endswith(".py") or file.startswith(sysconfig.get_path("stdlib")):
         return False
     return not {"site-packages", "dist-packages"} & set(pathlib.PurePath(file).parts)
@@ -338,7 +358,10 @@ def _name_of(kind: type) -> str:
 
 
 def pack_error(error: Exception) -> Json:
-    """Pack an exception that the app uses to leave a loop. Its class is often defined locally."""
+    """Pack an exception, such as one that stops training early, so that a replay can raise it again.
+
+    Only the name of its class and its arguments are stored.
+    """
     return [_name_of(type(error)), [argument if isinstance(argument, (bool, int, float)) else str(argument) for argument in error.args]]
 
 

@@ -1,16 +1,16 @@
 //! A simulated in-process network with delay, jitter, loss, duplication, bandwidth limits, partitions, pauses
 //! and crashes. It runs on tokio's clock.
 //!
-//! With a paused clock and one thread, the seed determines the run. Every random choice comes from the ChaCha
-//! stream of its directed link, nothing iterates in hash order, and waiting tasks are woken in order.
-//! (`tokio::sync::watch` wakes several waiters in random order, so two tasks that await `connected()` of the
-//! same node are an exception.)
+//! With a paused clock and one thread, the same seed gives the same run. Each directed link has its own
+//! seeded random generator, nothing iterates in hash order, and waiting tasks are woken in order. There is
+//! one exception: if two tasks await `connected()` of the same node, `tokio::sync::watch` wakes them in
+//! random order.
 //!
 //! # What is modelled
-//! - **Connections** behave as in [`quic`](super::quic): each pair of mutually reachable nodes has one. It
-//!   stays open, and listed in `connected`, until the idle timeout expires. A crashed or unreachable peer is
-//!   silent; only [`Transport::close`] is noticed immediately. A restart interrupts the requests to the
-//!   node's previous incarnation.
+//! - **Connections** behave as in [`quic`](super::quic): each pair of nodes that can reach each other has
+//!   one. If the peer crashes or becomes unreachable, the connection stays listed in `connected` until the
+//!   idle timeout expires. Only [`Transport::close`] is noticed immediately. When a node restarts, requests
+//!   that were sent to it before the restart fail.
 //! - **Loss** affects packets of [`PACKET_BYTES`]. As on any reliable stream, a lost packet delays its
 //!   message by one retransmission timeout; it is not an error.
 //! - **Pauses** stop the messages of a node, not its tasks: messages from and to it are held until it
@@ -27,10 +27,10 @@
 //!   over bulk data. This matches two QUIC connections of which one is nearly idle.
 //!
 //! # What is not modelled
-//! Handshakes are atomic: they fail or succeed after one and a half round trips. Without
-//! [`ChannelNetwork::imitate_quic`] there are no headers, acknowledgements, keep-alives or congestion control,
-//! and datagram counts are estimated from frame sizes. Dropping a request takes effect immediately, also at the peer; a
-//! message in flight is then never delivered.
+//! A handshake has no separate packets: it fails or succeeds as a whole after one and a half round trips.
+//! Unless [`ChannelNetwork::imitate_quic`] is called, there are no headers, acknowledgements, keep-alives or
+//! congestion control, and datagram counts are estimated from frame sizes. Cancelling a request takes effect
+//! immediately at both ends, so a message that is in flight is never delivered.
 
 mod model;
 mod overhead;
@@ -75,7 +75,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The simulated network. Clones share it.
 ///
-/// It owns the handlers of its nodes until they close or crash.
+/// The network keeps each node's request handler alive until that node closes or crashes.
 #[derive(Clone)]
 pub struct ChannelNetwork {
     net: Arc<Net>,
@@ -89,7 +89,7 @@ impl fmt::Debug for ChannelNetwork {
 
 struct Net {
     interfaces: Arc<Mutex<Interfaces>>,
-    /// Key of the keyed hash that stands in for signatures.
+    /// The key for simulated signatures, which are keyed hashes; see `Sealer`.
     secret: [u8; 32],
     idle_timeout: Duration,
     max_body_bytes: u64,
@@ -103,7 +103,7 @@ struct Net {
     undetected: AtomicU64,
 }
 
-/// The endpoint of one incarnation of a node.
+/// A node's endpoint on the simulated network. A restarted node gets a new one.
 struct Endpoint {
     id: NodeId,
     handler: Mutex<Option<Arc<dyn Handler>>>,
@@ -133,8 +133,8 @@ impl ChannelNetwork {
         Self::over(Arc::default(), seed, link, nodes, (idle_timeout, max_body_bytes))
     }
 
-    /// Creates a second network of the same nodes. Both networks use the same interfaces and share their
-    /// bandwidth.
+    /// Creates a second network of the same nodes, for example for the other plane. The two networks share
+    /// each node's bandwidth.
     #[must_use]
     pub fn beside(&self, seed: u64, idle_timeout: Duration, max_body_bytes: u64) -> Self {
         let (link, nodes) = {
@@ -168,8 +168,8 @@ impl ChannelNetwork {
         Self { net: Arc::new(net) }
     }
 
-    /// Starts a new incarnation of `node` and returns its transport. Must be called inside a tokio runtime.
-    /// An unknown id is added to the network; a running node is crashed first.
+    /// Starts or restarts `node` and returns its transport. If the id is unknown, it is added to the network.
+    /// If the node is already running, it is crashed first. Must be called inside a tokio runtime.
     pub fn join(&self, node: NodeId) -> Arc<dyn Transport> {
         self.crash(node);
         let endpoint = Arc::new(Endpoint {
@@ -183,7 +183,8 @@ impl ChannelNetwork {
         });
         lock(&self.net.endpoints).insert(node, endpoint.clone());
         self.net.change(Scope::Of(node), |model| model.set_up(node, true));
-        // Connections of the previous incarnation count as open until the peers notice its crash.
+        // If the node has restarted, its old connections still count as open until the peers notice the
+        // crash.
         let connected = lock(&self.net.model).connected(node);
         endpoint.connected.send_if_modified(|known| {
             let changed = *known != connected;
@@ -234,7 +235,7 @@ impl ChannelNetwork {
         lock(&self.net.model).corruption = share;
     }
 
-    /// Makes `node` Byzantine: it falsifies this share of its frames.
+    /// Makes `node` Byzantine: it passes the fraction `share` of the frames that it sends through `falsify`.
     pub fn set_byzantine(&self, node: NodeId, share: f64, falsify: Falsify) {
         lock(&self.net.model).falsified.insert(node, (share, falsify));
     }
@@ -280,20 +281,20 @@ impl ChannelNetwork {
         self.net.change(Scope::Of(node), |model| model.set_faults(node, faults));
     }
 
-    /// Gives `node` another bandwidth than that of the [`LinkSpec`], in bytes per second.
+    /// Sets the bandwidth of `node` in bytes per second, overriding that of the [`LinkSpec`].
     pub fn set_bandwidth(&self, node: NodeId, bytes_per_s: u64) {
         lock(&self.net.model).bandwidths.insert(node, bytes_per_s);
     }
 
-    /// Routes messages by `routes`, whose delay and loss add to those of the [`LinkSpec`], and whose bottlenecks
-    /// replace its bandwidth.
+    /// Sets a model of the route between each pair of nodes. A route's delay and loss are added to those of
+    /// the [`LinkSpec`], and its bottlenecks replace the `LinkSpec`'s bandwidth.
     pub fn set_routes(&self, routes: Arc<dyn LinkModel>) {
         lock(&self.net.model).routes = Some(routes);
     }
 
-    /// Imitates [QUIC](super::quic) more closely: counts headers, acknowledgements and keep-alives, slows bulk
-    /// data on lossy paths, and notices late that the peer of an unused connection is gone. Must be called before
-    /// a node joins.
+    /// Makes the network imitate [QUIC](super::quic) more closely. Traffic counts then include headers,
+    /// acknowledgements and keep-alives. Congestion control slows bulk data on lossy paths, and a dead peer
+    /// is noticed later if its connection is unused. Must be called before any node joins.
     pub fn imitate_quic(&self, timeouts: IdleTimeouts) {
         lock(&self.net.model).quic = Some(timeouts);
     }
@@ -348,7 +349,7 @@ impl Net {
         self.changes.notify();
     }
 
-    /// Waits until the connection `generation` of `pair` is lost.
+    /// Waits until the connection between `pair` that has this `generation` number is lost or replaced.
     async fn until_lost(&self, pair: Pair, generation: u64) {
         let gone = || lock(&self.model).generation(pair) != Some(generation);
         self.changes.until(|| gone().then_some(())).await;
@@ -420,8 +421,8 @@ impl Net {
     }
 
     /// Adds `cost` to the sent counters of the sender and of every node that relays the datagrams. A crashed
-    /// node still relays, because its router keeps running; its cost is added to the sender's counters
-    /// instead.
+    /// node still relays, because only its process has stopped and its host still forwards packets. It has no
+    /// counters any more, so its share is added to the sender's.
     fn count_sent(&self, from: &Endpoint, relays: &[NodeId], lane: Lane, cost: Cost) {
         from.datagram(lane, |count| cost.add_to(count));
         for relay in relays {
@@ -447,7 +448,8 @@ impl Net {
         }
     }
 
-    /// Counts a request as open until the result is dropped, if the network imitates QUIC.
+    /// Marks a request as open until the returned guard is dropped, because QUIC sends keep-alives more often
+    /// while a request is open. Returns `None` unless the network imitates QUIC.
     fn open_request<'a>(self: &'a Arc<Self>, from: &'a Endpoint, to: NodeId) -> Option<OpenRequest<'a>> {
         let timeouts = self.quic()?;
         let timer = lock(&self.model).open_request(Pair::new(from.id, to));
@@ -525,7 +527,7 @@ impl Net {
         }
         let result = match self.arrived((from.id, to), (Status::Request, class), request) {
             Ok(request) => run_handler(self.clone(), endpoint.clone(), from.id, joined(request)).await?,
-            // A QUIC endpoint responds to an invalid frame in the same way.
+            // Refuse a corrupt request, as the QUIC transport does.
             Err(error) => Err(Refusal(error.to_string())),
         };
         let (response, refused) = match result {
@@ -612,7 +614,7 @@ async fn run_handler(
     }
 }
 
-/// Joins the segments of the body into one, as in a received frame.
+/// Joins the segments of the body into one, because a frame that arrives over QUIC has at most one segment.
 fn joined(mut frame: Frame) -> Frame {
     frame.body.retain(|segment| !segment.is_empty());
     if frame.body.len() > 1 {
@@ -658,8 +660,8 @@ impl Endpoint {
     }
 }
 
-/// Simulated signatures: a keyed hash, which is 100 times faster than signing. One secret covers all nodes,
-/// but each node can only request its own signatures.
+/// Simulates signatures with a keyed hash, which is 100 times faster than real signing. All nodes share one
+/// key. A node still cannot forge signatures, because `sign` always includes the id of the local node.
 #[derive(Debug)]
 struct Sealer {
     secret: [u8; 32],

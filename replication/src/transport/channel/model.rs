@@ -1,5 +1,5 @@
-//! The model of the simulated network: reachability, connections, and arrival times. Pure functions of events
-//! and time.
+//! The state of the simulated network: which nodes can reach each other, which connections are open, and when
+//! a message arrives. This module only computes; the parent module does the waiting and the delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -15,11 +15,12 @@ use crate::checkpoint::NodeId;
 use crate::transport::route::{Bottleneck, Capacity, LinkModel, Queue, Route};
 use crate::transport::{Falsify, IdleTimeouts, Lane};
 
-/// Bytes per packet, for loss and for estimated datagram counts.
+/// Size of a simulated packet, in bytes. Messages are divided into packets of this size to simulate loss and
+/// to estimate datagram counts.
 pub const PACKET_BYTES: u64 = 1200;
 
-/// Maximum number of retransmissions per message. With a loss of 1, a message arrives very late instead of
-/// never.
+/// Maximum number of retransmissions per message. Because of this limit, a message still arrives, very late,
+/// if the link loses every packet.
 const MAX_RETRANSMISSIONS: u32 = 64;
 
 /// Faults that affect the messages sent by one node.
@@ -86,36 +87,38 @@ impl Pair {
 
 #[derive(Debug, Default)]
 struct Connection {
-    /// Whether the surviving endpoints consider the connection open.
+    /// Whether the connection counts as open. It stays open after one endpoint crashes, until the other
+    /// endpoint notices.
     up: bool,
     /// Whether an endpoint has crashed since the connection was opened.
     stale: bool,
     /// Incremented when the connection is lost or replaced.
     generation: u64,
-    /// Whether both endpoints reached each other at the last refresh.
+    /// Whether the two nodes could reach each other at the last call of `Model::refresh`.
     reachable: bool,
     /// Requests that wait for a response, in either direction.
     requests: u32,
     /// Whether a request has been open during the current outage. The first such request starts the idle
     /// timeout.
     is_missed: bool,
-    /// Incremented at each change of reachability. It invalidates earlier timers.
+    /// Incremented whenever `reachable` changes. A timer that was started with an earlier value is ignored
+    /// when it fires.
     epoch: u64,
 }
 
-/// A pending change of a connection.
+/// A timer that opens a connection when its handshake completes, or closes it when its idle timeout expires.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timer {
     pair: Pair,
     epoch: u64,
 }
 
-/// How the network delivers a message.
+/// The path and timing of one message, computed when the message is sent.
 #[derive(Debug)]
 pub(super) struct Departure {
-    /// When the last byte arrives, unless a later bottleneck delays it.
+    /// When the last byte arrives, unless the message has to queue at one of the remaining `bottlenecks`.
     pub(super) arrives: Instant,
-    /// When the first byte reaches the bottlenecks after the sender's own.
+    /// When the first byte reaches the remaining `bottlenecks`, having already passed the sender's own link.
     pub(super) first_arrives: Instant,
     pub(super) bottlenecks: Vec<Bottleneck>,
     pub(super) relays: Vec<NodeId>,
@@ -130,7 +133,8 @@ struct Busy {
     bulk: u64,
 }
 
-/// The queues of all bottlenecks. Networks of the same nodes can share them.
+/// The queues at all bottlenecks. Two networks of the same nodes, such as the two planes, can share these
+/// queues so that they compete for bandwidth.
 #[derive(Debug, Default)]
 pub(super) struct Interfaces {
     /// The time of the first message. Bandwidth traces are replayed from this time.
@@ -138,27 +142,29 @@ pub(super) struct Interfaces {
     queues: BTreeMap<Queue, Busy>,
 }
 
-/// The pairs of nodes that a change may connect or disconnect.
+/// Which connections a change to the network may affect: those of one node, or all of them.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Scope {
     Of(NodeId),
     All,
 }
 
-/// Timers to start, by their delay.
+/// Timers that the caller must start, grouped by the time after which they fire.
 pub(super) type Timers = BTreeMap<Duration, Vec<Timer>>;
 
 #[derive(Debug)]
 pub(super) struct Model {
     seed: u64,
     pub(super) link: LinkSpec,
-    /// If set, replaces the bandwidth of `link`, and adds to its delay and loss.
+    /// A model of the route between each pair of nodes. If it is set, its bottlenecks replace the bandwidth
+    /// of `link`, and its delay and loss are added to those of `link`.
     pub(super) routes: Option<Arc<dyn LinkModel>>,
     /// Nodes whose bandwidth differs from that of `link`, in bytes per second.
     pub(super) bandwidths: BTreeMap<NodeId, u64>,
-    /// Set if the network imitates QUIC.
+    /// The keep-alive and idle timers of the connections. Set only if the network imitates QUIC's overhead
+    /// and timing.
     pub(super) quic: Option<IdleTimeouts>,
-    /// Added to the delay of every link of a node, one way.
+    /// For each node, an extra one-way delay on all of its links.
     pub(super) distances: BTreeMap<NodeId, Duration>,
     /// The known nodes, and whether each is up.
     nodes: BTreeMap<NodeId, bool>,
@@ -273,7 +279,8 @@ impl Model {
         happens(corruption).then_some(Tamper::Flip)
     }
 
-    /// The generation of the open connection of `pair`.
+    /// Returns the generation number of the connection between `pair`, or `None` if it is not open. The
+    /// number changes when the connection is lost or replaced.
     pub(super) fn generation(&self, pair: Pair) -> Option<u64> {
         self.connections.get(&pair).filter(|connection| connection.up).map(|connection| connection.generation)
     }
@@ -455,7 +462,8 @@ impl Model {
         let rng = self.rng(from, to);
         let jitter = jitter.mul_f64(rng.random::<f64>());
         // Treat a control message as one packet, so that its exact size does not affect the random losses.
-        // The size of chitchat's messages varies between runs with the same seed.
+        // Otherwise runs would not be reproducible, because the gossip library (chitchat) sends messages
+        // whose size varies even with the same seed.
         let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
         let mut arrives = leaves + delay + jitter;
         let first_arrives = first + delay + jitter;
@@ -484,9 +492,9 @@ impl Model {
 }
 
 impl Interfaces {
-    /// Queues a message at the bottleneck `at`, which its first byte reaches at the time `ready`. Returns the
-    /// times at which its first and its last byte pass the bottleneck. Calls must be made in the order of
-    /// `ready`. Control messages overtake bulk data.
+    /// Queues a message at the bottleneck `at`. `ready` is the time at which its first byte arrives there.
+    /// Returns the times at which its first and its last byte have passed. Control messages overtake bulk
+    /// data. Calls must be made in ascending order of `ready`.
     pub(super) fn pass(
         &mut self,
         at: &Bottleneck,
@@ -506,7 +514,8 @@ impl Interfaces {
     }
 }
 
-/// Returns how long congestion control lets `bytes` take on a lossy path (Mathis and others, 1997).
+/// Returns the time to send `bytes` on a lossy path, where congestion control limits the rate. Uses the TCP
+/// throughput formula of Mathis et al. (1997).
 fn congested_time(bytes: u64, round_trip: Duration, loss: f64) -> Duration {
     let packets_per_round_trip = 1.22 / loss.sqrt();
     round_trip.mul_f64((bytes / PACKET_BYTES) as f64 / packets_per_round_trip)

@@ -28,13 +28,14 @@ const HEADER_BYTES: u64 = 28;
 const ACKNOWLEDGEMENT_BYTES: u64 = 10;
 /// Size of a packet without data: a ping, an acknowledgement, or a connection close.
 const BARE_BYTES: u64 = 36;
-/// The UDP, IP and Ethernet headers, which take time on a link but are not in datagram counts.
+/// Size of the UDP, IP and Ethernet headers of a packet. They use up bandwidth on a link, but are not
+/// included in the reported byte counts.
 const OUTER_HEADER_BYTES: u64 = 42;
 
 /// How long an acknowledgement waits for a message to piggyback on.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 
-/// Datagrams and their bytes.
+/// An amount of traffic: a number of datagrams and their total size in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub(super) datagrams: u64,
@@ -67,7 +68,8 @@ pub(super) fn of_acknowledgement() -> Cost {
     Cost::bare(1)
 }
 
-/// The connections of a node, and when each was last used.
+/// Tracks when each connection of a node was last used. The pings and acknowledgements that QUIC would send
+/// are computed from these times instead of being simulated.
 #[derive(Debug, Default)]
 pub(super) struct KeepAlive {
     last_used: BTreeMap<(NodeId, Lane), Instant>,
@@ -76,7 +78,8 @@ pub(super) struct KeepAlive {
     /// For each peer that is reached through relays, the number of relays. The pings that the relays forward
     /// are added to this node's counters.
     pub(super) relays: BTreeMap<NodeId, u64>,
-    /// Arrival time of the unacknowledged control message of each peer.
+    /// For each peer, the arrival time of the control message that this node has not acknowledged yet, if
+    /// any.
     unacknowledged: BTreeMap<NodeId, Instant>,
 }
 

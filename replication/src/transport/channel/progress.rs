@@ -1,5 +1,7 @@
-//! Progress of bulk messages. The simulated network delivers messages atomically, so a message counts as
-//! making progress while it is in flight on a working link.
+//! Reports the progress of bulk messages on the simulated network, so that a slow transfer does not time out.
+//!
+//! The simulated network delivers each message in one step, so there are no partial bytes to count. Instead,
+//! a message counts as making progress while it is in flight on a working link.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -13,11 +15,12 @@ struct Flow {
     progress: u64,
 }
 
-/// The bulk messages of a network, by node and peer. Both directions count.
+/// For each node and each of its peers, the bulk messages in flight between the two and their progress
+/// counter. Messages in both directions count.
 #[derive(Default)]
 pub(super) struct Flows(Mutex<BTreeMap<NodeId, BTreeMap<NodeId, Flow>>>);
 
-/// A message that is in flight until this is dropped.
+/// A guard that counts one message as in flight until the guard is dropped.
 pub(super) struct InFlight<'a> {
     flows: &'a Flows,
     ends: (NodeId, NodeId),
@@ -29,8 +32,9 @@ impl Flows {
         InFlight { flows: self, ends: (from, to) }
     }
 
-    /// See [`Transport::progress`](crate::transport::Transport::progress). `works` returns whether the link
-    /// to a peer is working.
+    /// Returns the progress counter of `node`; see
+    /// [`Transport::progress`](crate::transport::Transport::progress). `works` returns whether the link to a
+    /// peer is working.
     pub(super) fn progress(&self, node: NodeId, peer: Option<NodeId>, works: impl Fn(NodeId) -> bool) -> u64 {
         let mut flows = lock(&self.0);
         let peers = peer.map_or(NodeId(0)..=NodeId(u64::MAX), |peer| peer..=peer);

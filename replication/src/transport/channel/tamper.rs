@@ -1,7 +1,8 @@
 //! Corrupts frames on the simulated network: bits that flip in transit, and frames that a Byzantine node
 //! falsifies.
 //!
-//! Both go through the real codec. The random generator alone decides what changes.
+//! A frame with a flipped bit goes through the real encoder and decoder, which exercises the checksum. All
+//! changes are drawn from the seeded random generator, so they are reproducible.
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
@@ -26,7 +27,8 @@ fn flip(bytes: &mut [u8], rng: &mut ChaCha8Rng) {
     }
 }
 
-/// Returns the frame as it arrives.
+/// Applies `tamper` to `frame` and returns the frame that the receiver gets, or the error with which its
+/// decoder rejects the frame.
 pub(super) fn deliver(
     tamper: Tamper,
     (status, class): (Status, Class),

@@ -3,8 +3,10 @@
 //!
 //! Only the node that dialled the connection closes it, and only if no request is open in either direction.
 //! If the peer sends a request just as the connection closes, the request is not read, so the peer can safely
-//! dial a new connection and retry. A peer that knows too few nodes to use on-demand connections also dials
-//! again, and then keeps its new connection open.
+//! dial a new connection and retry.
+//!
+//! Two nodes may disagree on whether the cluster is large. The node that considers it small dials again after
+//! the close, and keeps its new connection open.
 
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -18,8 +20,9 @@ use super::pool::Link;
 use crate::checkpoint::NodeId;
 use crate::transport::Lane;
 
-/// Number of usage checks within the period after which an unused connection is closed.
-const LOOKS: u32 = 4;
+/// How many times a connection is checked for use during the period after which an unused connection is
+/// closed.
+const USAGE_CHECKS: u32 = 4;
 
 /// A guard that marks the bulk connection to a peer as needed by a request.
 pub(super) struct Need<'a> {
@@ -66,8 +69,8 @@ impl Usage {
     }
 }
 
-/// Returns whether the peer closed `connection` as unused. If so, it has not read any request that was still
-/// open.
+/// Returns whether the peer closed `connection` because it was unused. In that case the peer has not read any
+/// request that was still open, so the request can be retried.
 pub(super) fn ended_unused(connection: &Connection) -> bool {
     matches!(
         connection.close_reason(),
@@ -81,8 +84,9 @@ impl Shared {
         !self.config.keeps_bulk && self.peers().len() > MAX_BULK_MESH
     }
 
-    /// Returns a guard that a bulk request must take before it looks up a connection, and hold until it
-    /// completes.
+    /// Marks the bulk connection to `peer` as needed until the returned guard is dropped, so that the
+    /// connection is not closed as unused. A bulk request must call this before it looks up the connection,
+    /// and hold the guard until it completes.
     pub(super) fn need_bulk(&self, peer: NodeId) -> Need<'_> {
         self.bulk_needs.send_if_modified(|needs| {
             *needs.entry(peer).or_default() += 1;
@@ -98,9 +102,9 @@ impl Shared {
         self.config.bulk_unused_after.unwrap_or_else(quiet)
     }
 
-    /// Returns the timer for calling [`Shared::end_unused`].
+    /// Returns a timer that ticks whenever [`Shared::end_unused`] should check a connection.
     pub(super) fn looks(&self) -> Interval {
-        interval((self.unused_after() / LOOKS).max(Duration::from_millis(1)))
+        interval((self.unused_after() / USAGE_CHECKS).max(Duration::from_millis(1)))
     }
 
     /// Closes a connection that this node dialled on demand, if it has been unused for long enough.

@@ -1,7 +1,7 @@
-//! A bound socket with its QUIC endpoint, and the tasks of a transport on it. Several clients can share one
-//! socket.
+//! Owns a transport's UDP socket, its QUIC endpoint and its background tasks, and shuts them down. Several
+//! client transports can share one socket.
 //!
-//! This module knows neither peers nor the purpose of connections.
+//! Dialling and accepting connections is left to the `link` module.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub(super) struct Bound {
     pub(super) addr: SocketAddr,
     /// Receive buffer as the kernel granted it, in bytes.
     pub(super) granted_buffer: usize,
-    /// Limits the number of concurrent first connection attempts.
+    /// Limits how many peers are dialled at the same time. Retries after a failure are not limited.
     pub(super) first_attempts: Arc<Semaphore>,
 }
 
@@ -64,7 +64,7 @@ impl Drop for Bound {
 
 /// The socket and the tasks of an open transport. Dropping it stops them.
 pub(super) struct Running {
-    /// Shared by clients that were bound together.
+    /// The socket. Client transports created by one call of `QuicTransport::bind_clients` share it.
     pub(super) bound: Arc<Bound>,
     pub(super) accepting: JoinSet<()>,
     pub(super) keeping: BTreeMap<NodeId, JoinSet<()>>,
@@ -81,7 +81,8 @@ impl Running {
         if Arc::strong_count(&self.bound) == 1 {
             self.bound.close();
             for connection in connections {
-                // quinn closes a connection and sends its last packet in one step.
+                // Once this wait ends, the peer's notification is on its way, because quinn marks a
+                // connection as closed and sends its last packet in one step.
                 connection.closed().await;
             }
         }

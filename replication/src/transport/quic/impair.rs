@@ -34,11 +34,11 @@ pub const MAX_DELAYED_DATAGRAMS: usize = 16_384;
 pub struct Impairment {
     /// Delay of every datagram.
     pub delay: Duration,
-    /// Maximum of the additional delay, which is uniform. The order of datagrams is kept.
+    /// Upper bound of a uniformly distributed additional delay. Jitter does not reorder datagrams.
     pub jitter: Duration,
     /// Share of datagrams that are lost, from 0 to 1.
     pub loss: f64,
-    /// Share of datagrams that are sent at once, before those in the delay queue, from 0 to 1.
+    /// Share of datagrams that skip the delay and so overtake earlier ones, from 0 to 1.
     pub reorder: f64,
 }
 
@@ -53,9 +53,9 @@ pub struct Schedule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DatagramFate {
     Lost,
-    /// It is sent at once, before those in the delay queue.
+    /// The datagram is sent at once, ahead of those in the delay queue.
     Overtakes,
-    /// It is sent after this time, and not before earlier ones.
+    /// The datagram is sent after this delay, but never ahead of earlier datagrams.
     Leaves(Duration),
 }
 
@@ -81,13 +81,15 @@ impl Schedule {
     }
 }
 
-/// Faults that are injected into a running endpoint, in addition to its impairment. Clones share them.
+/// A handle for changing an endpoint's packet loss and delay while it runs. These faults apply in addition to
+/// the endpoint's constant [`Impairment`]. Clones control the same faults.
 #[derive(Debug, Clone, Default)]
 pub struct InjectedFaults(Arc<Mutex<Faults>>);
 
 #[derive(Debug, Default)]
 struct Faults {
-    /// Permanent delay by destination.
+    /// A fixed delay for each destination, which simulates its distance. `InjectedFaults::set` does not
+    /// change it.
     distances: BTreeMap<SocketAddr, Duration>,
     /// Share of lost datagrams by destination, from 0 to 1.
     losses: BTreeMap<SocketAddr, f64>,
@@ -122,8 +124,9 @@ impl InjectedFaults {
     }
 }
 
-/// Wraps a socket for [`QuicConfig::wrap_socket`](super::QuicConfig::wrap_socket). Must be called inside a
-/// tokio runtime. Without impairment and faults, datagrams pass unchanged.
+/// Returns a socket wrapper for [`QuicConfig::wrap_socket`](super::QuicConfig::wrap_socket) that applies
+/// `impairment` and `faults` to outgoing datagrams. While both are empty, datagrams pass unchanged. The
+/// wrapper must be called inside a tokio runtime.
 #[must_use]
 pub fn wrapper(impairment: Impairment, seed: u64, faults: InjectedFaults) -> SocketWrapper {
     Arc::new(move |inner| {
@@ -158,7 +161,8 @@ struct ImpairedSocket {
     inner: Arc<dyn AsyncUdpSocket>,
     faults: InjectedFaults,
     decided: Mutex<Decided>,
-    /// Whether every datagram goes through the queue.
+    /// Whether a constant impairment is configured. If so, datagrams always go through the delay queue, even
+    /// while no fault is injected.
     always: bool,
     delayed: mpsc::Sender<Delayed>,
 }
@@ -198,7 +202,7 @@ async fn release(socket: Arc<dyn AsyncUdpSocket>, mut arriving: mpsc::Receiver<D
             else => return,
         }
         let Some((_, datagram)) = waiting.pop_first() else { continue };
-        // Any other error loses the datagram.
+        // Retry while the socket is full. On any other error, drop the datagram.
         while socket
             .try_send(&datagram.transmit())
             .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
@@ -314,7 +318,7 @@ mod tests {
         let fates = fates(ROUGH, 7, 10_000);
         let count = |fate| fates.iter().filter(|other| **other == fate).count();
         assert!((900..1100).contains(&count(DatagramFate::Lost)), "{}", count(DatagramFate::Lost));
-        // Share of the datagrams that are not lost.
+        // About 450 datagrams overtake: 5% of the 9,000 that are not lost.
         assert!((380..520).contains(&count(DatagramFate::Overtakes)), "{}", count(DatagramFate::Overtakes));
         let spans = || {
             fates
@@ -334,7 +338,8 @@ mod tests {
         assert_eq!(lost(ROUGH), lost(Impairment { jitter: Duration::ZERO, reorder: 0.0, ..ROUGH }));
     }
 
-    /// Sends numbered datagrams through an impaired socket and returns those that arrived, with the time each took.
+    /// Sends numbered datagrams through an impaired socket and returns those that arrived, with the time each
+    /// took.
     async fn through(impairment: Impairment, count: u32) -> Vec<(u32, Duration)> {
         let receiver = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let sender = TokioRuntime.wrap_udp_socket(std::net::UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();

@@ -7,15 +7,16 @@
 //!      | <------------- magic, version, incarnation --------------  | admitted; else closed with a code
 //! ```
 //!
-//! In TLS 1.3 the handshake of the dialler completes before the acceptor has checked its certificate. A
-//! connection therefore counts as live only after the response to the greeting.
+//! In TLS 1.3, the dialler's handshake completes before the acceptor has checked the dialler's certificate. A
+//! connection therefore counts as live only once the acceptor has answered the greeting.
 //!
-//! A node keeps control connections to all peers. The lower id dials immediately, the higher one only if no
-//! connection arrives within [`HIGHER_ID_DELAY`]. Either node can therefore reconnect after a restart, and
-//! both rarely dial at the same time. Small clusters maintain bulk connections in the same way. With more
-//! than [`MAX_BULK_MESH`] peers, a bulk connection is dialled by the first node that has data to send
-//! ([`Shared::connection`]) and closed when unused ([`super::demand`]), because most pairs in a large cluster
-//! never need one.
+//! A node keeps control connections to all peers. In each pair, the node with the lower id dials immediately.
+//! The other node dials only if no connection arrives within [`HIGHER_ID_DELAY`]. So either node can
+//! reconnect after a restart, yet the two rarely dial at the same time.
+//!
+//! Small clusters maintain bulk connections in the same way. In a large cluster, most pairs never need one.
+//! So with more than [`MAX_BULK_MESH`] peers, a bulk connection is dialled by the first node that has data to
+//! send ([`Shared::connection`]), and closed when unused ([`super::demand`]).
 
 use std::fmt;
 use std::pin::pin;
@@ -41,31 +42,34 @@ use crate::checkpoint::NodeId;
 use crate::transport::identity::CLIENT;
 use crate::transport::{Lane, frame};
 
-/// Default time for a peer's first reply in a handshake. After it the node dials again.
+/// How long a dialling node waits, by default, for the peer's first handshake reply before it dials again.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A whole handshake with its greeting may take this many times as long as the first reply.
+/// The time limit for a whole handshake, including the greeting, as a multiple of the limit for the first
+/// reply (`QuicConfig::handshake_timeout`).
 const HANDSHAKE_ROUND_TRIPS: u32 = 4;
 
 /// How long the node with the higher id waits for a connection before it dials.
 pub const HIGHER_ID_DELAY: Duration = Duration::from_millis(100);
 
-/// How long a request waits for a bulk connection to a peer that has a control connection.
+/// How long a bulk request waits for its connection to be opened, if so far only the control connection to
+/// the peer exists.
 const BULK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// With up to this many peers, a node opens all bulk connections in advance, so that no request waits for a
 /// handshake.
 pub const MAX_BULK_MESH: usize = 16;
 
-/// Maximum number of concurrent first connection attempts per endpoint. Without a limit, the handshakes of
-/// many nodes starting on few cores would all time out, repeatedly.
+/// Maximum number of peers that an endpoint dials at the same time, not counting retries. Without a limit,
+/// many nodes starting on few cores would overload the CPU, and all their handshakes would time out
+/// repeatedly.
 pub const MAX_FIRST_ATTEMPTS: usize = 8;
 
-/// Pause after the first failed attempt. It doubles with each further one.
+/// Pause after the first failed connection attempt. It doubles with each further failure.
 pub const FIRST_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Longest pause between attempts. The actual pause is random, between half of its nominal length and all of
-/// it.
+/// Limit on the doubling of the pause between connection attempts. Each actual pause is a random 50% to 100%
+/// of the computed length.
 pub const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// During a long outage, the pause between connection attempts grows beyond [`MAX_BACKOFF`], to the duration
@@ -171,7 +175,8 @@ impl Failure {
         Self::Refused(reason.to_string())
     }
 
-    /// The reason why a stream of `connection` failed: the loss of the connection, or an error of the stream.
+    /// Classifies an `error` on the stream that carries the greeting. If `connection` has closed, its close
+    /// reason is the cause. Otherwise the greeting is refused as invalid.
     fn of(connection: &Connection, error: &dyn fmt::Display) -> Self {
         connection.close_reason().map_or_else(|| Self::Refused(format!("bad greeting: {error}")), Self::from)
     }
@@ -273,7 +278,7 @@ pub(super) async fn maintain(
                 };
             }
             Err(failure) => {
-                // The peer may have connected meanwhile.
+                // Do not count the failure if the peer has connected to this node in the meantime.
                 failures = if shared.pool.live(peer, lane).is_some() { 0 } else { failures + 1 };
                 shared.failed(peer, lane, &failure);
             }
@@ -363,7 +368,8 @@ pub(super) async fn accept(shared: Arc<Shared>, endpoint: Endpoint) {
             drop(slot);
             match result.unwrap_or_else(|_| Err(Failure::Lost("handshake not completed".into()))) {
                 Ok((admitted, mut answer)) => {
-                    // Fails only if the connection is lost, which the serving task detects.
+                    // Answer the greeting. Ignore errors: they occur only if the connection is lost, and the
+                    // code that serves the connection detects that.
                     let greeting = Greeting { incarnation: shared.incarnation, attempt: 0 };
                     let _ = answer.write_all(&greeting.encode()).await;
                     let _ = answer.finish();
@@ -390,8 +396,8 @@ enum Admitted {
     Client(Link, Counting),
 }
 
-/// Authenticates the dialler, and admits or refuses the connection. The response to the greeting has to be
-/// sent on the returned stream.
+/// Authenticates the dialling node, reads its greeting, and admits or refuses the connection. The caller must
+/// answer the greeting on the returned stream.
 async fn accept_connection(
     shared: &Arc<Shared>,
     incoming: Incoming,
@@ -471,7 +477,7 @@ async fn serve(shared: Arc<Shared>, entry: PoolEntry, replaced: Option<Link>) {
     let reason = loop {
         tokio::select! {
             () = &mut silence, if is_watched => break ConnectionError::TimedOut,
-            // Discards pings.
+            // Read and discard the peer's one-byte pings. QUIC has already acknowledged them.
             Ok(_) = link.connection.read_datagram() => {}
             stream = link.connection.accept_bi() => match stream {
                 Ok((send, recv)) => {
@@ -530,8 +536,9 @@ async fn retire(old: Option<Retiring>, peer_incarnation: u64) {
 }
 
 impl Shared {
-    /// Returns the live connection to `peer`. Opens a missing bulk connection if the peer has a control
-    /// connection; for this the caller must hold a [guard](Self::need_bulk).
+    /// Returns the live connection to `peer` on `lane`. If a bulk connection is missing but the peer has a
+    /// control connection, has it opened and waits for it. That works only while the caller holds the guard
+    /// from [`need_bulk`](Self::need_bulk).
     pub(super) async fn connection(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         let live = |lane| self.pool.live(peer, lane);
         if lane == Lane::Bulk && !self.is_client() && live(lane).is_none() {

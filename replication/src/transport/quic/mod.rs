@@ -23,9 +23,11 @@
 //! detected by the idle timeout. In all cases pending requests fail with
 //! [`Interrupted`](TransportError::Interrupted).
 //!
-//! Bulk data does not delay control messages, because they use separate connections. Congestion control is
-//! quinn's default (Cubic): paths are short and shared with other flows, and the gain of BBR on long lossy
-//! paths is not worth its unfairness. This module does not interpret frames and treats all peers alike.
+//! Bulk data does not delay control messages, because they use separate connections. This module does not
+//! interpret frames and treats all peers alike.
+//!
+//! Congestion control is quinn's default, Cubic. BBR would be faster on long lossy paths, but it is unfair to
+//! other flows, and the paths here are short and shared.
 
 #[cfg(feature = "fuzz")]
 pub use link::greeting;
@@ -91,8 +93,9 @@ pub struct QuicConfig {
     pub peers: BTreeMap<NodeId, SocketAddr>,
     /// Limit on the body of a frame in both directions, in bytes.
     pub max_body_bytes: u64,
-    /// A control connection is lost after this long without a packet from the peer, a bulk connection after
-    /// [eight times](super::BULK_IDLE_FACTOR) as long. The shorter value of the two endpoints applies.
+    /// A control connection is closed after this long without a packet from the peer. A bulk connection waits
+    /// [eight times](super::BULK_IDLE_FACTOR) as long. If the two endpoints have different values, the
+    /// shorter one applies.
     pub control_idle_timeout: Duration,
     /// The dialling endpoint sends a keep-alive after this long without traffic; on a bulk connection, after
     /// eight times as long.
@@ -101,23 +104,25 @@ pub struct QuicConfig {
     /// closed after three of these intervals without a packet. If this is set, `keep_alive` and
     /// `control_idle_timeout` apply only while a request is waiting for the peer.
     pub quiet_keep_alive: Option<Duration>,
-    /// Interval at which a pending request probes whether the peer's process has exited.
+    /// While a request is waiting for its response, the transport checks at this interval whether the peer's
+    /// process has exited.
     pub probe_after: Duration,
     pub handshake_timeout: Duration,
     /// Size of the send and receive buffers to request from the kernel, in bytes.
     pub socket_buffer_bytes: usize,
     /// Receive window of each bulk connection in bytes, instead of the one derived from the socket's buffer.
     pub bulk_window_bytes: Option<u32>,
-    /// With more than [`MAX_BULK_MESH`] peers, a bulk connection is closed after this long without a request.
-    /// Defaults to its idle timeout.
+    /// How long an unused bulk connection stays open. Applies only with more than [`MAX_BULK_MESH`] peers,
+    /// where bulk connections are opened on demand. Defaults to the idle timeout of a bulk connection.
     pub bulk_unused_after: Option<Duration>,
-    /// Keeps bulk connections open regardless of the number of peers. Intended for an endpoint that its peers
-    /// cannot dial.
+    /// Keeps bulk connections open even in a large cluster. Set this if the peers cannot dial this endpoint,
+    /// because they could not reopen a closed connection.
     pub keeps_bulk: bool,
     /// Seed of the random pauses between attempts to connect.
     pub seed: u64,
-    /// Whether clients ([`identity::CLIENT`]) may connect. Any number of them is served, on the control lane
-    /// only. They are not peers.
+    /// Whether to accept connections from clients ([`identity::CLIENT`]), which use the cluster without being
+    /// nodes of it. Any number of clients may connect. They get only a control connection, and are not listed
+    /// as peers.
     pub clients: bool,
     pub wrap_socket: Option<SocketWrapper>,
     /// Injected corruption of outgoing frames.
@@ -202,11 +207,11 @@ pub enum BindError {
 /// Counters of refused connections and frames since the transport was opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Refusals {
-    /// Connections that this node refused because of certificate, identity or protocol.
+    /// Number of connections that this node refused because of a wrong certificate, node id or protocol.
     pub connections: u64,
-    /// Connections of this node that peers refused.
+    /// Number of this node's connection attempts that a peer refused.
     pub by_peers: u64,
-    /// Streams of authenticated peers without a valid request.
+    /// Number of invalid requests that authenticated peers sent.
     pub frames: u64,
     /// The peer and reason of the last refusal.
     pub last: Option<String>,
@@ -221,11 +226,11 @@ pub enum ConnectFailure {
     Certificate,
     /// The peer speaks another version of the protocol, or belongs to the other plane.
     Protocol,
-    /// The peer is authentic, but one node refused the other for this reason.
+    /// The certificates are valid, but one node refused the other for the given reason.
     Refused(String),
 }
 
-/// Maximum number of refusals that are remembered in order to log each only once.
+/// Maximum number of refused connections that are remembered, so that a repeated refusal is logged only once.
 const MAX_LOGGED_REFUSALS: usize = 256;
 
 /// The state that the transport's tasks share.
@@ -254,7 +259,7 @@ struct Shared {
 
 /// Addresses of the peers, and the configurations to dial them.
 struct Routes {
-    /// The current identity. Overrides the one in the configuration.
+    /// The node's current credentials. They start as `QuicConfig::identity`, and `reconfigure` replaces them.
     identity: Identity,
     peers: BTreeMap<NodeId, SocketAddr>,
     control: ClientConfig,
@@ -357,8 +362,9 @@ impl QuicTransport {
         Self::on(bound, config)
     }
 
-    /// As [`QuicTransport::bind`], for `count` clients that share one socket. Each has connections of its
-    /// own. One wake-up reads the datagrams of all of them.
+    /// Like [`QuicTransport::bind`], but creates `count` client transports that share one socket. Each client
+    /// has its own connections. Sharing saves CPU time, because one wake-up reads the datagrams of all
+    /// clients.
     ///
     /// # Errors
     /// See [`BindError`].
@@ -378,7 +384,7 @@ impl QuicTransport {
         }
         let (addr, granted_buffer, sent) = (bound.addr, bound.granted_buffer, bound.socket.sent.clone());
         let (server, control, bulk) = connection_configs(&config, granted_buffer, config.peers.len())?;
-        // Nodes do not dial clients.
+        // Only nodes accept connections. A client need not, because nodes never dial it.
         if config.identity.node() != identity::CLIENT {
             bound.endpoint.set_server_config(Some(server));
         }
@@ -430,9 +436,11 @@ impl QuicTransport {
         self.addr
     }
 
-    /// Replaces the peers. Connections to removed peers are closed, and a new address is used from the next
-    /// attempt on. A peer with port 0 is accepted, but not dialled. This node itself is ignored. Has no effect on a closed
-    /// transport.
+    /// Replaces the set of peers and their addresses. Connections to removed peers are closed. A changed
+    /// address is used from the next connection attempt on.
+    ///
+    /// A peer with port 0 may connect to this node, but is never dialled. An entry for this node itself is
+    /// ignored. Has no effect on a closed transport.
     ///
     /// # Errors
     /// [`BindError::Identity`] or [`BindError::Crypto`], as when opening.
@@ -484,7 +492,8 @@ impl QuicTransport {
         Ok(())
     }
 
-    /// Watches the refusals, on either side.
+    /// Watches the counters of refused connections and frames. They include refusals by this node and by its
+    /// peers.
     #[must_use]
     pub fn refusals(&self) -> watch::Receiver<Refusals> {
         self.shared.refusals.subscribe()
@@ -527,7 +536,8 @@ impl QuicTransport {
     }
 }
 
-/// Parameters of accepted, control and bulk connections.
+/// Returns three QUIC configurations: for accepting connections, for dialling control connections, and for
+/// dialling bulk connections.
 fn connection_configs(
     config: &QuicConfig,
     granted_buffer: usize,

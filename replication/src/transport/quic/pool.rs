@@ -1,12 +1,15 @@
 //! The live connections of an endpoint: at most one per peer and lane, whichever node dialled.
 //!
 //! # Which of two connections is kept
-//! A newer connection replaces an older one. If both nodes dialled at the same time, both must choose the
-//! same one. [`Origin::supersedes`] decides from information that both nodes have. A connection of a
-//! restarted peer (with a new incarnation) always wins. Of two connections dialled by the same node, the
-//! later attempt wins. Of two that crossed, the one dialled by the lower id wins.
+//! Normally a new connection replaces the old one. But if both nodes dial at the same time, they must agree
+//! on which connection to keep. [`Origin::supersedes`] therefore uses only facts that both nodes know:
 //!
-//! Locks are never held across an await, and no watch is updated under the lock of the state.
+//! - A connection to a restarted peer wins over a connection to its previous process.
+//! - If the same node dialled both, the later attempt wins.
+//! - If each node dialled one, the connection dialled by the lower node id wins.
+//!
+//! To avoid deadlocks, no lock is held across an await, and no watch channel is updated while the pool's
+//! state is locked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,10 +24,12 @@ use super::silence::Requests;
 use crate::checkpoint::NodeId;
 use crate::transport::{DatagramCount, Lane};
 
-/// Two connections that were dialled at the same time are established within this time of each other.
+/// If two connections to the same peer are established within this time, they may result from both nodes
+/// dialling at once.
 const MAX_CROSSING_TIME: Duration = Duration::from_secs(5);
 
-/// Locks `mutex`, also after a panic: every update is a single assignment, so the state is consistent.
+/// Locks `mutex`, ignoring poisoning. That is safe because every update is a single assignment, so a panic
+/// cannot leave the state half-changed.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -34,14 +39,16 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Origin {
     pub(super) dialled_by: NodeId,
-    /// The number of the dialler's attempt.
+    /// Sequence number of the dialling node's connection attempt. Later attempts have higher numbers.
     pub(super) attempt: u64,
-    /// A random number that the peer's process chose when it bound its socket.
+    /// A random number that the peer's process chose at startup. A different value shows that the peer has
+    /// restarted.
     pub(super) peer_incarnation: u64,
 }
 
 impl Origin {
-    /// Whether a connection of this origin replaces a live one of origin `current`.
+    /// Returns whether a new connection with this origin should replace the live connection, whose origin is
+    /// `current`.
     fn supersedes(&self, current: &Self) -> bool {
         if self.peer_incarnation != current.peer_incarnation {
             true
@@ -86,7 +93,8 @@ pub(super) struct PoolEntry {
 
 impl Drop for PoolEntry {
     fn drop(&mut self) {
-        // Closing a lost connection would hide the reason of its loss.
+        // Close the connection only if it is still open. Closing it again would overwrite the reason why it
+        // was lost.
         if self.link.connection.close_reason().is_none() {
             self.link.connection.close(code::CLOSING, b"");
         }
@@ -94,8 +102,8 @@ impl Drop for PoolEntry {
     }
 }
 
-/// A connection that was not added to the pool because another one takes precedence. The peer may still have
-/// admitted it.
+/// A connection that was not added to the pool, because an existing connection to the same peer takes
+/// precedence. The peer may have accepted it nevertheless, and may send requests on it.
 #[derive(Debug)]
 pub(super) struct Duplicate(pub(super) PoolEntry);
 
@@ -120,7 +128,7 @@ impl State {
 pub(super) struct Pool {
     state: Mutex<State>,
     connected: watch::Sender<Vec<NodeId>>,
-    /// Counts changes of `links`.
+    /// Incremented whenever a connection is added or removed, to wake the tasks that wait for one.
     changes: watch::Sender<u64>,
 }
 
@@ -175,7 +183,8 @@ impl Pool {
                 return Err(Duplicate(PoolEntry { pool: self.clone(), link, _counting: counting }));
             }
             state.links.insert((link.peer, link.lane), link.clone());
-            // Close the bulk connection to the peer's previous incarnation now; it would time out much later.
+            // A new control connection can show that the peer has restarted or abandoned its old connections.
+            // Close the old bulk connection now in that case, because it would time out much later.
             let earlier = state.live(link.peer, Lane::Bulk).filter(|bulk| {
                 let given_up = current.as_ref().is_some_and(|old| !old.is_recent()) && !bulk.is_recent();
                 link.lane == Lane::Control
@@ -229,7 +238,8 @@ impl Pool {
         self.connected.subscribe()
     }
 
-    /// Watches for changes; to be used with [`Pool::live`].
+    /// Returns a receiver that is notified whenever a connection is added or removed. Call [`Pool::live`] to
+    /// see the new state.
     pub(super) fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }

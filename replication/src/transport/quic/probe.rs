@@ -1,9 +1,11 @@
 //! Detects that a peer's process has exited while a request to it is pending.
 //!
-//! A host responds to a datagram for a closed port with ICMP "port unreachable" (RFC 1122, 4.1.3.1). Linux
-//! reports that to the sending socket if it is connected. So an empty datagram detects the end of a process
-//! within a round trip, long before the idle timeout. A live process ignores the datagram. A host that is
-//! down, partitioned or behind a firewall does not respond; then the idle timeout applies.
+//! The probe is an empty UDP datagram to the peer's port. If the process has exited, its host responds with
+//! ICMP "port unreachable" (RFC 1122, 4.1.3.1), which Linux reports to a connected socket. The exit is thus
+//! detected within one round trip, long before the idle timeout.
+//!
+//! A live process ignores the probe. A host that is down, partitioned or behind a firewall does not respond
+//! either; in that case the idle timeout detects the failure.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};

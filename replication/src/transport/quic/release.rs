@@ -1,8 +1,9 @@
-//! A socket that can be released while quinn still holds it, and that counts what quinn sends.
+//! A socket wrapper that lets a closing node free its UDP port while the QUIC library, quinn, still holds the
+//! socket. It also counts the datagrams that quinn sends.
 //!
-//! quinn keeps its socket until every closed connection is drained, which takes three probe timeouts: a
-//! second or more if a busy machine answered the handshake late. A node that shuts down need not wait for
-//! that once it has notified its peers.
+//! quinn keeps its socket until every closed connection has drained, which takes three of QUIC's probe
+//! timeouts. These depend on the measured round-trip time, so draining can take a second or more on a busy
+//! machine. A node that has notified its peers of its shutdown need not wait that long.
 
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
@@ -87,7 +88,8 @@ impl AsyncUdpSocket for Releasable {
     }
 }
 
-/// A poller that holds the socket only while waiting, so that the socket can be released.
+/// Waits until the socket is writable. It holds a reference to the underlying socket only while it waits, so
+/// that it does not prevent the release.
 #[derive(Debug)]
 struct Writable {
     socket: Arc<Releasable>,

@@ -1,7 +1,9 @@
-//! Detects a silent peer quickly while a request waits for it, so that unused connections need few keep-alives.
+//! Pings a peer frequently while a request to it is waiting, to detect quickly that the peer has stopped
+//! responding.
 //!
-//! Most pairs of nodes in a cluster exchange nothing, and their number grows with the square of its size.
-//! See [`QuicConfig::quiet_keep_alive`].
+//! Unused connections can then do with infrequent keep-alives. That saves much traffic, because most
+//! connections are unused and their number grows with the square of the cluster size. See
+//! [`QuicConfig::quiet_keep_alive`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -26,7 +28,7 @@ pub(super) struct Requests {
     started: Notify,
 }
 
-/// Counts a request as open until it is dropped.
+/// A guard that counts one request as open until the guard is dropped.
 pub(super) struct OpenRequest {
     requests: Arc<Requests>,
     pub(super) answered: bool,

@@ -1,25 +1,28 @@
 //! The UDP socket, and the QUIC parameters that depend on it.
 //!
 //! # Receive windows
-//! The receive windows that a node grants limit the bytes in flight towards it. Linux's default receive
-//! buffer (212,992 B) is smaller than one checkpoint. Datagrams that overflow it are lost and sent again,
-//! which costs 1.13 to 1.42 times the traffic in a fan-out. So the node requests [`SOCKET_BUFFER_BYTES`],
-//! reads back what the kernel has granted, and computes
+//! A connection's receive window limits the bytes in flight towards a node, so the windows must fit into the
+//! socket's receive buffer. Linux's default buffer (212,992 B) is smaller than one checkpoint. Datagrams that
+//! overflow it are lost and sent again, which multiplies the traffic of simultaneous transfers by 1.13 to
+//! 1.42. The node therefore requests a buffer of [`SOCKET_BUFFER_BYTES`], reads back the size that the kernel
+//! has granted, and divides it among the peers:
 //!
 //! > bulk window per connection = grant / peers, at least [`MIN_BULK_WINDOW_BYTES`], at most
 //! > [`MAX_BULK_WINDOW_BYTES`]
 //!
-//! With the full buffer, transfers of up to 32 peers at once fit. With a default buffer only one peer at a
-//! time fits, and the layer above must pace simultaneous uploads. The table has the bytes at IP level in both
-//! directions, relative to the payload, for 9 simultaneous transfers of 248,024 B over loopback (the fan-out
-//! tests print them):
+//! If the full size is granted, 32 peers can send at once without overflowing the buffer. With the default
+//! buffer only one can, so the caller must pace simultaneous uploads.
+//!
+//! The table shows the IP traffic in both directions as a multiple of the payload, for 9 simultaneous
+//! transfers of 248,024 B over loopback. The fan-out tests print these numbers.
 //!
 //! | buffer | one to nine | nine to one |
 //! |---|---|---|
 //! | 4 MiB granted | 1.044 | 1.046 |
 //! | Linux's default | 1.044 | 1.24 to 1.30 |
 //!
-//! The minimum also limits the throughput to window / round trip: 6.5 MB/s at 20 ms.
+//! A small window also limits throughput, to one window per round trip. With the minimum window and a round
+//! trip of 20 ms, that is 6.5 MB/s.
 
 use std::fmt;
 use std::net::{SocketAddr, UdpSocket};
@@ -48,8 +51,8 @@ pub const MIN_BULK_WINDOW_BYTES: u32 = 128 * 1024;
 /// Largest receive window of a bulk connection, in bytes.
 pub const MAX_BULK_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
-/// Receive window of a control connection, in bytes. Small, because control messages are small and must not
-/// fill the buffer.
+/// Receive window of a control connection, in bytes. Control messages are small, so a small window suffices,
+/// and it leaves the socket's buffer free for bulk data.
 pub const CONTROL_WINDOW_BYTES: u32 = 64 * 1024;
 
 /// Bytes a connection may have sent without acknowledgement.
@@ -62,18 +65,21 @@ const LEAST_MTU_STEP_BYTES: u16 = 127;
 
 /// Maximum number of concurrent requests of a peer on a control connection. Further ones wait at the sender.
 pub const MAX_CONTROL_STREAMS: u32 = 256;
-/// As [`MAX_CONTROL_STREAMS`], on bulk connections.
+/// Maximum number of concurrent requests of a peer on a bulk connection. Further ones wait at the sender.
 pub const MAX_BULK_STREAMS: u32 = 32;
 
-/// Initial estimate of the round trip. A lost first packet of a handshake is repeated after three times this.
+/// The round-trip time that QUIC assumes before it has measured one. If the first packet of a handshake is
+/// lost, it is resent after three times this value.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
-/// QUIC datagrams serve only as [pings](super::silence) of one byte.
+/// Size of the buffers for QUIC's unreliable datagrams. They can be tiny, because the only such datagrams are
+/// one-byte [pings](super::silence).
 const PING_BUFFER_BYTES: usize = 256;
 
 const CONNECTION_ID_BYTES: usize = 8;
 
-/// Opens and binds the socket with buffers of `wanted` bytes; returns it with the receive buffer granted, in bytes.
+/// Binds a UDP socket to `addr` and requests send and receive buffers of `wanted` bytes. Returns the socket
+/// and the size of the receive buffer that the kernel granted.
 pub(super) fn open(addr: SocketAddr, wanted: usize) -> Result<(UdpSocket, usize), BindError> {
     let failed = |source: std::io::Error| BindError::Socket { addr, source };
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP)).map_err(failed)?;
@@ -96,15 +102,19 @@ pub(super) fn open(addr: SocketAddr, wanted: usize) -> Result<(UdpSocket, usize)
     Ok((socket.into(), granted))
 }
 
-/// The receive window of each bulk connection, in bytes. See the documentation of the module.
+/// Returns the receive window of each bulk connection, in bytes: an equal share of the `granted` socket
+/// buffer, within the limits.
 pub(super) fn bulk_window(granted: usize, peers: usize) -> u32 {
     let share = u32::try_from(granted / peers.max(1)).unwrap_or(u32::MAX);
     share.clamp(MIN_BULK_WINDOW_BYTES, MAX_BULK_WINDOW_BYTES)
 }
 
-/// Returns the QUIC endpoint configuration. It lets a restarted node end the connections of its previous
-/// process with stateless resets. Peers accept these resets because the reset key is derived from the node's
-/// identity, and the node sends them because it does not discard the old connection ids as invalid.
+/// Returns a QUIC endpoint configuration with which a restarted node can end the connections of its previous
+/// process at once, by sending stateless resets.
+///
+/// Two settings make this work. The reset key is derived from the node's identity, so it is the same after a
+/// restart and peers accept the resets. Connection ids are not validated (see `RandomIds`), so the node
+/// answers packets of old connections instead of dropping them.
 pub(super) fn endpoint_config(config: &QuicConfig) -> Result<EndpointConfig, BindError> {
     let key = ResetKey(config.identity.derive_key("checkpoint transport, stateless reset key, 1"));
     let mut endpoint = EndpointConfig::new(Arc::new(key));

@@ -26,13 +26,14 @@ pub const MAX_BULK_HANDLERS: usize = 64;
 
 /// Error code of a stream that the requester cancelled.
 const CANCELLED: VarInt = VarInt::from_u32(1);
-/// Error code of a stream whose bytes were refused.
+/// Error code with which a receiver stops a stream that carries an invalid request.
 const REFUSED: VarInt = VarInt::from_u32(2);
 
 /// Maximum size of one read from a stream.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Limits the running handlers, separately by lane, so that bulk never delays a vote.
+/// Limits how many requests are handled at once. The control and bulk lanes have separate limits, so that
+/// bulk requests never delay a vote.
 #[derive(Debug)]
 pub(super) struct HandlerSlots {
     control: Semaphore,
@@ -102,8 +103,8 @@ pub(super) async fn request(
         let connection = shared.connection(peer, lane).await;
         let connection = connection.ok_or_else(|| shared.gone(TransportError::Unreachable { peer }))?;
         let answer = ask(shared, (peer, &connection), class, (&request, buffers)).await;
-        // Retry once if the peer closed the connection as unused before it read the request. A new connection
-        // cannot be closed that soon.
+        // Retry if the peer closed the connection as unused before it read the request. One retry is enough,
+        // because the new connection cannot have been unused for long.
         if answer.is_ok() || repeated || !ended_unused(&connection) {
             return answer;
         }
@@ -122,14 +123,14 @@ async fn ask(
     let (send, recv) =
         connection.open_bi().await.map_err(|_| shared.gone(TransportError::Unreachable { peer }))?;
     let mut halves = Halves { send, recv, done: false };
-    // Fails only if the stream has ended, which the write reports.
+    // Ignore the error: this fails only if the stream has ended, and the write below reports that.
     let _ = halves.send.set_priority(priority(class));
     match halves.send.write_all_chunks(&mut buffers).await {
         Ok(()) => {
             let _ = halves.send.finish();
             shared.frames.sent(class, frame::encoded_len(request));
         }
-        // The peer stopped reading. Its response says why.
+        // The peer stopped reading the request. Go on to read its response, which gives the reason.
         Err(WriteError::Stopped(_)) => {}
         // Describe the inner error, because the text of `WriteError` does not say why the connection was
         // lost.
@@ -179,7 +180,7 @@ pub(super) async fn answer(
     send: SendStream,
     recv: RecvStream,
 ) {
-    // The semaphore is never closed.
+    // Acquiring cannot fail, because the semaphore is never closed.
     let Ok(_slot) = shared.handlers.of(lane).acquire().await else { return };
     let cancelled = send.stopped();
     let mut halves = Halves { send, recv, done: false };
@@ -220,12 +221,12 @@ async fn exchange(shared: &Shared, peer: NodeId, lane: Lane, halves: &mut Halves
     respond(shared, peer, class, status, &response, halves).await;
 }
 
-/// Refuses an invalid request. Neither the request nor the refusal belongs to a class, so they are not
-/// counted.
+/// Refuses an invalid request. Neither the request nor the refusal appears in the frame counts, because an
+/// invalid request has no reliable class.
 async fn refuse(shared: &Shared, peer: NodeId, reason: &str, halves: &mut Halves) {
     shared.refused_frame(peer, reason);
     let _ = halves.recv.stop(REFUSED);
-    // The class is only a placeholder, because the requester checks the status. Encoding cannot fail: a
+    // Any class will do here, because the requester ignores the class of a refusal. Encoding cannot fail: a
     // refusal has no body and a short head.
     let encoded = frame::encode(Status::Refusal, Class::Heartbeat, &frame::refusal(reason), 0);
     let Ok(mut buffers) = encoded else { return };
@@ -257,7 +258,7 @@ async fn respond(
         }
     };
     shared.config.corruption.apply(&mut buffers);
-    // Fails only if the stream has ended, which the write reports.
+    // Ignore the error: this fails only if the stream has ended, and the write below reports that.
     let _ = halves.send.set_priority(priority(class));
     match halves.send.write_all_chunks(&mut buffers).await {
         Ok(()) => {

@@ -7,9 +7,10 @@
 //! the current value are applied immediately; this is safe because they do not change the value. An operation
 //! with an unknown outcome may take effect at any time after its start, or never.
 //!
-//! Each value is written once, so its reads come after its write and before the next write. If no read of the
-//! current value is pending, and some write can be applied together with all its reads, then applying that
-//! write first loses no valid order. A history without deletes therefore needs no backtracking (Gibbons and
+//! The search is pruned using the fact that each value is written only once, so all reads of a value must
+//! come between its write and the next write. Suppose that all reads of the current value have been applied,
+//! and some write can be applied together with all its reads. Then it is safe to apply that write next
+//! without trying the alternatives. A history without deletes therefore needs no backtracking (Gibbons and
 //! Korach 1997 show that this case is easy).
 
 use std::collections::{HashMap, HashSet};
@@ -80,7 +81,7 @@ struct Search<'a> {
     certain: Vec<&'a Operation>,
     /// Writes of unknown outcome.
     uncertain: Vec<&'a Operation>,
-    /// Indices of the reads in `certain`, ascending, by the value they returned.
+    /// For each value, the reads that returned it, as ascending indices into `certain`.
     readers: HashMap<Option<u64>, Vec<usize>>,
 }
 
@@ -187,9 +188,9 @@ impl<'a> Search<'a> {
         if mode == Mode::Exhaustive { all } else { self.worth_trying(configuration, all) }
     }
 
-    /// Keeps only the candidate writes whose reads can all be applied directly after them, and all deletes.
-    /// If such a write can be applied without overwriting a value that a pending read returned, returns only
-    /// that write.
+    /// Prunes the candidates. Deletes are kept, but a set is kept only if all reads of its value can follow
+    /// it immediately. If there is such a set and no read of the current value is pending, that set is a safe
+    /// choice and becomes the only candidate.
     fn worth_trying(&self, configuration: &Configuration, all: Vec<Candidate>) -> Vec<Candidate> {
         let may_overwrite = !self.has_pending_read(configuration);
         let mut worth = Vec::new();
@@ -334,7 +335,8 @@ mod tests {
         assert_eq!(violated(&[set(1, 0, 1), other(set(2, 2, 3)), get(1, 4, 5), other(get(2, 4, 5))]), None);
     }
 
-    /// Tries every order of a few operations.
+    /// Checks linearizability by trying every order of the operations. This is the reference for the real
+    /// checker, and is feasible only for short histories.
     fn by_brute_force(history: &[Operation]) -> bool {
         fn search(left: &[Operation], value: Option<u64>) -> bool {
             if left.iter().all(|operation| operation.ended == Ended::Unknown) {

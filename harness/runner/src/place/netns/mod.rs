@@ -28,10 +28,12 @@ use crate::capture::{Capture, Settings};
 use crate::control::Captured;
 use crate::meter::Usage;
 
-/// Capacity of the queue of capture intervals, about a minute for 244 nodes. When it is full, captures block.
+/// Capacity of the queue of packet counts. Each node's capture adds one entry per second, so with 244 nodes
+/// the queue holds about a minute. When it is full, the captures block.
 const WAITING_INTERVALS: usize = 16_384;
 
-/// Child processes on this host, each at its own end of a virtual link.
+/// A placement that runs each node as a child process in its own network namespace, connected by a virtual
+/// link.
 #[derive(Debug)]
 pub struct Namespaces {
     // Drop order matters: nodes and captures must stop before their network is released.
@@ -42,7 +44,7 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Creates the network of `plan`, in which `processes` starts the nodes.
+    /// Creates the virtual network that `plan` describes. `processes` is used later to start the nodes in it.
     ///
     /// # Errors
     /// If the network cannot be created, or if captures are required and cannot start.
@@ -76,7 +78,7 @@ fn capture(
         let namespace = network.namespace(node).with_context(|| format!("node {node} has no namespace"))?;
         let tell = tell.clone();
         let tell = move |interval| {
-            // The receiver is only dropped when the run is over.
+            // Sending fails only after the run is over, so the error is ignored.
             let captured = Captured { interface: NODE_INTERFACE.into(), loopback: false, interval };
             let _ = tell.send((node, captured));
         };

@@ -19,7 +19,8 @@ impl Namespace {
     pub fn new() -> io::Result<Self> {
         // Namespaces are per thread. Use a temporary thread, so that no other thread changes its namespace.
         in_a_thread(|| {
-            // SAFETY: only this new thread's network namespace is left; its descriptors are those of the process.
+            // SAFETY: only the network namespace is unshared, and only for this new thread. The thread still
+            // shares the file descriptors of the process.
             unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?;
             Ok(Self(File::open("/proc/thread-self/ns/net")?.into()))
         })
@@ -51,7 +52,8 @@ impl Namespace {
     }
 }
 
-/// Moves the calling thread into a namespace. One system call: may be called between fork and exec.
+/// Moves the calling thread into a namespace. This is a single system call, so it is safe between fork and
+/// exec.
 ///
 /// # Errors
 /// If the system refuses.

@@ -1,16 +1,18 @@
-//! The network of a run: a bridge in a namespace of its own, and a namespace per node, joined to it by a veth pair.
+//! The virtual network of a run. Each node has its own network namespace, which a veth pair connects to a
+//! bridge in a further namespace.
 //!
 //! ```text
 //!   node 1: eth0 10.x.y.11 --- node1 |                          |
-//!   node 2: eth0 10.x.y.12 --- node2 | switch (a bridge), air0  |   all anonymous: no name outlives the processes
+//!   node 2: eth0 10.x.y.12 --- node2 | switch (a bridge), air0  |
 //! ```
 //!
 //! This module builds the iproute2 commands for that network (`Step`s) and runs them. A link's rate is
-//! enforced by a token bucket at each end. A shared wireless medium is a single token bucket on an IFB
-//! device, to which the bridge ports redirect the nodes' outgoing traffic.
+//! enforced by a token bucket at each end. To model a shared wireless medium, the bridge ports redirect the
+//! outgoing traffic of all nodes through one token bucket on a virtual (IFB) device.
 //!
-//! Nodes get static neighbour entries for each other, because the kernel keeps the learned entries of all
-//! namespaces in one table of 1,024 entries, which 33 nodes overflow. A link is cut by setting a wrong entry.
+//! Nodes get static ARP (neighbour) entries for each other. Learned entries would not work, because the
+//! kernel keeps those of all namespaces in one table of 1,024 entries, which 33 nodes overflow. To cut a
+//! link, the entry is given a wrong MAC address.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -28,11 +30,12 @@ use crate::offload;
 
 /// Name of the interface inside a node's namespace.
 pub const NODE_INTERFACE: &str = "eth0";
-/// The last byte of the address of the clients and the load balancer.
+/// The last byte of the IP address that the clients and the load balancer use in the nodes' /24 network.
 pub const CLIENTS_HOST: u8 = 254;
 /// Name of the bridge in its namespace.
 const BRIDGE: &str = "switch";
-/// The device whose token bucket models the shared medium.
+/// Name of the virtual device that models a shared wireless medium. The traffic of all nodes passes its rate
+/// limit.
 const AIR: &str = "air0";
 /// Largest packet, in bytes, IP header included.
 const MTU: &str = "1500";
@@ -42,7 +45,8 @@ const MIN_BURST_BYTES: u64 = 4_000;
 /// burst.
 const BURST_MS: u64 = 2;
 
-/// The namespaces of a run. After it is dropped, each lives on until the processes inside it exit.
+/// The network namespaces of a run. After this value is dropped, each namespace lives on until the processes
+/// inside it exit.
 #[derive(Debug)]
 pub struct Network {
     /// Held only to keep the bridge alive.
@@ -50,7 +54,7 @@ pub struct Network {
     nodes: BTreeMap<NodeId, Namespace>,
     /// All members of the network, including the clients.
     members: Vec<Member>,
-    /// Where clients of the nodes run.
+    /// The namespace in which the clients run, if the workload has clients.
     clients: Option<Namespace>,
 }
 
@@ -194,7 +198,7 @@ fn node_steps(member: &Member, link: &Link) -> Vec<Step> {
     ];
     let bucket = if link.shared_air { None } else { bucket(NODE_INTERFACE, link) };
     if let Some(netem) = link.netem_arguments() {
-        // Attach netem below the bucket, so that packets are rate-limited before they are delayed.
+        // Make netem, which adds delay and loss, a child of the token bucket, so that one interface has both.
         let parent = if bucket.is_some() { "parent 1:1" } else { "root" };
         steps.extend(bucket);
         steps.push(step(&format!("tc qdisc add dev {NODE_INTERFACE} {parent} netem {netem}")));
@@ -210,9 +214,9 @@ fn hardware_address(ip: Ipv4Addr) -> String {
     format!("02:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-/// Returns `ip -batch` input that gives `member` permanent neighbour entries for the other `members`. Nodes
-/// in `lost` get the MAC address of `member` itself. The bridge drops such frames, because it never forwards
-/// to the port of origin.
+/// Returns `ip -batch` input that gives `member` permanent ARP entries for the other `members`. To cut the
+/// links to the nodes in `lost`, their entries get the MAC address of `member` itself. The bridge drops such
+/// frames, because it never sends a frame back to the port that it came from.
 fn neighbours(member: &Member, members: &[Member], lost: &[NodeId]) -> String {
     let others = members.iter().filter(|other| other.node != member.node);
     let line = |other: &Member| {
@@ -251,8 +255,8 @@ fn execute_batch(namespace: &Namespace, lines: &str) -> anyhow::Result<()> {
     let mut command = inside(namespace, "ip")?;
     command.args(["-batch", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("cannot run `{line}`"))?;
-    // The output fits into the pipe, so `ip` reads all input without blocking. If it exits early, stderr has
-    // the reason.
+    // Writing all input first cannot deadlock, because the output of `ip` fits into the pipe. If `ip` exits
+    // early, report its stderr rather than the write error.
     let written = child.stdin.take().map(|mut stdin| stdin.write_all(lines.as_bytes()));
     succeeded(line, &child.wait_with_output().with_context(|| format!("cannot run `{line}`"))?)?;
     written.transpose().with_context(|| format!("cannot write to `{line}`"))?;

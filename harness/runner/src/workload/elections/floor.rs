@@ -1,5 +1,7 @@
-//! The floor: a lower bound on the failure detection time. It is computed from the timer settings and seeded
-//! random samples; only the age of the last heartbeat is measured. See docs/METHODOLOGY.md for the formula.
+//! Computes the floor of an election: a lower bound on the time that the survivors need to detect the
+//! failure. Measured election times are compared with it. The floor follows from the timer settings and
+//! seeded random samples; its only measured input is the age of the last heartbeat. See docs/METHODOLOGY.md
+//! for the formula.
 
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
@@ -76,8 +78,8 @@ mod tests {
         (1..=count).map(NodeId).collect()
     }
 
-    /// The minimum of four samples has the median 150 + 150 (1 - 0.5^(1/4)) = 173.9 ms, and the median
-    /// heartbeat age is 15 ms.
+    /// The shortest of four election timeouts between 150 and 300 ms has the median 150 + 150 (1 - 0.5^(1/4))
+    /// = 173.9 ms. Subtracting the median age of the last heartbeat, 15 ms, gives about 160 ms.
     #[test]
     fn the_median_floor_of_four_survivors_is_about_160_ms() {
         let plan = plan(Scheme::Raft);

@@ -27,7 +27,7 @@ impl MemoryFolder {
         let made = made.context("cannot create a folder for the stores; specify one with --store")?;
         let mut keeper = Command::new("sh");
         keeper.args(["-c", KEEPER, "sh"]).arg(made.path()).stdin(Stdio::piped()).stdout(Stdio::null());
-        // A separate process group keeps Ctrl-C in a terminal from reaching it.
+        // A separate process group keeps Ctrl-C from killing the cleanup process.
         let keeper = keeper.process_group(0).spawn().context("cannot start sh")?;
         Ok(Self { path: made.keep(), keeper })
     }
@@ -50,7 +50,7 @@ mod tests {
     fn the_folder_is_removed_even_if_the_process_is_killed() {
         let mut folder = MemoryFolder::make().unwrap();
         std::fs::write(folder.path.join("node-1.redb"), "").unwrap();
-        // The kernel closes the pipe like this when the process is killed.
+        // Close the cleanup process's stdin, as the kernel would if this process were killed.
         drop(folder.keeper.stdin.take());
         assert!(folder.keeper.wait().unwrap().success());
         assert!(!folder.path.exists());

@@ -1,13 +1,13 @@
-//! The election benchmark. Each trial injects a fault into the aggregator of a warm cluster, waits until
-//! every survivor follows a new one, and brings the node back.
+//! The election benchmark. Each trial injects a fault into the aggregator of a running, healthy cluster,
+//! waits until every survivor follows a new one, and brings the node back.
 //!
-//! Nodes run only their stores. The next trial starts once every node follows the same aggregator, is
-//! connected to all others, and has the new aggregator's write; these are checked conditions, not fixed
-//! pauses. Only the time of the fault is random, uniform over one heartbeat interval. `trial` tracks the
-//! nodes' events. It does no I/O, nor do `floor` and `summary`.
+//! The nodes run only their stores, without a training job. There is no fixed pause between trials. Instead
+//! the next trial starts once all nodes are connected, follow the same aggregator and have stored a write by
+//! that aggregator. The fault is then injected at a uniformly random point of a heartbeat interval. The
+//! submodules `trial` (which tracks the nodes' events), `floor` and `summary` do no I/O.
 //!
-//! A voter that forgot its votes must not rejoin under the same id, so stores are files. They are in
-//! `/dev/shm` unless a folder is given. Remote hosts keep them on their own disks.
+//! The stores are kept in files, because a killed node restarts under the same id and must remember its
+//! votes. The files are in `/dev/shm` unless a folder is given. Remote hosts keep them on their own disks.
 
 mod floor;
 mod memory;
@@ -67,7 +67,7 @@ impl From<anyhow::Error> for Halt {
     }
 }
 
-/// Runs all elections of a trial.
+/// Runs the election benchmark and writes its results.
 ///
 /// # Errors
 /// If the run cannot be started or its results cannot be written.
@@ -186,14 +186,16 @@ impl Repeated {
                 run.send(killed, ToNode::Impair(Impair::default()));
                 run.end_fault(against(killed, Kind::Stop), &[killed])?;
             }
-            // This restores all links.
+            // Ending the fault also restores the links that `cut_off` has cut.
             ElectionFault::Partition => run.end_fault(against(killed, Kind::Partition), &[killed])?,
         }
         let next = self.become_whole(run, Some(killed)).await?;
-        // By now a remote host has reported when the signal reached the node.
+        // Use the time at which the fault really took effect. If the node is remote, its host has reported
+        // that time by now.
         let injected_at_ns = run.failovers.injected_ns(killed).unwrap_or(injection.at_ns);
         let since = |at_ns: u64| at_ns.saturating_sub(injected_at_ns);
-        // A message in flight may have arrived after the fault; its age counts as 0.
+        // The aggregator's last message may have been in flight and arrived after the fault. Its age then
+        // counts as 0.
         let heartbeat_age_ns = election.heard_at_ns.map(|at_ns| injected_at_ns.saturating_sub(at_ns));
         let nodes = run.trial.plan.nodes();
         let eligible = floor::eligible(&plan, &nodes, ahead);
@@ -280,9 +282,10 @@ impl Repeated {
         self.wait(run, timeout, what, |cluster| cluster.election(injection)).await
     }
 
-    /// Waits until all nodes are connected and follow the same aggregator, and until a new write by that
-    /// aggregator is acknowledged. With a backend that has a log, the write must also reach every node or, if
-    /// the backend stores data on only some nodes, the node `back` that has just recovered from the fault.
+    /// Waits until the cluster is fully healthy: all nodes are connected and follow the same aggregator, and
+    /// a new write by that aggregator is acknowledged. If the backend has a log, the write must also reach
+    /// every node. If that backend stores data on only some nodes, it is enough that the write reaches
+    /// `back`, the node that has just recovered from the fault.
     async fn become_whole(&mut self, run: &mut Controller, back: Option<NodeId>) -> Result<Epoch, Halt> {
         let deadline = Instant::now() + WHOLE_TIMEOUT;
         loop {
@@ -303,7 +306,7 @@ impl Repeated {
             if written.await? && self.cluster.whole() == Some(epoch) {
                 return Ok(epoch);
             }
-            // The aggregator's term may have ended in the meantime.
+            // The write failed or the aggregator changed in the meantime, so try again.
             self.pause(run, WRITE_AGAIN).await?;
         }
     }

@@ -1,5 +1,5 @@
-//! The node side of the election benchmark. A node runs its store, writes a few bytes on request so that
-//! there is a log, and reports its connections.
+//! The node side of the election benchmark. A node runs its store, reports its connections, and writes a few
+//! bytes on request so that the log is not empty.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::control::node_end::{Command, Outbox};
 use crate::control::{Lifecycle, NodeEvent, Start};
 use crate::node::Node;
 
-/// Checkpoint size; negligible compared to the messages of an election.
+/// Size of each checkpoint. It is so small that writing it does not affect the measured elections.
 const CHECKPOINT_BYTES: usize = 64;
 /// Capacity of the queue of write requests.
 const WAITING_WRITES: usize = 16;

@@ -1,5 +1,6 @@
-//! Summarizes elections: medians, tail latencies, the share below each limit, and the ratio to the floor. No
-//! I/O.
+//! Summarizes the election times: medians, 99th percentiles and the share of elections below each of several
+//! time limits. Also compares them with the floor, a lower bound on the failure detection time. This module
+//! does no I/O.
 
 use std::fmt::Write as _;
 
@@ -26,7 +27,8 @@ pub struct Summary {
     /// The median time until all survivors agree on a new aggregator, divided by the median floor (the lower
     /// bound on the failure detection time). `None` if there is no floor.
     pub agreed_by_floor: Option<f64>,
-    /// Bounds of the ratio's 95 % bootstrap interval.
+    /// Lower bound of the 95 % bootstrap confidence interval of `agreed_by_floor`. The next field is the
+    /// upper bound.
     pub agreed_by_floor_lo: Option<f64>,
     pub agreed_by_floor_hi: Option<f64>,
     pub shares: Vec<Share>,
@@ -39,7 +41,8 @@ impl AsMut<RunSummary> for Summary {
     }
 }
 
-/// One statistic per stage, in ns since the fault. docs/RESULTS.md explains the stages.
+/// One statistic, such as the median, of the time in ns from the fault to each stage of an election.
+/// docs/RESULTS.md explains the stages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Stages {
     pub floor: Option<u64>,

@@ -1,4 +1,5 @@
-//! Tracks the nodes' events during an election and derives the trial's row from them. No I/O.
+//! Tracks the nodes' events during one election, and derives from them when the failure was suspected, when
+//! the new aggregator was elected and when all survivors agreed. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,8 @@ use replication::{CheckpointId, Epoch, NodeId, StoreEvent};
 
 use crate::control::{Lifecycle, NodeEvent};
 
-/// A node's suspicion of the aggregator, with the length of the preceding silence.
+/// A node's report that it suspects the aggregator of having failed, and how long it had not heard from the
+/// aggregator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Suspicion {
     pub(super) at_ns: u64,
@@ -48,8 +50,8 @@ pub(super) struct Injection {
     pub(super) survivors: Vec<NodeId>,
 }
 
-/// A finished election. Times are absolute, on the controller's clock, because a remote host reports the
-/// exact time of the fault only later.
+/// A finished election. Its times are timestamps on the controller's clock. They are not relative to the
+/// fault, because a remote host reports the exact time of the fault only later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Election {
     pub(super) epoch: Epoch,
@@ -131,7 +133,8 @@ impl Cluster {
         self.suspicions.clear();
     }
 
-    /// Counts the suspicions between [`forget`](Self::forget) and `at_ns`, while the aggregator was healthy.
+    /// Counts the false suspicions: those between the last call of [`forget`](Self::forget) and the fault at
+    /// `at_ns`, while the aggregator was still healthy.
     pub(super) fn suspicions_before(&self, at_ns: u64) -> u64 {
         self.suspicions.iter().filter(|suspicion| suspicion.at_ns < at_ns).count() as u64
     }

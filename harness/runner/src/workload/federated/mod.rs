@@ -38,7 +38,8 @@ pub(super) async fn run(
     Box::pin(run::carry_out(run, Federated::new(job))).await
 }
 
-/// Returns a summary with all optional parts present.
+/// Returns a placeholder summary in which every optional part is present. Its fields define the columns of a
+/// table of many runs.
 pub(super) fn full_summary() -> Summary {
     let median_ns = STAGES.iter().map(|stage| ((*stage).to_owned(), 0)).collect();
     let failovers = FailoverSummary { median_ns, ..FailoverSummary::default() };
@@ -46,7 +47,8 @@ pub(super) fn full_summary() -> Summary {
     Summary { run, checkpoint: Some(FinalCheckpoint::default()), ..Summary::default() }
 }
 
-/// A job fails after this many failovers within one round. Each of them restarts the round, so it would never end.
+/// A job fails after this many failovers within one round. Each failover restarts the round, so without this
+/// limit the job could run for ever.
 const MAX_FAILOVERS_PER_ROUND: u32 = 30;
 
 /// The progress of a job. Times count from the start of the run and exclude time spent suspended.
@@ -56,22 +58,25 @@ pub(crate) struct Federated {
     awake: Option<Awake>,
     /// When the job last made progress.
     heard: Duration,
-    /// Number of rounds started and of refills refused since the job last made progress.
+    /// Number of attempts since the job last made progress. An attempt is the start of a round, or a try to
+    /// rebuild a node's lost store that fails because too few other stores are intact.
     attempts: u32,
     /// The highest finished round.
     newest_round: u64,
-    /// Number of aggregators that have started since it first finished.
+    /// Number of aggregators that have taken over since `newest_round` was first finished.
     aggregators: u32,
     /// When the job completed or, if later, when a node last reported a checkpoint transfer.
     completed: Option<Duration>,
     /// When all nodes were ready, and when the last round ended.
     span: (Option<Instant>, Option<Instant>),
-    /// The traffic up to the first fault.
+    /// The traffic totals at the time of the first fault. The normal cost of a checkpoint is computed from
+    /// them.
     before_fault: Option<Totals>,
     /// Each aggregator, and the checkpoint that it resumed from.
     restores: Vec<(Epoch, Option<CheckpointId>)>,
-    /// Number of checkpoints acknowledged before the job last started from scratch. If all stores were lost,
-    /// epochs start again too, so `restores` cannot show this.
+    /// Number of checkpoints that were acknowledged before the job last started from scratch. They all count
+    /// as lost. `restores` cannot reveal this loss, because epoch counters start again after all stores are
+    /// lost.
     abandoned_puts: usize,
 }
 
@@ -179,7 +184,8 @@ impl Federated {
         }
     }
 
-    /// Returns whether a later aggregator resumed from an earlier state than the acknowledged checkpoint `id`.
+    /// Returns whether the acknowledged checkpoint `id` was lost, that is, whether a later aggregator resumed
+    /// from an older state.
     fn is_lost(&self, id: CheckpointId) -> bool {
         let position = |id: CheckpointId| (id.round, id.phase);
         self.restores.iter().any(|(epoch, from)| *epoch > id.epoch && from.map(position) < Some(position(id)))
@@ -200,8 +206,9 @@ impl Federated {
             | NodeEvent::Store(StoreEvent::Admission { state: AdmissionState::NoQuorum { .. } }) => {
                 self.attempts += 1;
             }
-            // An ongoing transfer normally counts as progress. It does not if a round or a refill keeps being
-            // retried, or if the run has Byzantine nodes, which can prolong a transfer for ever.
+            // An ongoing transfer normally counts as progress. It does not if a round or the rebuilding of a
+            // lost store keeps being retried, or if the run has Byzantine nodes, which can prolong a transfer
+            // for ever.
             NodeEvent::Node(Lifecycle::Transferring) if self.attempts <= 2 && !has_byzantine_nodes(run) => {
                 self.heard = self.now();
                 self.completed = self.completed.map(|_| self.heard);
@@ -223,9 +230,11 @@ impl Federated {
                 }
                 self.restores.push((*epoch, *from));
             }
-            // The aggregator reports its own status. Ask the workers too, in case one is killed later.
+            // After each round, ask all nodes for their status, so that a worker's traffic is known even if
+            // the worker is killed later. The aggregator reports its status by itself.
             NodeEvent::Federated(Event::RoundFinished { round, .. }) => {
-                // A new aggregator finishes the restored round again.
+                // Only a higher round resets the failover count, because each new aggregator reports the
+                // round that it resumed from as finished again.
                 if *round > self.newest_round {
                     (self.newest_round, self.aggregators) = (*round, 0);
                 }

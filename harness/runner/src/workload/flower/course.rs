@@ -24,7 +24,7 @@ pub(crate) struct Course {
 
 #[derive(Default)]
 struct Seen {
-    /// The last epoch in which this node has sent a message.
+    /// The last epoch in which this node's ServerApp has sent a message to a worker.
     serving: Option<Epoch>,
     /// The current training round and its epoch.
     training: Option<(u64, Epoch)>,
@@ -49,7 +49,7 @@ impl Course {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the round after the stored one.
+    /// Returns the round that follows this node's newest checkpoint, or 1 if the node has none.
     fn next_round(&self) -> u64 {
         self.node.held().map_or(1, |held| held.id.round + 1)
     }
@@ -98,7 +98,8 @@ impl Course {
             (seen.used.replace(Instant::now()), seen.workers.len())
         };
         self.begin();
-        // The messages of stock Flower are not observed, but it trains on every node.
+        // With unmodified Flower the workers cannot be counted, because its messages bypass this node. It
+        // trains on every node, so count them all.
         let fit_workers = if seen == 0 { self.everybody } else { seen };
         match used {
             Use::Resumed { from, .. } => {
@@ -119,7 +120,8 @@ impl Course {
                     replicas,
                 });
                 let round_ns = before.map_or(put_ns, nanoseconds);
-                // Report the status now, in case the node is killed next.
+                // Report the status now, so that this round's traffic is known even if the node is killed
+                // right afterwards.
                 self.outbox.status(self.node.status(UNASKED));
                 self.outbox.federated(Event::RoundFinished {
                     epoch: id.epoch,

@@ -1,5 +1,6 @@
-//! Runs a Flower app on the runtime of [`checkpoint_store::flower`] or, with a backend that has no failover,
-//! on stock Flower. The controller sees an ordinary federated job.
+//! Runs an app of the Flower federated-learning framework on this project's runtime,
+//! [`checkpoint_store::flower`]. If the backend has no failover, the app runs on stock (unmodified) Flower
+//! instead. In both cases the controller sees an ordinary federated job.
 //!
 //! ```text
 //!   node     runs the app next to a node's store
@@ -31,7 +32,8 @@ pub(super) async fn run(
     progress: Progress,
     stops: mpsc::Receiver<Stop>,
 ) -> anyhow::Result<Summary> {
-    // Flower unpacks apps into TMPDIR, and a killed node does not clean up.
+    // Give the nodes a TMPDIR that is removed after the run. Flower unpacks apps there, and a killed node
+    // does not clean up.
     let scratch = tempfile::tempdir()?;
     let processes = Processes::of_this_program()?.with("TMPDIR", scratch.path().into());
     // Limit the threads per node. Otherwise every node on this machine would start one busy-waiting thread

@@ -32,7 +32,7 @@ macro_rules! example {
     };
 }
 
-/// The files of the built-in app, by path.
+/// The files of the built-in example Flower app, as (path, contents).
 const BUILT_IN: [(&str, &str); 5] = example!(
     "pyproject.toml",
     "flower_app/__init__.py",
@@ -41,7 +41,8 @@ const BUILT_IN: [(&str, &str); 5] = example!(
     "flower_app/task.py"
 );
 
-/// Writes the built-in app to `dir`. For stock Flower, its ServerApp is wrapped in one that reports the rounds.
+/// Writes the built-in example app to `dir`. If it will run on unmodified Flower (`is_stock`), adds a wrapper
+/// around its ServerApp that reports each round, so that the rounds can be timed.
 fn write_built_in(dir: PathBuf, is_stock: bool) -> std::io::Result<PathBuf> {
     fs::create_dir_all(dir.join("flower_app"))?;
     for (path, text) in BUILT_IN {

@@ -1,5 +1,6 @@
-//! The baseline: stock Flower, with a SuperLink on the lowest node and a SuperNode on every node. These
-//! processes exit with the node, even if it is killed.
+//! Runs stock (unmodified) Flower as a baseline for comparison. Flower's server (the SuperLink) runs on the
+//! node with the lowest id, and its client (a SuperNode) runs on every node. These processes exit with their
+//! node, even if the node is killed.
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,7 +20,8 @@ use crate::place::process::dependent_command;
 
 /// The port on which a SuperNode serves its child processes.
 const SUPERNODE_PORT: u16 = 9094;
-/// How often a SuperNode polls for tasks, in seconds. Flower's default is 1, so this value favours Flower.
+/// How often a SuperNode polls for tasks, in seconds. Flower's default is 1. The shorter interval speeds up
+/// its rounds, so the comparison errs in Flower's favour.
 const SUPERNODE_POLL_S: &str = "0.5";
 const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -30,14 +32,15 @@ pub(super) fn loopback(plan: &Plan, node: NodeId, port: u16) -> SocketAddr {
     SocketAddr::from((ip.filter(Ipv4Addr::is_loopback).unwrap_or(Ipv4Addr::LOCALHOST), port))
 }
 
-/// Runs this node's Flower processes until one fails. They are killed when the polling thread exits. The
-/// ServerApp reports its rounds to the store at `http`.
+/// Runs this node's Flower processes until one fails. The kernel kills them if the thread that started them
+/// exits. The ServerApp reports its rounds to the store at `http`.
 pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) -> anyhow::Result<()> {
     let server = plan.members.iter().min_by_key(|member| member.node).context("no members")?;
     // The SuperLink listens on the learning plane's port, so that packet captures count Flower's traffic as
     // learning traffic.
     let superlink = SocketAddr::from((server.ip, plan.learning_port));
-    // Flower looks up its own executables on the PATH.
+    // Put the folder of the Python interpreter first on the PATH, because Flower looks up its own executables
+    // there.
     let folder = app.python.parent().filter(|folder| !folder.as_os_str().is_empty());
     let others = std::env::var_os("PATH").unwrap_or_default();
     let path: OsString = std::env::join_paths(
@@ -54,7 +57,7 @@ pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) 
             .env("FLWR_DISABLE_UPDATE_CHECK", "1")
             .env("FLWR_TELEMETRY_ENABLED", "0")
             .stdin(Stdio::null())
-            // A node's standard output is reserved for the control protocol.
+            // Redirect the output to stderr, because a node's stdout is reserved for the control protocol.
             .stdout(std::io::stderr());
         command
     };

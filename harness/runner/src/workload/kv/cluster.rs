@@ -1,5 +1,6 @@
-//! The cluster file for external clients: node addresses and guest credentials. It is readable only by its
-//! owner and exists only during the run.
+//! The cluster file, which lets clients outside the harness connect to a running key-value store. It holds
+//! the nodes' addresses and client credentials. It is readable only by its owner and exists only during the
+//! run.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,12 +35,13 @@ pub struct ClusterAddress {
     layout: u32,
     /// The client-facing address of each node.
     pub nodes: BTreeMap<NodeId, SocketAddr>,
-    /// Guest credentials, including the private key.
+    /// The credentials with which clients connect, including the private key.
     identity: Identity,
 }
 
 impl ClusterAddress {
-    /// Describes the initial members of `plan` for guests with `identity`.
+    /// Lists the addresses of the initial members of `plan`, for clients that connect with the credentials
+    /// `identity`.
     #[must_use]
     pub fn new(plan: &Plan, identity: Identity) -> Self {
         let mut cluster = Self { layout: LAYOUT, nodes: BTreeMap::new(), identity };
@@ -168,7 +170,7 @@ fn write_private(file: &Path, cluster: &ClusterAddress) -> anyhow::Result<()> {
 
 impl Drop for AddressFile {
     fn drop(&mut self) {
-        // The credentials are useless once the run is over.
+        // Remove the file, because its credentials are useless once the run is over.
         let _ = fs::remove_file(&self.0);
     }
 }

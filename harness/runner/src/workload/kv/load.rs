@@ -1,5 +1,6 @@
-//! Drives the clients of a service through their stages on a dedicated thread, in the controller or in
-//! `harness kv load`. Also implements the stages for any key-value store.
+//! Runs the clients of a service on a dedicated thread, in the controller or in `harness kv load`. The
+//! clients go through four stages: connect, write the initial entries (fill), run the measured load, and
+//! verify. This module also implements these stages for any key-value store.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -26,7 +27,7 @@ use crate::clock;
 
 /// Time limit for all clients to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Delay between the order to start and the simultaneous start of all clients.
+/// The load starts this long after the command to start it, so that all clients can begin at the same moment.
 const LEAD: Duration = Duration::from_millis(100);
 /// Time limit for the nodes to converge after the load.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +50,7 @@ pub enum Order {
 pub enum News {
     /// All clients are connected.
     Connected,
-    /// The fill stage is over, even if some writes failed.
+    /// The clients have finished writing the initial entries, even if some writes failed.
     Filled,
     /// The load starts at this time of CLOCK_MONOTONIC.
     Begins {
@@ -84,7 +85,7 @@ pub struct Begin {
     pub at_ns: u64,
 }
 
-/// The clients of a service.
+/// The stages that the clients of a service go through in a run: connect, fill, load and verify.
 pub trait Stages: Send + 'static {
     /// Number of threads that the clients share.
     const THREADS: usize;
@@ -114,7 +115,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts clients in the namespace `network`, or in that of this process.
+    /// Starts the clients on their own thread. They run in the network namespace `network`, or in this
+    /// process's namespace if that is `None`.
     ///
     /// # Errors
     /// If the thread cannot be started.
@@ -128,9 +130,9 @@ impl Clients {
         Ok(Self { orders, thread })
     }
 
-    /// Starts clients for this suite's nodes at `address` and records their operations in `log`. This
-    /// function is not generic, so the load is compiled with this crate's optimisation level rather than the
-    /// caller's.
+    /// Starts clients for the harness's own nodes at `address`, and records their operations in `log`. Unlike
+    /// [`Clients::start`], this function is not generic. So the clients' code is compiled with this crate's
+    /// optimisation level, even if the caller is not optimised.
     ///
     /// # Errors
     /// If the thread cannot be started.
@@ -221,7 +223,8 @@ impl<T: Target> StoreClients<T> {
 }
 
 impl<T: Target> Stages for StoreClients<T> {
-    /// Clients mostly wait, and on a shared machine every extra thread takes CPU time from the nodes.
+    /// One thread is enough, because clients mostly wait. On a shared machine, more threads would take CPU
+    /// time from the nodes.
     const THREADS: usize = 1;
 
     async fn connect(&mut self) -> anyhow::Result<()> {

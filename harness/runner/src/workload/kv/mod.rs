@@ -1,5 +1,6 @@
-//! The key-value workload: clients in the controller that load the nodes, consistency checks, results, and
-//! commands for administering a running cluster.
+//! The key-value workload. The nodes serve a key-value store, and clients in the controller's process send it
+//! requests and check the responses for consistency. This module also has the commands for administering a
+//! running cluster.
 //!
 //! ```text
 //!   node          the server on each node
@@ -13,7 +14,7 @@
 //!   prompt        interactive commands
 //! ```
 //!
-//! It is independent of the backend and relies only on the guarantees that the store reports.
+//! The workload is independent of the backend and relies only on the guarantees that the store reports.
 
 pub mod cluster;
 pub mod etcd;

@@ -25,8 +25,9 @@ const WAITING_ADMISSIONS: usize = 4;
 
 /// Runs a node until it is told to finish, its command channel closes, or it leaves the cluster.
 ///
-/// The server runs on a single thread, separate from the storage's. A small operation passes through a dozen
-/// tasks with microseconds of work each, which is less than the cost of waking another thread.
+/// The server runs on a single thread, separate from the storage threads. More threads would slow it down: a
+/// small operation passes through a dozen tasks, and each task's few microseconds of work cost less than
+/// waking another thread.
 ///
 /// # Errors
 /// If the node fails. The message is shown to the user and contains no secrets.
@@ -36,7 +37,7 @@ pub(crate) async fn run(
     commands: mpsc::Receiver<Command>,
 ) -> anyhow::Result<()> {
     let (ended, outcome) = oneshot::channel();
-    // Metrics are served outside of the server's thread.
+    // Serve the metrics on the caller's runtime, so that they take no time from the server's thread.
     let others = Handle::current();
     let serving = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -102,10 +103,12 @@ async fn serve(
                         node.planes.set_peers(&nodes)?;
                         let added = nodes.iter().copied().find(|node| !peers.contains(node));
                         peers = nodes.into_iter().collect();
-                        // Each request gets its own response, in request order.
+                        // If this member list answers an add-node request that this node forwarded, respond
+                        // to the client that has waited longest. The controller answers the requests in
+                        // order.
                         let answered = asked_by.filter(|asked_by| *asked_by == start.node);
                         if let Some(admission) = answered.and_then(|_| waiting.pop_front()) {
-                            // The requester may have disconnected.
+                            // Ignore a send error, because the client may have disconnected.
                             let _ = admission.send(admitted(plan, added));
                         }
                     }

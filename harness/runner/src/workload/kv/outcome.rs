@@ -1,4 +1,5 @@
-//! The clients' history: saved during the run, then checked and summarized.
+//! The history of the clients' operations. It is saved to operations.csv during the run, and checked and
+//! summarized afterwards.
 
 use std::fs::File;
 use std::time::{Duration, SystemTime};
@@ -15,11 +16,11 @@ use super::record::{Checks, Figures, Summary, per_second, weight_bytes};
 use crate::clock;
 use crate::record::{Outcome, Recorder, RunSummary};
 
-/// The observations of the clients.
+/// The operations that the clients have performed, and the results of checking them.
 pub(super) struct Seen {
     /// The log that clients append to.
     pub(super) log: Log,
-    /// operations.csv.
+    /// The writer of operations.csv.
     table: csv::Writer<File>,
     /// Every operation that was saved.
     history: Vec<Operation>,
@@ -138,7 +139,8 @@ impl Seen {
         Ok(())
     }
 
-    /// Writes latency histograms of the load's acknowledged operations, measured from their due times.
+    /// Writes latency histograms of the operations that were acknowledged during the load. Each latency
+    /// counts from the time at which the operation was scheduled to start.
     fn histograms(&self, recorder: &Recorder) -> anyhow::Result<()> {
         let done = |wanted: &dyn Fn(Kind) -> bool| -> Vec<u64> {
             let load = self.history.iter().filter(|operation| {

@@ -13,7 +13,8 @@ use workloads::keyvalue::load::Load;
 use crate::progress::line;
 use crate::record::{AnySummary, RunSummary, pretty};
 
-/// Latency statistics, measured from the operations' due times. All are `None` without samples.
+/// Latency statistics. Each latency counts from the time at which the operation was scheduled to start, so it
+/// includes any wait in the client. The statistics are `None` if there are no samples.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latency {
     /// Number of samples.
@@ -63,7 +64,7 @@ pub struct Checks {
     pub linear: bool,
     /// Why the check failed, if it did.
     pub failure: Option<String>,
-    /// Whether the search for a linearization was abandoned.
+    /// Whether the linearizability check gave up before it reached a verdict.
     pub undecided: bool,
     /// Number of reads that returned an overwritten value.
     pub stale_reads: u64,
@@ -72,7 +73,8 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// Checks that `history` is linearizable or, unless `linear` is set, at most `bound_ns` stale.
+    /// If `linear` is set, checks that `history` is linearizable. Otherwise checks that no read was more than
+    /// `bound_ns` out of date.
     #[must_use]
     pub fn of(history: &[Operation], linear: bool, bound_ns: u64) -> Self {
         let Staleness { stale, most_ns, made_up, .. } = staleness(history);
@@ -122,7 +124,7 @@ pub struct Summary {
     pub clients: u64,
     pub entries: u64,
     pub value_bytes: u64,
-    /// Bytes of all keys and values of a full key-value store.
+    /// Total size of all keys and values when every entry exists, in bytes.
     pub weight_bytes: u64,
     /// Time from the start of the load to the end of its last operation.
     pub load_ns: u64,
@@ -135,7 +137,7 @@ pub struct Summary {
     /// Number of operations that were due but could not be started in time. They are not included in
     /// `operations`. If nonzero, the requested rate was not reached.
     pub not_begun: u64,
-    /// Number of requests sent for the operations.
+    /// Number of requests sent for these operations, including retries.
     pub attempts: u64,
     /// Acknowledged operations per second over all clients, rounded down; `None` without a load.
     pub requests_per_s: Option<u64>,
@@ -167,7 +169,7 @@ impl AsMut<RunSummary> for Summary {
     }
 }
 
-/// Statistics of the load stage of a history. The fields are as in [`Summary`].
+/// Statistics of the operations during the measured load. The fields have the same meaning as in [`Summary`].
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Figures {
     /// Time from the start of the load to the end of its last operation.
@@ -178,7 +180,7 @@ pub struct Figures {
     pub failed: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Requests sent.
+    /// Number of requests sent, including retries.
     pub attempts: u64,
     /// Mean of the clients' mean latencies.
     pub client_mean_ns: Option<u64>,
@@ -190,8 +192,8 @@ pub struct Figures {
     pub write_latency: Latency,
     /// The longest gap without an acknowledgement.
     pub longest_gap_ns: Option<u64>,
-    /// Availability of the service. A period without any acknowledged operation counts as an outage if it is
-    /// long enough.
+    /// Availability of the service. A period of at least 500 ms in which operations were due but none was
+    /// acknowledged counts as an outage.
     pub availability: Availability,
     pub clients: Vec<Client>,
 }
@@ -287,7 +289,8 @@ pub fn missed_rate(operations: u64, not_begun: u64) -> Option<String> {
 }
 
 impl Summary {
-    /// Returns a summary with all optional parts present.
+    /// Returns a placeholder summary in which every optional part is present. Its fields define the columns
+    /// of a table of many runs.
     pub(crate) fn full() -> Self {
         Self { checks: Some(Checks::default()), ..Self::default() }
     }

@@ -1,6 +1,6 @@
-//! The controller side of a service workload. Clients fill the service, load it while faults are injected,
-//! and verify it afterwards. The service is a key-value store or a leaderboard on this suite's nodes, or an
-//! external system.
+//! The controller side of the workloads that serve clients: a key-value store or a leaderboard on the
+//! harness's own nodes, or an external system such as etcd. The clients write the initial entries, run a load
+//! while faults are injected, and then verify the results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ use crate::progress::Progress;
 use crate::run::{self, Controller, Ending, Heard, Setup, Stop, Workload};
 use crate::workload::nodes_of;
 
-/// Recovery time between the last fault and the verification.
+/// How long the cluster may recover after the last fault has ended, before its contents are verified.
 const RECOVERY: Duration = Duration::from_secs(2);
 /// How often the clients' operations are saved.
 const SAVE_EVERY: Duration = Duration::from_millis(100);
@@ -54,7 +54,7 @@ pub(crate) struct Service {
     /// Names and versions of the server programs. Members of an external system report theirs in their first
     /// response.
     servers: BTreeSet<String>,
-    /// How clients reach this suite's nodes.
+    /// The addresses and credentials with which clients reach the harness's own nodes.
     address: ClusterAddress,
     /// The cluster file for external clients; removed at the end.
     file: Option<AddressFile>,
@@ -215,7 +215,7 @@ impl Service {
                 Some(News::Failed { reason }) => return Ok(Ending::Failed(reason)),
                 None => return Ok(Ending::Failed("the clients stopped unexpectedly".into())),
             };
-            // The clients run until this run stops them.
+            // Ignore a send error. If the clients have stopped, the next iteration reports that.
             let _ = clients.orders.send(order);
         }
     }
@@ -325,7 +325,8 @@ fn addresses(run: &Controller) -> BTreeMap<NodeId, SocketAddr> {
     run.peers().into_iter().filter_map(address).collect()
 }
 
-/// Returns the next observation of an external system, or `None` if it is not being polled.
+/// Returns the next event from polling the members of an external system, or `None` if there is no such
+/// polling.
 async fn next_of(others: &mut Option<ClientThread<Observation>>) -> Option<Observation> {
     others.as_mut()?.news.recv().await
 }
@@ -336,7 +337,8 @@ async fn next_of(others: &mut Option<ClientThread<Observation>>) -> Option<Obser
 /// If a program is missing or an address is unavailable.
 pub fn check(plan: &Plan) -> Result<(), Usage> {
     let Some(kv) = plan.service() else { return Ok(()) };
-    // Remote hosts are checked separately.
+    // Look for the external system's program here only if it runs on this machine. `doctor` checks remote
+    // hosts.
     let here = kv.peer.filter(|_| !plan.placement.is_remote());
     if let Some(peer) = here.filter(|peer| !peer.is_installed()) {
         let wrong = format!("no program {} is on the PATH", peer.name());

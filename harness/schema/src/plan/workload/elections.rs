@@ -45,7 +45,7 @@ impl fmt::Display for ElectionFault {
     }
 }
 
-/// Whether all survivors have the aggregator's last entry.
+/// Whether all other nodes have the aggregator's last log entry when the aggregator fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Logs {
@@ -144,7 +144,8 @@ impl WorkloadSettings for Elections {
     }
 
     fn estimate_ns(&self, trial: &Trial, _cores: usize) -> u64 {
-        // Restarting a killed node takes about as long as the election.
+        // Count the detection time twice per trial, because restarting the killed node takes about as long as
+        // the election.
         estimate::around_ns(&trial.plan) + self.trials * 2 * trial.plan.backend.detection_ns().1
     }
 }

@@ -11,9 +11,10 @@ use crate::plan::options::{NS_PER_MS, Options, partition, policy, word};
 use crate::plan::{MAX_ROUNDS, PlacementKind, Plan, TEST_EXAMPLES, TRAIN_EXAMPLES, Trial, estimate};
 use crate::units::exact_ms;
 
-/// Time for the forward and backward pass of one sample on one core.
+/// Estimated time to train on one sample (forward and backward pass) on one core.
 const EXAMPLE_NS: f64 = 140_000.0;
-/// Total throughput between the nodes of one machine.
+/// Estimated total throughput between nodes that run on the same machine. It is used to predict the duration
+/// of a run.
 const BYTES_PER_NS: f64 = 0.18;
 
 impl WorkloadSettings for Config {

@@ -11,31 +11,32 @@ use crate::exit::Usage;
 use crate::plan::options::Options;
 use crate::plan::{Plan, Trial, estimate};
 
-/// The learning-plane configuration of the Flower runtime; the same as in the daemon.
+/// Transport settings for the training traffic of a Flower app. They are the same as in the daemon.
 pub const LEARNING_PLANE: LearningPlane =
     LearningPlane { peers: true, clients: false, max_body_bytes: 32 * 1024 * 1024, detects_failures: false };
-/// Minimum round time of stock Flower, whose nodes and server poll for messages every few seconds.
+/// Estimated minimum duration of a round in stock (unmodified) Flower, whose nodes and server poll for
+/// messages every few seconds.
 const STOCK_ROUND_NS: u64 = 4_000_000_000;
-/// CPU time per node and round in stock Flower, which starts a new process for each of a round's two messages
-/// (train and evaluate).
+/// Estimated CPU time per node and round in stock Flower, which starts a new process for each of a round's
+/// two messages (train and evaluate).
 const STOCK_NODE_NS: u64 = 6_000_000_000;
-/// CPU time per node and round in this project's runtime, with the built-in app.
+/// Estimated CPU time per node and round in this project's runtime, with the built-in app.
 const NODE_NS: u64 = 200_000_000;
 /// How long Flower waits for the replies of a round.
 pub const ROUND_DEADLINE_MS: u64 = 3_600_000;
-/// Start-up time of the Flower processes.
+/// Estimated start-up time of the Flower processes.
 const START_NS: u64 = 15_000_000_000;
 
-/// Default TCP port of the HTTP interface for jobs.
+/// Default TCP port of the daemon's HTTP API on each node.
 pub const HTTP_PORT: u16 = 9465;
 
-/// The workload `flower`.
+/// Settings of `--workload flower`, which runs a Flower app.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Flower {
     /// The job settings that the harness needs: the number of rounds and the parameter size. The app does the
     /// training.
     pub job: Config,
-    /// TCP port of the HTTP interface for jobs.
+    /// TCP port of the daemon's HTTP API on each node.
     pub http_port: u16,
     /// The Flower app.
     pub app: FlowerApp,
@@ -89,8 +90,8 @@ impl Flower {
         }
     }
 
-    /// Returns whether stock Flower runs the app as a baseline, with one SuperLink that every SuperNode
-    /// connects to directly.
+    /// Returns whether the app runs on stock (unmodified) Flower, as a baseline, instead of on this project's
+    /// runtime. This is the case if the backend elects no aggregator.
     #[must_use]
     pub fn is_stock(plan: &Plan) -> bool {
         !plan.backend.description().elects
@@ -137,7 +138,8 @@ impl WorkloadSettings for Flower {
                 "leave it out, or use --backend raft",
             ));
         }
-        // There is a single SuperLink, and the harness does not track its failures or restarts.
+        // Reject faults: stock Flower has a single server (the SuperLink), and the harness does not track its
+        // failures or restarts.
         if let Some(fault) = trial.faults.first() {
             let wrong = "a run of stock Flower does not survive faults";
             return Err(Usage::option("--fault", fault, wrong, "leave it out, or use --backend raft"));

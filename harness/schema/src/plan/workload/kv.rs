@@ -16,12 +16,13 @@ use crate::plan::options::{Options, keys, word};
 use crate::plan::{Durability, PlacementKind, Trial, estimate};
 use crate::units::exact_ms;
 
-/// Time for clients to connect and for nodes to converge.
+/// Estimated time for the clients to connect before the load, and for the nodes to reach the same state after
+/// it.
 const CONNECT_NS: u64 = 1_000_000_000;
 /// Estimated time per key to write the key once before the load and read it back after the load.
 const ENTRY_NS: u64 = 200_000;
 
-/// An external system that runs instead of this suite's nodes, for comparison.
+/// An external system that runs instead of the harness's own nodes, for comparison.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
@@ -65,7 +66,7 @@ pub enum Balancer {
     None,
 }
 
-/// Settings of a leaderboard. Each entry is a player.
+/// Settings of the leaderboard workload, in which each key of the key-value store is a player.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BoardPlan {
     pub balancer: Balancer,
@@ -81,7 +82,7 @@ pub struct KvPlan {
     /// Set if nodes serve a leaderboard over HTTP.
     #[serde(default)]
     pub board: Option<BoardPlan>,
-    /// Maximum staleness of reads that are not linearizable.
+    /// How out of date a non-linearizable read may be before the run's consistency check fails.
     pub staleness_ns: u64,
 }
 
@@ -92,7 +93,8 @@ impl KvPlan {
         self.load.rate.unwrap_or(0.0) * self.load.duration_ns as f64 / 1e9
     }
 
-    /// Checks that nodes can remember all votes of the run, so that a retried vote is never counted twice.
+    /// Checks that the run casts no more leaderboard votes than the nodes can keep idempotency keys for.
+    /// Otherwise a retried vote could be counted twice.
     fn validate_votes(&self) -> Result<(), Usage> {
         if self.load.clients == 0 || self.votes() <= MAX_IDEMPOTENCY_KEYS as f64 {
             return Ok(());
@@ -152,7 +154,8 @@ impl WorkloadSettings for KvPlan {
         self.load.seed = seed;
     }
 
-    /// A service has no rounds; its load runs for a fixed duration.
+    /// This workload runs for a fixed duration and has no rounds. So faults must be triggered by time, and
+    /// membership changes are rejected.
     fn validate(&self, trial: &Trial) -> Result<(), Usage> {
         self.check()?;
         self.check_placement(trial.plan.placement)?;
@@ -201,7 +204,8 @@ impl WorkloadSettings for KvPlan {
         check_survivors(trial)
     }
 
-    /// Clients connect over the learning plane. Nodes use it among themselves only to forward votes.
+    /// Clients connect over the learning plane. Nodes use it among themselves only to forward leaderboard
+    /// votes to the leader.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane {
             peers: self.board.is_some(),

@@ -61,7 +61,7 @@ impl TryFrom<Stored> for WorkloadPlan {
         // Exhaustive destructuring, so that a new workload cannot be forgotten.
         let Stored { job, kv, elections, flower } = stored;
         let other = elections.map(Self::Elections).or(flower.map(Self::Flower)).or(kv.map(Self::Service));
-        // Plans of older versions contain a job next to the actual workload.
+        // Use `job` only if no other workload is set, because older versions wrote a `job` into every plan.
         other.or(job.map(Self::Federated)).ok_or("it has no job, and no other workload")
     }
 }
@@ -118,7 +118,7 @@ pub trait WorkloadSettings {
         false
     }
 
-    /// Returns whether the newest checkpoint is a complete trained model.
+    /// Returns whether the run's final checkpoint is a complete trained model, which can be saved to a file.
     fn learns_model(&self, _trial: &Trial) -> bool {
         false
     }

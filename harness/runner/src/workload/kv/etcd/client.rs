@@ -1,6 +1,6 @@
 //! A minimal etcd client with its own connection. It uses HTTP/2 without TLS and hand-written gRPC for the
-//! three calls that a key-value store needs (`Range`, `Put` and `DeleteRange` of `etcdserverpb.KV`). etcd
-//! members forward writes to their leader.
+//! three calls that a key-value store needs (`Range`, `Put` and `DeleteRange` of `etcdserverpb.KV`). The
+//! client need not find the leader, because etcd members forward writes to it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -74,13 +74,13 @@ impl Connection {
     }
 }
 
-/// A client of one member that switches to the next member after a failed call.
+/// An etcd client. It sends all calls to one member, and switches to the next member after a failed call.
 #[derive(Debug)]
 pub(crate) struct EtcdClient {
     members: Arc<[(NodeId, SocketAddr)]>,
     /// Index of the current member.
     at: usize,
-    /// `None` after a failed call.
+    /// The connection to the current member. `None` after a failed call.
     connection: Option<Connection>,
     within: Duration,
     asked: u64,
@@ -188,7 +188,7 @@ impl Target for Members {
                 sleep(PAUSE).await;
             });
         }
-        // A linearizable read succeeds once there is a leader.
+        // Wait until etcd has elected a leader. A linearizable read succeeds only then.
         let first = clients.first_mut().context("the load has no clients")?;
         while first.get("any").await.is_err() {
             sleep(PAUSE).await;
@@ -197,7 +197,7 @@ impl Target for Members {
         Ok(clients)
     }
 
-    /// The convergence of etcd members is not checked.
+    /// Always reports that no member differs, because the contents of etcd members are not compared.
     async fn converged(&mut self, _: &[NodeId]) -> anyhow::Result<Vec<NodeId>> {
         Ok(Vec::new())
     }

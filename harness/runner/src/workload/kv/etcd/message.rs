@@ -1,5 +1,5 @@
-//! The messages of etcd's gRPC API that the client needs, with only the fields that it uses. Field numbers are those of
-//! `rpc.proto` and `kv.proto` in etcd's repository.
+//! The messages of etcd's gRPC API that the client needs, with only the fields that it uses. The field
+//! numbers come from `rpc.proto` and `kv.proto` in etcd's repository.
 
 use bytes::Bytes;
 use prost::Message;
@@ -62,7 +62,7 @@ pub struct MemberStatus {
     pub member: u64,
     /// Id of the leader that this member follows, or 0 if there is none.
     pub leader: u64,
-    /// The term of the newest entry that it has applied.
+    /// The Raft term of the newest entry that this member has applied.
     pub term: u64,
 }
 

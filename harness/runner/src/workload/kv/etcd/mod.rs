@@ -1,10 +1,10 @@
-//! Runs etcd instead of this suite's nodes, under the same load and checks, for comparison. Each node process
-//! execs an etcd member that listens at the node's address (TCP, without TLS) and keeps its data in the store
-//! folder. The process stays the same, so the code that starts, kills, stops, measures and cleans up nodes
-//! also works for members, locally and remotely.
+//! Runs etcd instead of the harness's own nodes, under the same load and checks, for comparison. Each node
+//! process execs an etcd member that listens at the node's address (TCP, without TLS) and keeps its data in
+//! the store folder. The process stays the same, so the code that starts, kills, stops, measures and cleans
+//! up nodes also works for members, locally and remotely.
 //!
 //! ```text
-//!   message     protobuf encoding of byte fields
+//!   message     the protobuf messages of the etcd API
 //!   client      an etcd client
 //!   watch       polls members and translates their state into node events
 //!   this file   replaces a node process with etcd
@@ -29,8 +29,8 @@ pub(super) use self::watch::{Observation, watch};
 use crate::control::Start;
 use crate::control::node_end::Outbox;
 
-/// Replaces this process with the etcd member for the node in `start`. Must be called on the main thread, the
-/// only one whose parent-death signal survives the exec.
+/// Replaces this process with the etcd member for the node in `start`. Must be called on the main thread. An
+/// exec from another thread would lose the parent-death signal, so etcd could outlive the controller.
 ///
 /// # Errors
 /// If etcd cannot be started. On success this function does not return.
@@ -38,11 +38,11 @@ pub(crate) async fn exec_etcd(start: &Start, outbox: &Outbox) -> anyhow::Result<
     let arguments = arguments(&start.plan, start.node);
     let arguments =
         arguments.with_context(|| format!("the plan lacks node {} or a data folder", start.node))?;
-    // Flush now; the writer does not survive the exec.
+    // Send all queued messages now, because the exec ends the task that writes them.
     outbox.flush().await;
     let mut command = Command::new(Peer::Etcd.name());
-    // etcd before 3.5 (as in Debian 12) starts on ARM only if this variable has Go's name for the
-    // architecture.
+    // etcd before 3.5 (as in Debian 12) starts on ARM only if ETCD_UNSUPPORTED_ARCH is set to Go's name for
+    // the architecture.
     let board = match ARCH {
         "aarch64" => Some("arm64"),
         "arm" => Some("arm"),

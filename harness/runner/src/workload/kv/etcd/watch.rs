@@ -20,7 +20,7 @@ const INTERVAL: Duration = Duration::from_millis(10);
 /// Capacity of the queue of status responses.
 const WAITING_ANSWERS: usize = 64;
 
-/// An event of a member.
+/// An event that was derived from polling an etcd member.
 #[derive(Debug)]
 pub(in crate::workload::kv) struct Observation {
     pub(in crate::workload::kv) node: NodeId,
@@ -34,13 +34,14 @@ pub(in crate::workload::kv) struct Observation {
 struct Answer {
     node: NodeId,
     at_ns: u64,
-    /// The etcd version; set only in the first response on a connection, which marks a new incarnation.
+    /// The etcd version. It is set only in the first response on each connection, so it also signals that the
+    /// member has started or restarted.
     version: Option<String>,
     status: MemberStatus,
 }
 
-/// Sends observations of `members` until the receiver is dropped. Without `faults` it stops once all members
-/// serve, so that polling does not affect the measurement.
+/// Polls `members` and sends their events to `tell` until the receiver is dropped. If the run injects no
+/// `faults`, stops as soon as every member has answered, so that polling does not affect the measurement.
 pub(in crate::workload::kv) async fn watch(
     members: Vec<(NodeId, SocketAddr)>,
     faults: bool,
@@ -63,13 +64,14 @@ pub(in crate::workload::kv) async fn watch(
         let Answer { node, at_ns, .. } = answer;
         awaited.remove(&node);
         for event in view.take(&answer) {
-            // The receiver is dropped only when the run is over.
+            // Sending fails only after the run is over, so the error is ignored.
             let _ = tell.send(Observation { node, at_ns, event });
         }
     }
 }
 
-/// Polls a member's status, across restarts. A stopped member answers when it resumes.
+/// Polls the status of one member, and reconnects if the member restarts. A suspended member answers when it
+/// resumes.
 async fn ask(node: NodeId, address: SocketAddr, answers: mpsc::Sender<Answer>) {
     loop {
         if let Ok(connection) = Connection::open(address).await {
@@ -113,7 +115,8 @@ impl View {
         }
         let epoch = match (status.leader, self.nodes.get(&status.leader).copied()) {
             (0, _) => None,
-            // The leader has not reported its member id yet.
+            // The leader's node is not known yet, because that member has not answered a poll. Try again
+            // after the next response.
             (_, None) => return news,
             (_, Some(leader)) => {
                 // A term has only one leader. If this member names another leader than the one recorded for

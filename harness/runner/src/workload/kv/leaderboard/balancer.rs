@@ -57,8 +57,8 @@ impl LoadBalancer {
     }
 }
 
-/// Returns the listen address: a dedicated address in the nodes' network or, with remote nodes, this
-/// machine's address in that network.
+/// Returns the address on which the load balancer listens. With local nodes it is a dedicated address in
+/// their network. With remote nodes it is the address from which this machine reaches them.
 fn address(plan: &Plan) -> io::Result<SocketAddr> {
     let node = plan.members.first().map_or(Ipv4Addr::LOCALHOST, |member| member.ip);
     if !plan.placement.is_remote() {

@@ -1,12 +1,13 @@
-//! The leaderboard workload: a web service on every node of a key-value run, a load balancer, open-loop
-//! voters, and a check that every acknowledged vote was counted exactly once.
+//! The leaderboard workload. Every node of a key-value store also runs a web service that counts votes for
+//! players. Clients cast votes at a fixed rate through a load balancer. Afterwards a check verifies that
+//! every acknowledged vote was counted exactly once.
 //!
 //! ```text
 //!   voters  -- HTTP -->  balancer (haproxy)  -- round robin with retries -->  service (on each node)
 //! ```
 //!
-//! It is independent of the backend. Votes are recorded as key-value operations, so both workloads share
-//! their statistics, files and reports.
+//! The workload is independent of the backend. Votes are recorded as key-value operations, so the statistics,
+//! files and reports are the same as for the key-value workload.
 
 mod balancer;
 pub mod haproxy;

@@ -30,7 +30,8 @@ use crate::workload::kv::load::{Begin, Stages, Verified};
 pub const DEFAULT_RATE: f64 = 200.0;
 /// Maximum number of votes in flight. Further votes are not sent and count as failed.
 const MAX_UNDER_WAY: usize = 4096;
-/// Every n-th vote is sent again after its acknowledgement, to imitate a voter that missed the response.
+/// Every n-th vote is sent again after its acknowledgement, as if the client had missed the response. This
+/// checks that a repeated vote is not counted twice.
 const REPEAT_EVERY: u64 = 10;
 /// Retry delay if the response has no Retry-After header.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -61,7 +62,7 @@ pub struct Tally {
     pub repeated: u64,
     /// Votes of unknown outcome that were acknowledged when retried after the load.
     pub settled: u64,
-    /// Why the verification of the boards failed, if it did.
+    /// Why a node's leaderboard or a repeated vote failed the check, if any did.
     pub failure: Option<String>,
 }
 
@@ -69,7 +70,7 @@ pub struct Tally {
 #[derive(Debug)]
 struct Ballot {
     load: Load,
-    /// The load balancer or, without one, every node.
+    /// The addresses that votes are sent to: that of the load balancer or, without one, those of all nodes.
     targets: Vec<SocketAddr>,
     /// Receives each vote as soon as its outcome is known.
     log: Log,
@@ -79,7 +80,7 @@ struct Ballot {
 #[derive(Debug)]
 pub(in crate::workload::kv) struct Voters {
     ballot: Arc<Ballot>,
-    /// Where each node serves its own board.
+    /// The address at which each node serves its own copy of the leaderboard.
     nodes: BTreeMap<NodeId, SocketAddr>,
     votes: Vec<Vote>,
 }
@@ -267,7 +268,8 @@ fn judge(answer: &Answer) -> Attempt {
             let told: Option<serde_json::Value> = serde_json::from_slice(&answer.body).ok();
             let votes = told.and_then(|told| told["votes"].as_u64());
             let node = text(SERVED_BY).and_then(node_of).unwrap_or(0);
-            // If the count is missing, a retry with the same key returns it.
+            // If the response lacks the player's vote count, retry. The idempotency key ensures that the vote
+            // is not counted twice.
             votes.map_or(Attempt::Again { after: PAUSE }, |votes| Attempt::Counted { votes, node })
         }
         // The load balancer did not receive the request in time.
@@ -301,7 +303,8 @@ async fn fetch(from: SocketAddr, path: &str) -> anyhow::Result<Value> {
     Ok(serde_json::from_slice(&answer.body)?)
 }
 
-/// Retries the votes of unknown outcome, then compares every node's board with the votes that were cast.
+/// Retries the votes of unknown outcome, then compares every node's leaderboard with the votes that were
+/// cast.
 async fn judge_boards(ballot: &Ballot, votes: &[Vote], nodes: BTreeMap<NodeId, SocketAddr>) -> Tally {
     let mut tally = Tally::default();
     let mut cast: BTreeMap<String, VotesCast> = BTreeMap::new();
