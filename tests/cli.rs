@@ -140,17 +140,14 @@ fn usage_errors_name_option_value_and_remedy() {
             "--backend none --durability disk",
             "error: --durability disk: none keeps its state in memory only;",
         ),
-        (
-            "--backend local --durability memory",
-            "error: --durability memory: this backend (level 1) resumes from",
-        ),
+        ("--backend local --durability memory", "error: --durability memory: this backend resumes from"),
         (
             "--backend local --stateless",
             "error: --stateless: not supported by --backend local: it has no elections;",
         ),
         (
             "--stateless --profile workers",
-            "error: --stateless with --profile workers: a stateless job (level 2) writes no checkpoints",
+            "error: --stateless with --profile workers: a stateless job writes no checkpoints",
         ),
         ("--backend none --member join@round:1", "error: --member join@round:1: --backend none has a fixed"),
         (
@@ -293,7 +290,7 @@ fn help_names_every_option_with_its_default() {
     // failover.
     let serve = harness(dir.path(), &["serve", "--help"]).out;
     assert!(serve.contains("--backend <BACKEND>"), "{serve}");
-    assert!(!serve.contains("--policy <") && !serve.contains("self-recovery level 2"), "{serve}");
+    assert!(!serve.contains("--policy <") && !serve.contains("--stateless"), "{serve}");
     assert!(
         serve.contains("- gossip:") && !serve.contains("- none:") && !serve.contains("- local:"),
         "{serve}"

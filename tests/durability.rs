@@ -153,7 +153,7 @@ fn a_run_that_was_stopped_or_whose_controller_was_killed_is_resumed() {
         running.signal(signal);
         let stopped = running.wait();
         let old = newest_results(stopped.dir.path()).unwrap();
-        let says_how = stopped.text().contains("; continue with: harness run --resume results/run/");
+        let says_how = stopped.text().contains("; resume with: harness run --resume results/run/");
         assert_eq!(says_how, signal == Signal::INT, "{}", stopped.text());
         let before = acknowledged(&old);
         let mut resumed = None;
@@ -264,7 +264,7 @@ fn a_new_cluster_resumes_from_one_survivor() {
     let from = ["--from", old.to_str().unwrap()];
     let (code, text) = recover(dir, &from);
     assert_eq!(code, 0, "{text}");
-    assert!(text.contains("node 1: missing") && text.contains("writes acknowledged later"), "{text}");
+    assert!(text.contains("node 1: missing") && text.contains("not in this node's log are lost"), "{text}");
     assert!(!dir.join("new").exists());
     let told = text;
     // Given a folder, recovery picks the most up-to-date store; a specific store can also be named.

@@ -32,7 +32,7 @@ faults = { fault = "kill@majority,random:2" }
 fn a_map_names_the_store_that_finishes_and_can_be_resumed() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("small.toml"), MAP).unwrap();
-    let said = harness(dir.path(), &["map", "small.toml", "--out", "out"]);
+    let said = harness(dir.path(), &["map", "small.toml", "--set", "no-reuse=true", "--out", "out"]);
     assert_eq!(said.code, 0, "{}", said.err);
     assert!(said.out.contains("Weak gossip") && !said.out.contains("Raft"), "{}", said.out);
 
@@ -55,6 +55,7 @@ fn a_map_names_the_store_that_finishes_and_can_be_resumed() {
     let said = harness(dir.path(), &["map", "--resume", results.to_str().unwrap()]);
     assert_eq!(said.code, 0, "{}", said.err);
     assert_eq!(sorted_rows(), complete);
+    assert!(harness(dir.path(), &["compress", "out"]).out.contains("compressed 1 tables"));
 }
 
 #[test]

@@ -57,6 +57,31 @@ fn a_job_resumes_within_ten_seconds_of_a_partial_partition() {
 }
 
 #[test]
+fn leadership_reaches_a_well_connected_node_that_is_two_hops_away() {
+    // Node 1 keeps its quorum, but neither it nor its neighbours reach enough workers. Nodes 2 and 3 do.
+    let cases = [(6, 4, "1-2+1-3+4-5+4-6+5-6"), (7, 5, "1-2+1-3+1-7+4-6+4-7+5-6+5-7")];
+    side_by_side(["raft", "gossip"], |backend| {
+        for (nodes, workers, links) in cases {
+            let job = format!(
+                "--backend {backend} --nodes {nodes} --min-fit-clients {workers} --rounds 3 --fit-time 1s"
+            );
+            let undisturbed_ns = figure(&finished(&job), "/job_ns");
+            // In round 1 there is no checkpoint yet that would tell the new aggregators that the job has begun.
+            for round in [1, 2] {
+                let summary = finished(&format!("{job} --fault cut:{links},round:{round}"));
+                assert!(figure(&summary, "/job_ns") <= undisturbed_ns + 10 * SECOND_NS, "{links}: {summary}");
+                assert_eq!(summary["hand_overs"], 2, "{links}: {summary}");
+            }
+        }
+    });
+}
+
+#[test]
+fn raft_starts_although_the_lowest_node_reaches_only_one_peer() {
+    finished("--backend raft --nodes 5 --rounds 1 --fault cut:1-3+1-4+1-5,time:0");
+}
+
+#[test]
 fn gossip_keeps_its_aggregator_for_an_hour_at_five_percent_loss() {
     let summary = finished("--backend gossip --nodes 10 --rounds 12 --fit-time 300s --link loss=0.05");
     assert_eq!(summary["failovers"]["count"], 0, "{summary}");
@@ -87,6 +112,27 @@ fn a_mesh_sets_the_number_of_nodes_and_counts_every_hop() {
     // The chain should therefore carry twice the bytes.
     let ratio = figure(&chain, "/cost/all_bytes") as f64 / figure(&direct, "/cost/all_bytes") as f64;
     assert!((1.9..2.1).contains(&ratio), "{ratio}");
+}
+
+#[test]
+fn a_short_queue_on_a_slow_link_costs_retransmissions() {
+    let [short, long] = [50, 5000].map(|queue_ms| {
+        let job = "--backend none --nodes 5 --rounds 1 --parameter-bytes 1MB";
+        figure(&finished(&format!("{job} --link rate_mbit_per_s=1,queue_ms={queue_ms}")), "/cost/all_bytes")
+    });
+    // Real processes send about a quarter more with a queue of 50 ms than with one of 300 ms.
+    let ratio = short as f64 / long as f64;
+    assert!((1.15..1.4).contains(&ratio), "{ratio}");
+}
+
+#[test]
+fn only_the_first_transfer_of_a_connection_waits_for_slow_start() {
+    let [one, two] = [1, 2].map(|rounds| {
+        let job = format!("--backend none --nodes 2 --rounds {rounds} --link delay_ms=100");
+        figure(&finished(&job), "/job_ns")
+    });
+    // In the first round, the update and the average each wait four round trips of 200 ms.
+    assert!(one > (two - one) + SECOND_NS, "{one} and {two} ns");
 }
 
 #[test]
@@ -133,6 +179,20 @@ fn an_availability_trace_is_replayed() {
     let summary =
         finished(&format!("--backend raft --rounds 8 --fit-time 5s --availability {}", file.display()));
     assert_eq!((figure(&summary, "/faults_injected"), figure(&summary, "/nodes_alive")), (2, 4));
+}
+
+#[test]
+fn errors_name_the_trace_instead_of_the_faults_generated_from_it() {
+    let error = refused_in_a_line(&["simulate", "--backend", "none", "--availability", "spot"]);
+    assert!(error.contains("--availability spot"), "{error}");
+}
+
+#[test]
+fn a_file_that_is_not_text_is_refused_with_its_line() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, b"1\n2\n\xff\n").unwrap();
+    let error = refused_in_a_line(&["simulate", "--link", file.path().to_str().unwrap()]);
+    assert!(error.contains("line 3"), "{error}");
 }
 
 #[test]

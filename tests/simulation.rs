@@ -129,8 +129,8 @@ fn no_checkpoint_survives_a_wipe_of_all_nodes() {
             format!("simulate --seed 5 --nodes 3 --fit-time 1s --durability disk --fault {kind}@all,round:3");
         let output = harness(dir.path(), &words.split(' ').collect::<Vec<_>>());
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(text.contains("was started again"), "{text}");
-        assert_eq!(text.contains("continues from round 2"), survives, "{text}");
+        assert!(text.contains("node 1 restarted"), "{text}");
+        assert_eq!(text.contains("resumes from round 2"), survives, "{text}");
     }
 }
 

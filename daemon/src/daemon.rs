@@ -286,12 +286,12 @@ impl Observer for Events {
     fn observe(&self, event: StoreEvent) {
         (self.log)(match event {
             StoreEvent::AggregatorChanged { epoch: Some(epoch) } if epoch.node == self.node => {
-                format!("this node leads (epoch {epoch})")
+                format!("this node is the leader (epoch {epoch})")
             }
             StoreEvent::AggregatorChanged { epoch: Some(epoch) } => {
-                format!("node {} leads (epoch {epoch})", epoch.node)
+                format!("node {} is the leader (epoch {epoch})", epoch.node)
             }
-            StoreEvent::AggregatorChanged { epoch: None } => "no node leads".into(),
+            StoreEvent::AggregatorChanged { epoch: None } => "there is no leader".into(),
             StoreEvent::Admission { state } => {
                 self.readiness.wait_for(with_remedy(&state));
                 with_remedy(&state)
@@ -299,7 +299,7 @@ impl Observer for Events {
             StoreEvent::Disk { trouble } => {
                 lock(&self.disk_trouble).clone_from(&trouble);
                 self.readiness.notify();
-                trouble.unwrap_or_else(|| "the disk works again".into())
+                trouble.unwrap_or_else(|| "the disk has recovered".into())
             }
             _ => return,
         });

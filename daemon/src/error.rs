@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Error {
     /// This node is not the leader, or is the leader of a different epoch than the request names.
-    #[error("this node does not lead in that epoch (current: {})", Epoch::describe(*.current))]
+    #[error("this node is not the leader in that epoch (current: {})", Epoch::describe(*.current))]
     NotLeader {
         /// The current epoch, as far as this node knows.
         current: Option<Epoch>,

@@ -107,7 +107,7 @@ class FailoverTest(unittest.TestCase):
             hosts.start(1, wait=False, options=["--flower", str(edited), *hosts.options[2:]])
             hosts.start(2, 3, options=hosts.options)
             hosts.outcome()
-            self.assertIn("this machine is refused: its app code differs", hosts.log(1))
+            self.assertIn("this machine was rejected: its app code differs", hosts.log(1))
             self.assertNotRegex(hosts.log(1), "trains, call|ROUND")
 
 
@@ -136,7 +136,7 @@ class FailureTest(unittest.TestCase):
         with Hosts(2, run_config="nodes=2 fault='hang'") as hosts:
             hosts.outcome()
             self.assertIn("No reply in time from node 1", hosts.log())
-            self.assertRegex(hosts.log(1), r"(?s)the ClientApp is restarted.*trains, call 2")
+            self.assertRegex(hosts.log(1), r"(?s)restarting the ClientApp.*trains, call 2")
 
     def test_an_app_that_cannot_run_starts_nothing(self) -> None:
         cases = [

@@ -82,6 +82,8 @@ class LeaseTest(DaemonTest):
         wait_until(lambda: not lease.held, "the loss")
         with self.assertRaisesRegex(LeaseLost, r"call acquire\(\)"):
             store.progress()
+        with self.assertRaises(LeaseLost):
+            store.history()
         cluster.start(1, wait=False)
         with store.acquire() as again:
             self.assertGreater(again.token, lease.token)

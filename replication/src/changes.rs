@@ -5,7 +5,7 @@ use std::pin::pin;
 use tokio::sync::Notify;
 
 /// An async condition variable: tasks wait on it until shared state meets a condition. It does not hold that
-/// state, so whoever changes the state must call `notify`.
+/// state, so code that changes the state must call `notify`.
 #[derive(Default)]
 pub(crate) struct Changes(Notify);
 

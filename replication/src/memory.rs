@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use tokio::sync::watch;
 
-use crate::acknowledged::{Acknowledged, Admission, Query};
+use crate::acknowledged::{Acknowledged, Admission, Query, may_write};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, Epoch, HeldCheckpoint, NodeId, Record, Slot};
+use crate::checkpoint::{Checkpoint, DEFAULT_RETAINED, Epoch, HeldCheckpoint, NodeId, Record};
 use crate::error::StoreError;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
 
@@ -75,13 +75,7 @@ impl Shared {
     fn put(&mut self, checkpoint: &Checkpoint<PinnedBlob>, from: NodeId) -> Result<Receipt, StoreError> {
         let (id, digest) = (checkpoint.id(), checkpoint.digest());
         let current = *self.aggregator.borrow();
-        let epoch = current.ok_or(StoreError::NotAggregator { current })?;
-        if epoch != id.epoch {
-            return Err(StoreError::Fenced { epoch: id.epoch, current });
-        }
-        if epoch.node != from && !matches!(id.slot, Slot::Worker { node, .. } if node == from) {
-            return Err(StoreError::NotAggregator { current });
-        }
+        may_write(id, (from, id.epoch.node), current)?;
         let (admission, released) = self.acknowledged.insert(checkpoint.record().clone());
         admission.into_result(id)?;
         if admission == Admission::New {

@@ -21,7 +21,7 @@ use crate::storage::{Batch, Storage, StorageError};
 #[derive(Debug, Clone)]
 pub enum Survivor {
     /// The state of a Raft group: a prefix of its log.
-    Raft(raft::Survivor),
+    Raft(raft::RaftSurvivor),
     /// The state of a backend without a log: the checkpoints that the node held.
     Replica(Replica),
 }
@@ -45,7 +45,7 @@ impl Survivor {
     /// [`StorageError`]: the content is invalid.
     pub async fn read(storage: &Storage) -> Result<Option<Self>, StorageError> {
         let blobs = Blobs::open(storage.clone())?;
-        if let Some(survivor) = raft::Survivor::read(storage, &blobs).await? {
+        if let Some(survivor) = raft::RaftSurvivor::read(storage, &blobs).await? {
             return Ok(Some(Self::Raft(survivor)));
         }
         Ok(Replica::read(storage, &blobs)?.map(Self::Replica))
@@ -59,7 +59,7 @@ impl Survivor {
     /// [`StorageError`]: the content is invalid, or cannot be written.
     pub async fn continue_alone(storage: &Storage, node: NodeId) -> Result<bool, StorageError> {
         let blobs = Blobs::open(storage.clone())?;
-        let Some(survivor) = raft::Survivor::read(storage, &blobs).await? else { return Ok(false) };
+        let Some(survivor) = raft::RaftSurvivor::read(storage, &blobs).await? else { return Ok(false) };
         // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
         survivor.records().for_each(|record| blobs.refer(record.id, record.digest));
         storage.write(admission::next_generation(storage, survivor.alone(storage, node)?)?);

@@ -77,7 +77,7 @@ pub fn current_name(option: &str) -> &str {
     RENAMED_OPTIONS.iter().find(|(former, _)| *former == option).map_or(option, |(_, current)| current)
 }
 
-/// Returns the current name of a value of a [`Kind::Word`] option, so that old names keep working. Only one
+/// Returns the current name of a value of a [`ValueKind::Word`] option, so that old names keep working. Only one
 /// value was renamed: the failure detector `phi` is now `swim`.
 #[must_use]
 pub fn current_word(word: &str) -> &str {
@@ -94,14 +94,14 @@ pub struct Setting {
     /// The help text, including the default.
     pub about: &'static str,
     /// The type of the value.
-    pub kind: Kind,
+    pub kind: ValueKind,
     /// The explanation to show if the user gives this option with a backend that does not support it.
     pub elsewhere: &'static str,
 }
 
 /// How the value of a [`Setting`] is parsed and displayed. Every value is stored as a `u64`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ValueKind {
     /// A non-negative integer.
     Count,
     /// A duration, stored in nanoseconds. A number without a unit is parsed as seconds.
@@ -112,7 +112,7 @@ pub enum Kind {
     Word(&'static [&'static str]),
 }
 
-impl Kind {
+impl ValueKind {
     /// Formats a stored value as it would be written on the command line.
     #[must_use]
     pub fn show(self, value: u64) -> String {
@@ -126,7 +126,7 @@ impl Kind {
 }
 
 /// The backend-specific options that the user specified, by name. Values are encoded according to their
-/// [`Kind`].
+/// [`ValueKind`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GivenOptions(pub BTreeMap<&'static str, u64>);
 
@@ -319,7 +319,7 @@ impl InvalidSetting {
 ///
 /// Obtain them with [`Settings::rules`](crate::Settings::rules).
 pub trait Rules: fmt::Debug {
-    /// Returns the effective values of the backend-specific options, encoded according to their [`Kind`].
+    /// Returns the effective values of the backend-specific options, encoded according to their [`ValueKind`].
     fn options(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

@@ -352,7 +352,7 @@ pub trait CheckpointStoreExt: CheckpointStore {
         let epoch = aggregator.wait_for(Option::is_some).await;
         match epoch {
             Ok(epoch) => epoch.ok_or_else(|| StoreError::Closed { reason: "no aggregator".into() }),
-            Err(_) => Err(StoreError::Closed { reason: "while waiting for an aggregator".into() }),
+            Err(_) => Err(StoreError::Closed { reason: "the wait for an aggregator was interrupted".into() }),
         }
     }
 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// A category of measured work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum WorkKind {
     /// BLAKE3 over the bytes of a checkpoint or an update.
     Hash,
     Encode,
@@ -35,7 +35,7 @@ pub struct WorkTime {
 }
 
 /// Runs `work` and adds its duration to `kind`. Must not be nested, or the time counts twice.
-pub fn timed<T>(kind: Kind, work: impl FnOnce() -> T) -> T {
+pub fn timed<T>(kind: WorkKind, work: impl FnOnce() -> T) -> T {
     let begun = Instant::now();
     let result = work();
     let spent_ns = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -46,8 +46,8 @@ pub fn timed<T>(kind: Kind, work: impl FnOnce() -> T) -> T {
 /// Returns the time spent so far.
 #[must_use]
 pub fn spent() -> WorkTime {
-    let [hash_ns, encode_ns, decode_ns] =
-        [Kind::Hash, Kind::Encode, Kind::Decode].map(|kind| SPENT_NS[kind as usize].load(Ordering::Relaxed));
+    let [hash_ns, encode_ns, decode_ns] = [WorkKind::Hash, WorkKind::Encode, WorkKind::Decode]
+        .map(|kind| SPENT_NS[kind as usize].load(Ordering::Relaxed));
     WorkTime { hash_ns, encode_ns, decode_ns }
 }
 
@@ -61,11 +61,11 @@ mod tests {
     fn time_is_added_to_the_counter_of_its_kind() {
         let before = spent();
         let span = Duration::from_millis(5);
-        let answer = timed(Kind::Hash, || {
+        let answer = timed(WorkKind::Hash, || {
             std::thread::sleep(span);
             7
         });
-        timed(Kind::Decode, || std::thread::sleep(2 * span));
+        timed(WorkKind::Decode, || std::thread::sleep(2 * span));
         // Check only lower bounds, because other tests in this process add to the same counters.
         let after = spent();
         assert_eq!(answer, 7);

@@ -294,7 +294,6 @@ fn replicas_of_gossip_and_backup_converge_after_faults() {
                 history
             });
             assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
-            assert!(acknowledged(&history) > 100, "seed {seed}: {} writes", acknowledged(&history));
             assert_eq!(staleness(&history).made_up, 0, "seed {seed}, {backend:?}");
         }
     }

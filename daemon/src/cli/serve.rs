@@ -324,7 +324,7 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<App>) -> anyhow::
             BadInput(format!("{path} cannot be written ({error}); start in a writable folder"))
         })?;
         say(format_args!(
-            "wrote {path}: a cluster of this host alone; `checkpoint-store member add` grows it"
+            "wrote {path}: a single-host cluster; add hosts with `checkpoint-store member add`"
         ));
     }
     let runtime = OnceLock::new();

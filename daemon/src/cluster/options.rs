@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use replication::settings::{Conditions, GivenOptions, Kind, Setting, Shared, current_name, current_word};
+use replication::settings::{
+    Conditions, GivenOptions, Setting, Shared, ValueKind, current_name, current_word,
+};
 use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
 use serde::{Deserialize, Serialize};
 
@@ -30,18 +32,18 @@ pub struct StoreOptions {
 }
 
 fn key(setting: &Setting) -> String {
-    setting.name.replace('-', "_") + if setting.kind == Kind::Duration { "_ms" } else { "" }
+    setting.name.replace('-', "_") + if setting.kind == ValueKind::Duration { "_ms" } else { "" }
 }
 
-fn number(kind: Kind, value: &toml::Value) -> Option<u64> {
+fn number(kind: ValueKind, value: &toml::Value) -> Option<u64> {
     let integer = value.as_integer().and_then(|integer| u32::try_from(integer).ok());
     match kind {
-        Kind::Count => integer.map(u64::from),
-        Kind::Duration => integer.map(|ms| u64::from(ms) * NS_PER_MS),
-        Kind::Thousandths => {
+        ValueKind::Count => integer.map(u64::from),
+        ValueKind::Duration => integer.map(|ms| u64::from(ms) * NS_PER_MS),
+        ValueKind::Thousandths => {
             value.as_float().or(integer.map(f64::from)).map(|float| (float * 1000.0).round().max(0.0) as u64)
         }
-        Kind::Word(words) => (0..)
+        ValueKind::Word(words) => (0..)
             .zip(words)
             .find(|(_, word)| value.as_str().map(current_word) == Some(word))
             .map(|(place, _)| place),

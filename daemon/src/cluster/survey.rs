@@ -36,7 +36,7 @@ const LOG_AFTER: Duration = Duration::from_secs(2);
 /// needed because the next leader may have the same problem.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
-const OTHER_CLUSTER: &str = "its store belongs to another cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
+const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
 
 /// The status that a host reports about itself.
 #[derive(Debug, Serialize, Deserialize)]
@@ -117,10 +117,10 @@ impl Cluster {
         let failure = self.planes.failure(plane, host.node).unwrap_or(ConnectFailure::NoAnswer);
         self.address_problem(host).unwrap_or_else(|| match failure {
             ConnectFailure::NoAnswer => {
-                format!("no answer; check that it runs, and that UDP port {port} is open")
+                format!("no answer; check that it is running and that UDP port {port} is open")
             }
             ConnectFailure::Certificate => {
-                "it has another secret or node id; give both hosts the same cluster file".into()
+                "it has a different secret or node id; give both hosts the same cluster file".into()
             }
             ConnectFailure::Protocol => {
                 "it runs an incompatible version; install the same version on all hosts".into()
@@ -137,7 +137,7 @@ impl Cluster {
         };
         if report.settings.name() != own.name() {
             return Some(format!(
-                "it runs another backend ({}); give both hosts the same [store] options",
+                "it runs a different backend ({}); give both hosts the same [store] options",
                 report.settings.name()
             ));
         }
@@ -181,7 +181,7 @@ impl Cluster {
             problem: self.problem(&host, report.as_ref()),
             warning: report.as_ref().filter(|report| report.settings != self.local.settings).map(|report| {
                 format!(
-                    "it has other options ({}); give both hosts the same [store] options",
+                    "it has different options ({}); give both hosts the same [store] options",
                     report.settings.describe()
                 )
             }),
@@ -250,7 +250,7 @@ impl Cluster {
             let strangers =
                 status.hosts.iter().filter(|host| host.problem.as_deref() == Some(OTHER_CLUSTER)).count();
             if 2 * strangers > status.hosts.len() {
-                return "this host's store belongs to another cluster than the stores of most hosts; move it away and start again".into();
+                return "this host's store belongs to a different cluster than the stores of most hosts; move it away and start again".into();
             }
             if transferred_at.is_none_or(|at: Instant| at.elapsed() > TRANSFER_INTERVAL)
                 && journal.is_lasting(Instant::now())

@@ -81,7 +81,7 @@ impl TrainerFile {
     /// The folder of `path` is not writable, or the file exists and `replace` is false.
     pub fn write(&self, path: &Path, replace: bool) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
-        let heading = "# A trainer of checkpoint-store. Keep this file secret: anyone who has it can train in its name.";
+        let heading = "# A trainer of checkpoint-store. Keep this file secret: anyone who has it can impersonate the trainer.";
         write_secret(path, &format!("{heading}\n{text}"), replace)
     }
 }

@@ -103,23 +103,23 @@ impl Server {
             match ending {
                 Ending::Finished => {}
                 Ending::LeaseLost(reason) => {
-                    log(format!("the ServerApp is stopped, because its lease is lost: {reason}"))
+                    log(format!("stopping the ServerApp because its lease was lost: {reason}"))
                 }
                 Ending::Interrupted(reason) => {
-                    log(format!("{reason}; the ServerApp resumes from the last checkpoint"))
+                    log(format!("{reason}; resuming the ServerApp from the last checkpoint"))
                 }
                 Ending::Unfit(reason) => {
-                    log(format!("this host leaves the ServerApp to another: {reason}"));
+                    log(format!("this host cannot run the ServerApp: {reason}"));
                     pause = UNFIT_PAUSE;
                 }
                 Ending::Failed { reason, details } => match failures.record(&reason) {
                     (identical, all) if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
                         return format!("it failed {all} times in a row: {reason}");
                     }
-                    (1, _) => log(format!("the ServerApp failed, and is restarted: {reason}\n{details}")
+                    (1, _) => log(format!("the ServerApp failed and will be restarted: {reason}\n{details}")
                         .trim_end()
                         .into()),
-                    _ => log("the ServerApp failed again in the same way, and is restarted".into()),
+                    _ => log("the ServerApp failed again with the same error and will be restarted".into()),
                 },
             }
             process = match tokio::join!(Process::start(&self.app, Role::Server), sleep(pause)).0 {
@@ -147,7 +147,7 @@ impl Server {
                 Some(LeaseState::Finished) => {
                     if !std::mem::replace(&mut is_finished, true) {
                         (self.host.log)(format!(
-                            "job {job} is finished; `checkpoint-store get --job {job} DIR` gets its model, and `rm` lets it start again"
+                            "job {job} is finished; `checkpoint-store get --job {job} DIR` downloads its model, and `rm` allows it to run again"
                         ));
                     }
                     sleep(FINISHED_INTERVAL).await;

@@ -227,13 +227,13 @@ impl Session {
             (Some(before), now) if before.as_ref().ok() == now.as_ref().ok() => {}
             (_, Ok(Presence::Differs(what))) => {
                 self.log(format!(
-                    "{name} is refused: its {what} differs from this host's; make them equal and restart it"
+                    "{name} was rejected: its {what} differs from this host's; update it to match and restart it"
                 ));
             }
             (_, Ok(Presence::Broken(reason))) => self.log(format!("{name} cannot train: {reason}")),
             (Some(_), Ok(Presence::Ready)) => self.log(format!("{name} is ready to train")),
             (Some(Ok(Presence::Ready)), Err(_)) => {
-                self.log(format!("{name} is unreachable, and no longer trains"))
+                self.log(format!("{name} is unreachable and was excluded from training"))
             }
             _ => {}
         }
@@ -298,7 +298,7 @@ impl Session {
             hosts.partition(|presence| matches!(presence, Presence::Differs(_)));
         match differ.first() {
             Some(Presence::Differs(what)) if differ.len() > agree.len() => Err(Ending::Unfit(format!(
-                "its {what} differs from that of most hosts; make them equal and restart it"
+                "its {what} differs from that of most hosts; update it to match and restart it"
             ))),
             _ => Ok(()),
         }
@@ -315,7 +315,7 @@ impl Session {
             match Box::pin(request()).await {
                 Err(Error::DiskFull(reason) | Error::Unavailable(reason) | Error::NotReady(reason)) => {
                     if !std::mem::replace(&mut is_logged, true) {
-                        self.log(format!("the ServerApp waits for the store: {reason}"));
+                        self.log(format!("the ServerApp is waiting for the store: {reason}"));
                     }
                     sleep(RETRY_INTERVAL).await;
                 }

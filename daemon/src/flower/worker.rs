@@ -126,7 +126,7 @@ impl Worker {
             }
             Request::Deliver { token, code, trains, letter } => {
                 if code != self.code || *self.presence.borrow() != Presence::Ready {
-                    return Err(Error::Unavailable("it takes no messages".into()));
+                    return Err(Error::Unavailable("it is not accepting messages".into()));
                 } else if self.watchers.borrow().iter().any(|other| *other > token) {
                     return Err(Error::LeaseLost);
                 }
@@ -149,7 +149,7 @@ impl Worker {
         let (server, job) = (name_of(server), &self.code.job);
         let line = match difference {
             Some(what) => format!(
-                "this machine is refused: its {what} differs from that of {server}, which runs the ServerApp; make them equal and restart"
+                "this machine was rejected: its {what} differs from that of {server}, which runs the ServerApp; update it to match and restart"
             ),
             None => format!("{server} runs the ServerApp of job {job}"),
         };
@@ -200,7 +200,7 @@ impl Worker {
                 biased;
                 outcome = self.execute_with_retry(&mut process, &task) => outcome,
                 () = overdue => {
-                    (self.log)("the ClientApp is restarted: it still works on a message that has timed out".into());
+                    (self.log)("restarting the ClientApp: it is still processing a message that timed out".into());
                     continue;
                 }
             };
@@ -222,7 +222,7 @@ impl Worker {
     ) -> Result<(String, Option<PinnedBlob>), Error> {
         match self.execute(process, task).await {
             Err(Error::Refused(crash)) => {
-                (self.log)(format!("{crash}; it is restarted, and gets the message once more"));
+                (self.log)(format!("{crash}; restarting it and retrying the message"));
                 *process = self.reload().await;
                 self.execute(process, task).await
             }

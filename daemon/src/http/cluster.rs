@@ -161,7 +161,7 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
     );
     family(
         "host_leader",
-        "Whether the host leads",
+        "Whether the host is the leader",
         per_host(|host| Some((host.role == Role::Leader).into())),
     );
     family(

@@ -45,7 +45,7 @@ impl Entry {
         match self.progress_timeout.filter(is_hung) {
             Some(limit) => Some(format!("{NO_PROGRESS} for {limit:?}")),
             None => (self.confirmed.elapsed() > UNCONFIRMED_TIMEOUT)
-                .then(|| format!("this host has reached no leader for {UNCONFIRMED_TIMEOUT:?}")),
+                .then(|| format!("this host has been unable to reach a leader for {UNCONFIRMED_TIMEOUT:?}")),
         }
     }
 }

@@ -59,7 +59,7 @@ pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before this node asks the leader again to transfer leadership to it.
 const LEAD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a host reports its lease claims to the leader. A standby learns of a free lease only through
-/// such a report, so a takeover can be delayed by up to this interval.
+/// such a report, so a failover can be delayed by up to this interval.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a host waits for the leader to answer a report of lease claims before it sends the next report.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -248,7 +248,7 @@ impl Jobs {
     pub fn own_epoch(&self) -> Result<Epoch, Error> {
         match *self.store().aggregator().borrow() {
             Some(epoch) if epoch.node == self.node.id() => Ok(epoch),
-            None => Err(Error::Unavailable("no node leads".into())),
+            None => Err(Error::Unavailable("there is no leader".into())),
             current => Err(Error::NotLeader { current }),
         }
     }
@@ -450,7 +450,7 @@ impl Jobs {
         {
             return Ok(catalog);
         }
-        Err(Error::Unavailable("this node has no checkpoint of the job, and reaches no leader".into()))
+        Err(Error::Unavailable("this node has no checkpoint of the job and cannot reach a leader".into()))
     }
 
     /// Returns the description and data of the checkpoint of `round`, or of the newest checkpoint if `round`
@@ -486,7 +486,7 @@ impl Jobs {
         match self.try_call(Request::List).await {
             Some(all) => all,
             None => Some(Catalog::all(&self.store().list().await?)).filter(|all| !all.is_empty()).ok_or_else(
-                || Error::Unavailable("this node has no checkpoints, and reaches no leader".into()),
+                || Error::Unavailable("this node has no checkpoints and cannot reach a leader".into()),
             ),
         }
     }

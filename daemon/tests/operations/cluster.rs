@@ -99,7 +99,7 @@ fn a_wrong_secret_and_another_backend_are_reported_once_and_no_host_is_ready() {
     hosts.ok(2, &format!("sed -i 's/^secret = .*/secret = \"{}\"/' cluster.toml", "0".repeat(64)));
     hosts.ok(3, "sed -i '/^\\[store]/a backend = \"gossip\"' cluster.toml");
     (1..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
-    let reasons = ["it has another secret", "it runs another backend (gossip)"];
+    let reasons = ["it has a different secret", "it runs a different backend (gossip)"];
     reasons.iter().for_each(|reason| hosts.logs(1, reason));
     hosts.exits(1, "checkpoint-store status --wait 3", 3, reasons[0]);
     let log = hosts.read(1, "serve.log");
@@ -145,7 +145,7 @@ fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
     hosts.stop(1);
     hosts.ok(1, "rm -r store && cp first cluster.toml");
     hosts.start(1, "");
-    hosts.logs(1, "belongs to another cluster than the stores of most hosts");
+    hosts.logs(1, "belongs to a different cluster than the stores of most hosts");
     assert_eq!(hosts.daemons.get_mut(&1).unwrap().wait().code(), Some(1));
     hosts.ok(1, "rm -r store");
     hosts.start(1, "--node 1");

@@ -147,7 +147,7 @@ fn no_procedure_loses_an_acknowledged_checkpoint() {
         hosts.exits(removed, "checkpoint-store serve", 2, "was removed from the cluster");
     }
     hosts.start(2, "");
-    hosts.logs(2, "it has another secret");
+    hosts.logs(2, "it has a different secret");
     // Restart old hosts 7 and 8. Together they would be a majority of the old cluster, so both must be
     // fenced.
     [7, 8].into_iter().for_each(|old| hosts.start(old, ""));

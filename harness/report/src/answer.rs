@@ -150,7 +150,13 @@ fn answer(
         },
     ));
     says.extend((!failures.is_empty()).then(|| format!("Note that {}.", failures.join(", and "))));
-    says.extend(soonest.map(|Best { store, alike, .. }| format!("Recovery is fastest with {store}{alike}.")));
+    says.extend(soonest.map(|Best { store, alike, .. }| {
+        let mut sentence = format!("{store} recovers fastest{alike}.");
+        if let Some(initial) = sentence.get_mut(..1) {
+            initial.make_ascii_uppercase();
+        }
+        sentence
+    }));
     says.extend(losses(&trials));
     says.extend(byzantine_cost(&stores));
     let few = stores.iter().map(|store| store.bytes.len().max(store.recovery_ns.len())).min().unwrap_or(0);
@@ -289,7 +295,7 @@ fn at(place: &Largest<'_>, trials: &[&Trial]) -> String {
     let sizes: std::collections::BTreeSet<u64> =
         trials.iter().filter_map(|trial| trial.parameter_bytes()).collect();
     let size = match sizes.into_iter().collect::<Vec<_>>()[..] {
-        [PARAMETER_BYTES] => "the paper's model".to_owned(),
+        [PARAMETER_BYTES] => "the CIFAR-10 model".to_owned(),
         [bytes] => format!("parameters of {}", show_bytes(bytes)),
         _ => String::new(),
     };
@@ -411,7 +417,7 @@ fn figure<'a>(experiment: &'a Experiment, at_largest: &[Series<'a>]) -> Option<F
         return None;
     }
     let counts = drawn.iter().flat_map(|(_, points)| points.iter().map(|point| point.recovery.n));
-    let counts = count_words(counts);
+    let counts = count_words(counts, "failover");
     let several = drawn.iter().any(|(_, points)| points.len() > 1);
     let sizes = if several { " Small dots show runs with fewer workers." } else { "" };
     let (body, height) = body(&drawn);
@@ -422,7 +428,7 @@ fn figure<'a>(experiment: &'a Experiment, at_largest: &[Series<'a>]) -> Option<F
         how: format!(
             "Traffic is the replication bytes sent by all nodes per round, including headers and excluding \
              start-up. Recovery time runs from the aggregator's failure to the next acknowledged \
-             checkpoint. Medians with 95 % bootstrap intervals; {counts} failovers per point.{sizes}"
+             checkpoint. Medians with 95 % bootstrap intervals; {counts} per point.{sizes}"
         ),
         command: command(experiment),
         height,

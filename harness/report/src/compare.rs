@@ -208,7 +208,7 @@ fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
         trial.rounds.iter().filter(|row| row.was_trained()).map(|row| row.round_ns).collect();
     let puts =
         trial.checkpoints.iter().filter(|row| row.is_acknowledged_state()).filter_map(|row| row.put_ns);
-    let planes = trial.plane_bytes().filter(|_| trial.tells_traffic());
+    let planes = trial.plane_bytes().filter(|_| trial.has_traffic());
     let stage = |pick: fn(&schema::rows::Failover) -> Option<u64>| {
         median(&trial.aggregator_failovers().filter_map(pick).collect::<Vec<u64>>())
     };

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use schema::stats::{estimate, ratio};
 
 use super::cell::varying;
-use super::figures::CONFIDENCE;
+use super::figures::{CONFIDENCE, plural};
 use super::study::{Cell, Experiment, Trial};
 use super::table::Table;
 
@@ -92,14 +92,14 @@ pub(super) fn table(experiment: &Experiment) -> Table {
             " Longest gap: the longest time, in ms, in which operations were due and none was acknowledged.";
     }
     if left_out > 0 {
-        note += &format!(" {left_out} trials that failed a check or did not complete are excluded.");
+        note += &format!(" Excludes {} that failed a check or did not complete.", plural(left_out, "trial"));
     }
     let missed = all.iter().filter(|trial| trial.figure("not_begun").is_some_and(|missed| missed > 0));
     let missed = missed.count();
     if missed > 0 {
         note += &format!(
-            " {missed} trials missed the target rate, because clients were still busy when operations were \
-             due."
+            " {} missed the target rate, because clients were still busy when operations were due.",
+            plural(missed, "trial")
         );
     }
     Table { title: format!("Key-value load ({})", experiment.name), head, rows: rows.collect(), note }
@@ -215,6 +215,6 @@ mod tests {
         // There is one trial of etcd, so the ratio has no interval.
         assert_eq!((&*table.rows[1][5], &*table.rows[1][12]), ("1.50", "3.00"));
         assert_eq!(table.rows[1][10..12], ["0.25", "0.112"]);
-        assert!(table.note.contains("1 trials"), "{}", table.note);
+        assert!(table.note.contains("Excludes 1 trial that"), "{}", table.note);
     }
 }

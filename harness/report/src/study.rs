@@ -178,7 +178,7 @@ impl Trial {
     /// usable only if the trial is marked valid. Counts from the transports are always usable, and the report
     /// names their source.
     #[must_use]
-    pub fn tells_traffic(&self) -> bool {
+    pub fn has_traffic(&self) -> bool {
         let captured = self.captures.iter().any(|row| row.source == Source::Capture);
         self.completed() && !self.captures.is_empty() && (self.valid || !captured)
     }

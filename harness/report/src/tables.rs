@@ -103,7 +103,7 @@ fn recovery(experiment: &Experiment, reference: &Reference) -> Option<Table> {
 }
 
 fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
-    let trials: Vec<&Trial> = experiment.trials.iter().filter(|trial| trial.tells_traffic()).collect();
+    let trials: Vec<&Trial> = experiment.trials.iter().filter(|trial| trial.has_traffic()).collect();
     let (at, facets) = places(&trials);
     let mut rows: Vec<Vec<String>> = Vec::new();
     for (column, facet) in facets.iter().enumerate() {

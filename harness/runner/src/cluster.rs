@@ -88,7 +88,7 @@ impl NodeView {
         match &self.life {
             Life::Starting => "starting".into(),
             Life::Ready => "alive".into(),
-            Life::Returning => "to be started again".into(),
+            Life::Returning => "awaiting restart".into(),
             Life::Gone { how, .. } => how.clone(),
         }
     }

@@ -102,11 +102,10 @@ impl Progress {
             // No worker trained: a failover happened after the round's updates were averaged, so the new
             // aggregator only evaluated the result.
             NodeEvent::Federated(Event::RoundFinished { round, loss, accuracy, fit_workers: 0, .. }) => {
-                let (loss, accuracy) = (show_loss(*loss), show_share(*accuracy));
-                self.note(&format!(
-                    "round {round}/{} taken over: loss {loss}, accuracy {accuracy}",
-                    self.rounds
-                ));
+                let loss = loss.map(|_| format!(", loss {}", show_loss(*loss))).unwrap_or_default();
+                let accuracy =
+                    accuracy.map(|_| format!(", accuracy {}", show_share(*accuracy))).unwrap_or_default();
+                self.note(&format!("round {round}/{} completed after failover{loss}{accuracy}", self.rounds));
             }
             NodeEvent::Federated(Event::RoundFinished { round, loss, accuracy, round_ns, .. }) => {
                 let put = cluster.puts.iter().rfind(|put| put.held.id.round == *round);
@@ -132,7 +131,7 @@ impl Progress {
                 }
             }
             NodeEvent::Federated(Event::Restored { from: Some(id), .. }) => {
-                self.note(&format!("node {node} continues from {id}"));
+                self.note(&format!("node {node} resumes from {id}"));
             }
             NodeEvent::Federated(Event::TransferringLeadership { epoch, to }) => {
                 self.note(&format!("node {node} (epoch {epoch}) transfers leadership to node {to}"));
@@ -193,9 +192,9 @@ fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
             let voters = list(voters);
             Some(match (lost, joined) {
                 (Some(lost), Some(joined)) => {
-                    format!("voter {lost} was replaced by node {joined}; now {voters} vote")
+                    format!("voter {lost} was replaced by node {joined}; voters: {voters}")
                 }
-                _ => format!("{voters} vote"),
+                _ => format!("voters: {voters}"),
             })
         }
         StoreEvent::RivalAggregators { stays, yields } => Some(format!(
@@ -203,13 +202,13 @@ fn store_line(node: NodeId, event: &StoreEvent) -> Option<String> {
             stays.node, yields.node
         )),
         StoreEvent::CorruptBlob { from, .. } => {
-            Some(format!("node {from} served node {node} bytes that do not match their digest"))
+            Some(format!("node {from} sent node {node} data that does not match its digest"))
         }
         StoreEvent::Admission { state } => Some(format!("node {node}: {state}")),
         StoreEvent::Disk { trouble: Some(trouble) } => Some(format!("node {node}: {trouble}")),
         StoreEvent::Disk { trouble: None } => Some(format!("node {node}: its disk accepts writes again")),
         StoreEvent::FalseClaim { from, .. } => {
-            Some(format!("node {from} did not serve node {node} the bytes that it claims to hold"))
+            Some(format!("node {from} failed to send node {node} data that it claims to store"))
         }
         _ => None,
     }
@@ -288,11 +287,12 @@ fn summary_text(summary: &Summary) -> String {
         || "-".into(),
         |held| {
             format!(
-                "round {} {}, {}..., on {} nodes",
+                "round {} {}, {}..., on {} {}",
                 held.round,
                 held.phase,
                 &held.digest[..16],
-                held.replicas.len()
+                held.replicas.len(),
+                if held.replicas.len() == 1 { "node" } else { "nodes" }
             )
         },
     );
@@ -309,7 +309,7 @@ fn summary_text(summary: &Summary) -> String {
         ("checkpoint", checkpoint),
         (
             "put (median)",
-            format!("{} of {}", show_known_ns(summary.put_ns_median), size(summary.checkpoint_bytes)),
+            format!("{} for {}", show_known_ns(summary.put_ns_median), size(summary.checkpoint_bytes)),
         ),
         ("round (median)", show_known_ns(summary.round_ns_median)),
         (
@@ -326,7 +326,7 @@ fn summary_text(summary: &Summary) -> String {
         ("aggregators", summary.run.epochs.to_string()),
         ("memory (largest node)", size(summary.run.rss_peak_bytes)),
         (
-            "start, total",
+            "start-up, total",
             format!("{}, {}", show_known_ns(summary.run.start_ns), show_ns(summary.run.elapsed_ns)),
         ),
         ("seed", summary.run.seed.to_string()),
@@ -406,7 +406,7 @@ mod tests {
             "completed",
             "round 5 aggregate_fit",
             "31.4 %",
-            "31 ms of 248.0 kB",
+            "31 ms for 248.0 kB",
             "9.2 kB",
             "voters replaced",
             "failover (2, median)",

@@ -30,8 +30,11 @@ pub fn bytes(path: &Path) -> io::Result<Vec<u8>> {
 /// # Errors
 /// As [`bytes()`], and if the file is not UTF-8.
 pub fn text(path: &Path) -> io::Result<String> {
-    let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-    String::from_utf8(bytes(path)?).map_err(|error| invalid(error.utf8_error()))
+    String::from_utf8(bytes(path)?).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        io::Error::new(io::ErrorKind::InvalidData, format!("line {line} is not valid UTF-8"))
+    })
 }
 
 /// Reads a CSV table of a results folder. If `path` does not exist, reads its compressed form (`path` with

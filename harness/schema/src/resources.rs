@@ -22,7 +22,7 @@ pub struct Override {
 impl Override {
     /// Returns whether any value is overridden.
     #[must_use]
-    pub const fn says_something(&self) -> bool {
+    pub const fn has_values(&self) -> bool {
         self.cpu_mb_per_s.is_some()
             || self.memory_bytes.is_some()
             || self.bandwidth_bits_per_s.is_some()

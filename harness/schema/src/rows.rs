@@ -88,20 +88,20 @@ impl Direction {
 pub enum Source {
     /// A packet capture on the node's own interface.
     Capture,
-    /// A packet capture on the loopback interface. Packets are up to 64 KB there, so the counts are not valid
-    /// results.
+    /// A packet capture on the loopback interface. Packets can be as large as 64 KB there, so the counts
+    /// understate the header overhead of a real network.
     Loopback,
     /// The transport's datagram counters, plus 28 bytes of headers per datagram.
     #[default]
     Transport,
 }
 
-/// Default for results of older versions, which have no `exact` column.
-const fn exact_unless_told() -> bool {
+/// Treats captures as exact in results of older versions, which have no `exact` column.
+const fn exact_by_default() -> bool {
     true
 }
 
-/// When a node's last status was taken.
+/// How recent a node's last status report is, relative to the end of the run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AsOf {
@@ -110,7 +110,7 @@ pub enum AsOf {
     Gone,
     /// The node was still a member at the end, but reported no final status.
     Earlier,
-    /// After the run finished.
+    /// The node reported its status after the run finished.
     End,
 }
 
@@ -127,22 +127,22 @@ pub struct Round {
     pub node: u64,
     /// Time of completion.
     pub at_ns: u64,
-    /// Time from the first fit instruction (of the attempt that had enough workers) to the last evaluation,
-    /// including the write to the store. If a failover happened after averaging, the time counts from the
-    /// failover.
+    /// Duration of the round, from the first training instruction to the last evaluation, including the write
+    /// to the store. Earlier attempts that got too few results are not counted. If a failover happened after
+    /// averaging, the time counts from the failover.
     pub round_ns: u64,
-    /// Time from the first fit instruction to the averaged parameters, in the attempt that had enough
-    /// workers. Empty, like the next three columns, if this node did not observe the training.
+    /// The part of `round_ns` until the workers had trained and their parameters were averaged. Empty, like
+    /// the next three columns, if the round was trained under an earlier aggregator.
     pub fit_ns: Option<u64>,
     /// Number of workers whose parameters were averaged.
     pub fit_workers: Option<u32>,
-    /// Number of training samples behind the average.
+    /// Total number of samples on which these workers trained.
     pub fit_examples: Option<u64>,
     /// Mean training loss over these samples, as reported by the workers; also empty with `--engine none`.
     pub train_loss: Option<f64>,
     /// Number of workers that evaluated.
     pub evaluate_workers: u32,
-    /// Number of their test samples.
+    /// Total number of test samples of these workers.
     pub evaluate_examples: u64,
     /// Mean test loss over these samples; empty if no worker evaluated.
     pub loss: Option<f64>,
@@ -171,10 +171,11 @@ pub struct Checkpoint {
     pub epoch_counter: u64,
     /// Aggregator of its epoch.
     pub epoch_node: u64,
-    /// `configure_fit`, `aggregate_fit`, `configure_evaluate`.
+    /// The step of the round: `configure_fit` (before training), `aggregate_fit` (after averaging) or
+    /// `configure_evaluate` (before evaluation).
     pub phase: String,
-    /// `global` (the state that the job resumes from), `part` (one tensor or metadata key of that state) or
-    /// `worker` (written by a worker).
+    /// What the checkpoint holds: `global` (the state that the job resumes from), `part` (one tensor or
+    /// metadata key of that state) or `worker` (written by a worker).
     pub slot: String,
     /// The worker, for a `worker` slot.
     pub slot_node: Option<u64>,
@@ -193,8 +194,8 @@ pub struct Checkpoint {
     pub bytes: Option<u64>,
     /// Duration of `put`.
     pub put_ns: Option<u64>,
-    /// The guarantee that held when `put` returned: `local_memory`, `local_disk`, `majority_of_N`,
-    /// `N_holders`.
+    /// Where the checkpoint was stored when `put` returned: `local_memory` or `local_disk` (on the writer
+    /// only), `majority_of_N` (on a majority of N nodes) or `N_holders` (on N nodes, without consensus).
     pub guarantee: Option<String>,
     /// Number of replicas known at that time; other nodes may also have the bytes.
     pub holders: Option<usize>,
@@ -206,7 +207,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns whether this is an acknowledged state that the job can resume from.
+    /// Returns whether this is an acknowledged checkpoint of the global state, from which the job can resume.
     #[must_use]
     pub fn is_acknowledged_state(&self) -> bool {
         self.outcome == "acknowledged" && self.slot == "global"
@@ -240,14 +241,16 @@ pub struct RareEvent {
     pub node: u64,
     /// `voters_changed` (at bootstrap, and when a voter was replaced), `rival_aggregators` (two acted at the
     /// same time), `corrupt_blob` (a peer served bytes that do not match their digest), `false_claim` (a peer
-    /// does not serve a blob that it claims to have), `admission` (a node waits for its cluster, or is
-    /// refilled), `disk` (the node's disk is full, unresponsive, or `well` again), `handing_over` (an
-    /// aggregator starts a leadership transfer because of `--policy`), `hand_over_failed` (the transfer
-    /// failed, and the aggregator continues).
+    /// does not serve a blob that it claims to have), `admission` (a starting node waits for its peers, or
+    /// rebuilds its store from them), `disk` (the node's disk is full, unresponsive, or `well` again),
+    /// `handing_over` (an aggregator starts a leadership transfer because of `--policy`), `hand_over_failed`
+    /// (the transfer failed, and the aggregator continues).
     pub event: String,
-    /// `name=value` pairs separated by spaces: `lost`, `joined`, `voters` (joined by `+`); `stays`, `yields`
-    /// (epochs); `from` (the peer), `digest`; `epoch` (the one to end), `to` (the target of the transfer),
-    /// `reason` (the rest of the line).
+    /// Details of the event, mostly as `name=value` pairs separated by spaces. `voters_changed` has `lost`,
+    /// `joined` and the new `voters` (joined by `+`). `rival_aggregators` has the epoch that `stays` and the
+    /// one that `yields`. `corrupt_blob` and `false_claim` have the peer (`from`) and the `digest`. A
+    /// leadership transfer has the `epoch` that it ends, its target (`to`) and, if it failed, a `reason` (the
+    /// rest of the line).
     pub detail: String,
 }
 }
@@ -257,8 +260,8 @@ row! {
 pub struct Node {
     /// The node.
     pub node: u64,
-    /// Incarnation, from 1. A restarted node has one row per incarnation, with the counters of that process.
-    /// The last row describes the end of the run.
+    /// Incarnation of the node: 1 at its first start, plus 1 for each restart. Each incarnation has its own
+    /// row, with the counters of that process. The last row describes the end of the run.
     #[serde(default)]
     pub life: u32,
     /// How the process exited: `exit code 0` for a clean exit, `killed (SIGKILL)`, ...
@@ -302,10 +305,11 @@ pub struct Node {
     pub replication_received_bytes: Option<u64>,
     /// Packets declared lost on the replication plane.
     pub replication_lost_packets: Option<u64>,
-    /// MB of BLAKE3 per second: the best of many 1 MiB runs on one core, in CPU time, rounded to the nearest
-    /// power of two (so that identical machines score the same) and multiplied by the number of cores. A
-    /// machine near the boundary between two powers may measure either; use `--suitability` to fix the value.
-    /// Values set with that option appear unchanged in this column and the next four.
+    /// Processor speed, in MB hashed with BLAKE3 per second of CPU time. The best of many 1 MiB runs on one
+    /// core is rounded to the nearest power of two, so that identical machines score the same, and multiplied
+    /// by the number of cores. A machine near the boundary between two powers may get either value; use
+    /// `--suitability` to set a fixed one. Values set with that option appear unchanged in this column and
+    /// the next four.
     pub cpu_mb_per_s: Option<u64>,
     /// Main memory.
     pub memory_bytes: Option<u64>,
@@ -313,7 +317,8 @@ pub struct Node {
     pub bandwidth_bits_per_s: Option<u64>,
     /// Whether the machine has no battery, or is plugged in.
     pub mains_power: Option<bool>,
-    /// The suitability score that the store computes from these resources, 0 to 1000.
+    /// Suitability score from 0 to 1000, computed from the four columns above. Nodes with a higher score are
+    /// preferred as aggregator or voter.
     pub score: Option<u32>,
 }
 }
@@ -325,20 +330,22 @@ pub struct Traffic {
     pub source: String,
     /// The node.
     pub node: u64,
-    /// `learning`, `replication`.
+    /// `learning` (training traffic) or `replication` (the store's traffic).
     pub plane: String,
-    /// `startup`: until the node started its part of the job (connecting, the first election, joining).
-    /// `job`: from then until its last status, which on a clean exit follows the closing of its sockets. An
-    /// aggregator starts its part just before it sends its first instruction, a worker when it receives its
-    /// first one. A node that never started has only `startup`.
+    /// The period that the row covers. `startup` (connecting, the first election, joining) lasts until the
+    /// node starts work on the job: an aggregator just before it sends its first instruction, a worker when
+    /// it receives its first one. `job` lasts from then until the node's last status, which on a clean exit
+    /// follows the closing of its sockets. A node that never started work has only `startup`.
     pub span: String,
-    /// `frames`: encoded messages, without QUIC, TLS, UDP and IP overhead. `datagrams`: UDP payload,
-    /// including QUIC and TLS overhead but not the UDP and IP headers (28 bytes per datagram). `stream`: TCP
-    /// payload of liveness connections (`--fast-failover`), including TLS; not counted in any other row.
+    /// What the row counts. `frames`: encoded messages, without QUIC, TLS, UDP and IP overhead. `datagrams`:
+    /// UDP payload, including QUIC and TLS overhead but not the UDP and IP headers (28 bytes per datagram).
+    /// `stream`: TCP payload of liveness connections (`--fast-failover`), including TLS; not counted in any
+    /// other row.
     pub unit: String,
-    /// For frames: `election`, `heartbeat`, `log`, `digest`, `blob`, `learning_control`, `learning_bulk` (a
-    /// response counts in the class of its request). For datagrams: the connection, `control` or `bulk`. For
-    /// streams: `lifeline`.
+    /// The type of traffic. For frames: `election`, `heartbeat`, `log` (entries and snapshots), `digest`
+    /// (checkpoint ids and acknowledgements), `blob` (checkpoint bytes outside the log), `learning_control`
+    /// (instructions and results) or `learning_bulk` (model parameters); a response counts in the class of
+    /// its request. For datagrams: the connection, `control` or `bulk`. For streams: `lifeline`.
     pub class: String,
     /// Number of frames or datagrams sent. For streams: liveness connections established, in either
     /// direction.
@@ -404,9 +411,9 @@ pub struct Failover {
     pub agreed_ns: Option<u64>,
     /// Time from the fault until the new aggregator had the parameters to resume from.
     pub restored_ns: Option<u64>,
-    /// Time from the fault until it accepted its first worker.
+    /// Time from the fault until the new aggregator accepted its first worker.
     pub serving_ns: Option<u64>,
-    /// Time from the fault until its first checkpoint was acknowledged.
+    /// Time from the fault until the new aggregator's first checkpoint was acknowledged.
     pub resumed_ns: Option<u64>,
     /// Error bound of the times above: 0 if nodes share the controller's clock, otherwise the largest clock
     /// uncertainty of a survivor plus that of an affected node (see BOARDS.md, clocks).
@@ -419,7 +426,8 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// Returns the nanoseconds since the fault, in the order of [`STAGES`].
+    /// Returns the time from the fault to each stage, in the order of [`STAGES`]; `None` for a stage that was
+    /// not reached.
     #[must_use]
     pub fn stages_ns(&self) -> [Option<u64>; STAGES.len()] {
         [
@@ -444,8 +452,8 @@ pub struct Capture {
     pub from_ns: u64,
     /// End of the second; the last interval is shorter.
     pub until_ns: u64,
-    /// The learning or replication port (UDP or TCP); 0 for everything else (ARP, ICMP). All fragments of a
-    /// datagram count for the port in its first fragment.
+    /// The port of the learning plane or the replication plane (UDP or TCP); 0 for everything else (ARP,
+    /// ICMP). All fragments of a datagram count for the port in its first fragment.
     pub port: u16,
     /// `egress` or `ingress`.
     pub direction: Direction,
@@ -456,11 +464,12 @@ pub struct Capture {
     /// Packets that the kernel dropped in this second, over all ports and directions; repeated in every row
     /// of that second.
     pub dropped_packets: u64,
-    /// `capture` or `loopback`. Loopback packets are up to 64 KB, so header overhead is missing and the
-    /// counts are not valid results.
+    /// `capture` (on the node's own interface) or `loopback`. Loopback packets can be as large as 64 KB, so
+    /// loopback counts understate the header overhead of a real network.
     pub source: Source,
-    /// Whether the packets match those on the wire: since the capture started, TSO, GSO and GRO were off and
-    /// no packet exceeded the MTU. Always false on loopback.
+    /// Whether each captured packet was one packet on the wire. This holds if the offloads that merge packets
+    /// (TSO, GSO, GRO) were off and no packet has exceeded the MTU since the capture started. Always false on
+    /// loopback.
     pub exact: bool,
 }
 }
@@ -470,8 +479,8 @@ row! {
 pub struct CaptureTotal {
     /// The node.
     pub node: u64,
-    /// `capture`, `loopback` or `transport`. With `transport` nothing was captured, and the plane columns
-    /// repeat the transport's counts.
+    /// Source of the counts: `capture`, `loopback` or `transport`. With `transport` nothing was captured, and
+    /// the `learning_` and `replication_` columns hold the node's own counters instead.
     pub source: Source,
     /// The captured interface.
     pub interface: String,
@@ -495,8 +504,8 @@ pub struct CaptureTotal {
     /// The interface's own byte counter, minus 14 bytes of Ethernet header per packet.
     pub interface_bytes: Option<u64>,
     /// UDP payload that the transport sent or received on the learning plane, plus 28 bytes of headers per
-    /// datagram. Excludes received packets outside of an established connection (abandoned handshakes,
-    /// resets); older results also exclude such sent packets.
+    /// datagram. Packets outside of an established connection (abandoned handshakes, resets) are counted when
+    /// sent, but not when received. Older results do not count them at all.
     pub transport_learning_bytes: Option<u64>,
     /// The same for the replication plane. Liveness connections count with their TCP payload, without headers
     /// and acknowledgements.
@@ -506,7 +515,7 @@ pub struct CaptureTotal {
     /// Whether the capture finished cleanly.
     pub complete: bool,
     /// As in `capture.csv`, for the whole capture; false if nothing was captured.
-    #[serde(default = "exact_unless_told")]
+    #[serde(default = "exact_by_default")]
     pub exact: bool,
 }
 }
@@ -545,9 +554,11 @@ pub struct Election {
     /// Age of the aggregator's last heartbeat at that time, on the survivor that suspected first; empty if
     /// the backend does not report it.
     pub heartbeat_age_ns: Option<u64>,
-    /// Lower bound of the detection time (see METHODOLOGY.md).
+    /// The earliest time after the fault at which the election timeouts allow an election to start (see
+    /// METHODOLOGY.md).
     pub floor_ns: u64,
-    /// Number of survivors considered for the floor, which is the earliest of their deadlines.
+    /// Number of survivors that could win the election. `floor_ns` is derived from the shortest of their
+    /// election timeouts.
     pub eligible: u64,
     /// Time from the fault until the first survivor suspected the aggregator.
     pub suspected_ns: Option<u64>,
@@ -557,19 +568,19 @@ pub struct Election {
     pub agreed_ns: u64,
     /// Increase of the epoch counter; more than 1 means that an election failed.
     pub terms: u64,
-    /// Number of suspicions by survivors between the fault and the agreement.
+    /// How often survivors suspected an aggregator between the fault and their agreement on a new one.
     #[serde(default)]
     pub suspicions: u64,
     /// Number of suspicions before the fault, while the aggregator was healthy.
     pub false_suspicions: u64,
-    /// Time from the agreement until full recovery: the affected node is back, all nodes are connected, and a
-    /// write has been replicated.
+    /// Time from the survivors' agreement on a new aggregator until full recovery: the affected node is back,
+    /// all nodes are connected, and a write has been replicated.
     #[serde(default)]
     pub whole_ns: u64,
 }
 }
 
-// A row of operations.csv is an entry of the clients' log.
+// The rows of operations.csv are the `Operation` values that the key-value clients record.
 columns! { Operation {
     /// `fill` (writes every entry before the load), `load` (the measured stage), `verify` (reads every entry
     /// afterwards).
@@ -580,8 +591,8 @@ columns! { Operation {
     key,
     /// `get`, `set`, `delete`; a vote is `set`.
     kind,
-    /// Number of the value read or written, empty if there is none; for a leaderboard, the number of the
-    /// vote.
+    /// The unique number that identifies the value read or written, empty if there is no value; for a
+    /// leaderboard, the number of the vote.
     value,
     /// When the operation was due: the scheduled time with `--rate`, otherwise `start_ns`.
     intended_ns,
@@ -594,7 +605,7 @@ columns! { Operation {
     ended,
     /// The last node contacted; for a leaderboard, the node that answered behind HAProxy; 0 if unknown.
     node,
-    /// Number of requests sent for the operation, including session requests.
+    /// Number of requests sent for the operation, including retries and requests that open a session.
     attempts,
 } }
 
@@ -609,7 +620,7 @@ pub struct Client {
     pub failed: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Number of requests sent, including session requests.
+    /// Number of requests sent, including retries and requests that open a session.
     pub attempts: u64,
     /// Mean latency of acknowledged operations, from `intended_ns` to `end_ns`. Empty, like the next three
     /// columns, if there are none.

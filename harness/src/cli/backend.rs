@@ -7,7 +7,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use replication::backend::BackendChoice;
 use replication::settings::{
-    Conditions, Description, GivenOptions, Kind, RENAMED_OPTIONS, Setting, Shared, current_word,
+    Conditions, Description, GivenOptions, RENAMED_OPTIONS, Setting, Shared, ValueKind, current_word,
 };
 use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
@@ -181,12 +181,12 @@ fn own_settings() -> impl Iterator<Item = (&'static Description, &'static Settin
 
 /// Parses the value of a backend-specific option. Backends take every value as a `u64`: a count, a duration
 /// in nanoseconds, a decimal in thousandths, or the index of a word among the allowed words.
-fn read(kind: Kind, text: &str) -> Result<u64, String> {
+fn read(kind: ValueKind, text: &str) -> Result<u64, String> {
     match kind {
-        Kind::Count => text.parse::<u32>().map(u64::from).map_err(|error| error.to_string()),
-        Kind::Duration => parse_duration(text, Bare::Seconds).map(nanoseconds),
-        Kind::Thousandths => text.parse::<Thousandths>().map(|milli| milli.0.into()),
-        Kind::Word(words) => {
+        ValueKind::Count => text.parse::<u32>().map(u64::from).map_err(|error| error.to_string()),
+        ValueKind::Duration => parse_duration(text, Bare::Seconds).map(nanoseconds),
+        ValueKind::Thousandths => text.parse::<Thousandths>().map(|milli| milli.0.into()),
+        ValueKind::Word(words) => {
             let place = words.iter().position(|word| *word == current_word(text));
             place.map(|place| place as u64).ok_or_else(|| format!("use {}", words.join(" or ")))
         }
@@ -510,7 +510,7 @@ mod tests {
             ),
             (
                 "--backend local --durability memory",
-                "--durability memory: this backend (level 1) resumes from the aggregator's own disk; use",
+                "--durability memory: this backend resumes from the aggregator's own disk; use",
             ),
             (
                 "--backend none --durability disk",
@@ -518,7 +518,7 @@ mod tests {
             ),
             (
                 "--stateless --profile workers",
-                "--stateless with --profile workers: a stateless job (level 2) writes no checkpoints",
+                "--stateless with --profile workers: a stateless job writes no checkpoints",
             ),
             ("--suitability 1:cpu=5", "--suitability 1:cpu=5: not supported by --backend raft:"),
             ("--backend gossip --payload inline", "--payload inline: gossip does not carry"),

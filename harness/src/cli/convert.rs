@@ -27,7 +27,13 @@ impl RunArgs {
     /// Returns the first invalid option, with a remedy.
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
         let trial = self.unchecked(random_seed)?;
-        trial.validate()?;
+        trial.validate().map_err(|Usage(message)| match &self.availability {
+            // The user did not write these options: `with_hosts` generated them.
+            Some(trace) if message.starts_with("--fault") || message.starts_with("--member") => {
+                Usage(format!("--availability {trace} is replayed as {message}"))
+            }
+            _ => Usage(message),
+        })?;
         Ok(trial)
     }
 
@@ -131,9 +137,9 @@ impl RunArgs {
             let others = self.newcomers() + self.spares(&self.durability()?);
             self.nodes = Some((places as u64).saturating_sub(others));
         }
-        if let Some(trace) = self.availability.take() {
+        if let Some(trace) = &self.availability {
             let Replay { nodes, faults, joins } =
-                Replay::load(&trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
+                Replay::load(trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
             (self.nodes, self.fault, self.member) = (Some(nodes), faults, joins);
             self.durability = self.durability.or(Some(DurabilityArg::Disk));
         }

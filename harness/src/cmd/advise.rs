@@ -216,7 +216,7 @@ fn legend(args: &AdviseArgs, map: &Map) -> String {
     let shortened = match skipped_time(args).is_zero() {
         true => String::new(),
         false => format!(
-            " Training was simulated for {}, and the idle traffic of the rest added.",
+            " Training was simulated for {}; idle traffic for the remaining time is extrapolated.",
             show_ns(nanoseconds(MAX_FIT_TIME))
         ),
     };
@@ -255,7 +255,7 @@ fn verdict<'a>(cells: &[Cell<'a>], args: &AdviseArgs) -> (Option<&'a str>, Strin
         );
     } else if choice.is_partition_safe() {
         text += &format!(
-            " Each other store finishes less often, is less safe, is slower, or adds over {} more of the traffic. It tolerates losing {} of the nodes at once; use --survive to ask for more.",
+            " Every other store finishes less often, is less safe, is slower, or has a traffic share more than {} higher. Simultaneous node failures tolerated: {} (raise with --survive).",
             percent(Some(MIN_TRAFFIC_DIFFERENCE)),
             choice.tolerated_losses().max(args.survive),
         );

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context as _;
 use comfy_table::{Table, presets};
@@ -33,6 +33,8 @@ struct Manifest {
     kind: String,
     command: String,
     started_utc: String,
+    /// `None` until every run has a result.
+    ended_utc: Option<String>,
     program: Program,
     machine: Machine,
     about: String,
@@ -41,18 +43,50 @@ struct Manifest {
     definition: Definition,
 }
 
+impl Manifest {
+    fn new(definition: Definition, started_utc: String) -> Self {
+        let (settings, stores) = definition.labels();
+        Self {
+            layout: LAYOUT,
+            kind: "map".into(),
+            command: shell::line(&std::env::args().collect::<Vec<_>>()),
+            started_utc,
+            ended_utc: None,
+            program: Program::this(),
+            machine: Machine::this(),
+            about: definition.about.clone(),
+            settings,
+            stores,
+            definition,
+        }
+    }
+
+    fn write(&mut self, dir: &Path, ended_utc: Option<String>) -> anyhow::Result<()> {
+        self.ended_utc = ended_utc;
+        files::write_whole(dir, MANIFEST, &serde_json::to_vec_pretty(self)?)
+    }
+}
+
 pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
     if args.print {
         print(BUILT_IN.as_bytes())?;
         return Ok(Exit::Success);
     }
-    let definition = args.resume.as_deref().map_or_else(|| definition(args), resumed)?;
-    let mut runs = definition.runs()?;
+    let started = clock::utc_now();
+    let mut manifest = match &args.resume {
+        Some(dir) => resumed(dir)?,
+        None => Manifest::new(definition(args)?, clock::utc_rfc3339(started)),
+    };
+    let mut runs = manifest.definition.runs()?;
     if let Some(real) = runs.iter().find(|run| run.sample.purpose == Purpose::Real) {
         preflight::check(&real.trial)
             .context("the runs on real processes cannot start (--simulate-only skips them)")?;
     }
-    let dir = args.resume.clone().map_or_else(|| create_folder(&args.out, &definition), Ok)?;
+    let dir = match &args.resume {
+        Some(dir) => dir.clone(),
+        None => make_folder(&args.out, started, &manifest.machine.host)?,
+    };
+    manifest.write(&dir, None)?;
     let (mut samples, mut table) = open_samples(&dir)?;
     let key = |sample: &Sample| (sample.setting.clone(), sample.store.clone(), sample.purpose, sample.seed);
     let done: BTreeSet<_> = samples.iter().map(key).collect();
@@ -64,11 +98,12 @@ pub(super) fn run(args: &MapArgs) -> anyhow::Result<Exit> {
         table.flush().context("cannot write a result")
     };
     if let Some(stop) = execute(runs, keep)? {
-        eprintln!("stopped by {stop}; continue with: harness map --resume {}", dir.display());
+        eprintln!("stopped by {stop}; resume with: harness map --resume {}", dir.display());
         return Ok(exit_of(stop));
     }
-    let (settings, stores) = definition.labels();
-    let text = summary(&Map { about: definition.about, settings, stores, samples });
+    manifest.write(&dir, Some(clock::utc_rfc3339(clock::utc_now())))?;
+    let Manifest { about, settings, stores, .. } = manifest;
+    let text = summary(&Map { about, settings, stores, samples });
     print(
         format!("{text}\n\nFor the whole map and its costs: harness report {}\n", dir.display()).as_bytes(),
     )?;
@@ -115,7 +150,7 @@ fn definition(args: &MapArgs) -> Result<Definition, Usage> {
     Ok(definition)
 }
 
-fn resumed(dir: &Path) -> Result<Definition, Usage> {
+fn resumed(dir: &Path) -> Result<Manifest, Usage> {
     let manifest = files::bytes(&dir.join(MANIFEST))
         .ok()
         .and_then(|json| serde_json::from_slice::<Manifest>(&json).ok());
@@ -127,27 +162,7 @@ fn resumed(dir: &Path) -> Result<Definition, Usage> {
             "name a folder made by `harness map`",
         )
     };
-    Ok(manifest.ok_or_else(refuse)?.definition)
-}
-
-fn create_folder(out: &Path, definition: &Definition) -> anyhow::Result<PathBuf> {
-    let (started, machine) = (clock::utc_now(), Machine::this());
-    let dir = make_folder(out, started, &machine.host)?;
-    let (settings, stores) = definition.labels();
-    let manifest = Manifest {
-        layout: LAYOUT,
-        kind: "map".into(),
-        command: shell::line(&std::env::args().collect::<Vec<_>>()),
-        started_utc: clock::utc_rfc3339(started),
-        program: Program::this(),
-        machine,
-        about: definition.about.clone(),
-        settings,
-        stores,
-        definition: definition.clone(),
-    };
-    files::write_whole(&dir, MANIFEST, &serde_json::to_vec_pretty(&manifest)?)?;
-    Ok(dir)
+    manifest.ok_or_else(refuse)
 }
 
 /// Opens samples.csv in `dir`. Returns the results that are already in the file, and a writer that appends

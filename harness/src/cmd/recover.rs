@@ -46,7 +46,7 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<Exit> {
     write(to, &old, node, survivor).await?;
     print(
         format!(
-            "the stores of a new cluster are in {0}; continue with: harness run --resume RESULTS_DIR --store {0}\n",
+            "the stores of a new cluster are in {0}; resume with: harness run --resume RESULTS_DIR --store {0}\n",
             to.display()
         )
         .as_bytes(),
@@ -191,11 +191,11 @@ fn describe(old: &Old, node: NodeId, survivor: &Survivor) -> String {
     for id in survivor.lacking() {
         let _ = writeln!(text, "checkpoint {id} is lost: its data is missing from this store");
     }
-    let beyond = match survivor {
-        Survivor::Raft(_) => "later that are not in this node's log",
-        Survivor::Replica(_) => "without this node, earlier or later,",
+    let missing = match survivor {
+        Survivor::Raft(_) => "are not in this node's log",
+        Survivor::Replica(_) => "never reached this node",
     };
-    let _ = writeln!(text, "writes acknowledged {beyond} are lost; this store cannot show which");
+    let _ = writeln!(text, "acknowledged writes that {missing} are lost; this store cannot identify them");
     let readable = nodes_where(old, |found| matches!(found, Found::Readable(_)));
     if readable.len() >= majority_of(old.nodes.len()) {
         let _ = writeln!(

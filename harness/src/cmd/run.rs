@@ -69,7 +69,7 @@ pub(super) fn start(
         let mut message = run.message.clone();
         let stopped = matches!(run.outcome, Outcome::Interrupted | Outcome::Terminated);
         if stopped && Earlier::read(&run.results, None).is_ok() {
-            message += &format!("; continue with: harness run --resume {}", run.results.display());
+            message += &format!("; resume with: harness run --resume {}", run.results.display());
         }
         print_error(&anyhow::anyhow!(message));
     }

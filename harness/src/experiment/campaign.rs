@@ -205,7 +205,7 @@ impl Campaign {
         };
         let mut message = format!("{done} of {all} trials finished, {failed} of them failed");
         if done < all {
-            message.push_str(&format!("; continue with `harness experiment run {}`", self.dir.display()));
+            message.push_str(&format!("; resume with `harness experiment run {}`", self.dir.display()));
         }
         self.manifest.ended(outcome, message.clone(), exit.code());
         self.write_manifest()?;

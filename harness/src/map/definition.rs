@@ -96,9 +96,10 @@ impl Definition {
         })
     }
 
-    /// Sets an option for every run.
+    /// Sets an option for every run. `true` and `false` set and clear a flag.
     pub fn set(&mut self, name: &str, value: &str) {
-        self.overrides.insert(name.into(), Value::String(value.into()));
+        let typed = value.parse().map_or_else(|_| Value::String(value.into()), Value::Boolean);
+        self.overrides.insert(name.into(), typed);
         self.about += &format!(" Changed: --{name} {value}.");
     }
 

@@ -23,7 +23,6 @@ from urllib.parse import urlencode
 from . import files
 from .errors import (
     DiskFull,
-    JobFinished,
     Leased,
     LeaseLost,
     NoCheckpoint,
@@ -234,10 +233,10 @@ class Store:
             return None
 
     def history(self) -> list[CheckpointInfo]:
-        """Return the job's retained checkpoints, newest first."""
-        self.wait()
+        """Return the job's retained checkpoints, newest first. Raises `LeaseLost` if this store's lease was lost."""
+        path = self._with_lease(f"{self._path}/checkpoints")
         try:
-            return [_info(entry) for entry in json.loads(self._transport.request("GET", f"{self._path}/checkpoints"))]
+            return [_info(entry) for entry in json.loads(self._transport.request("GET", path))]
         except NoCheckpoint:
             return []
 
@@ -362,8 +361,10 @@ class Store:
         return _info(json.loads(self._transport.request("PUT", path, data)))
 
     def _read_path(self, round: int | None) -> str:
-        """Return the URL path for a read. It includes the lease's token, so that the daemon never returns a stale checkpoint."""
-        path = f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}"
+        return self._with_lease(f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}")
+
+    def _with_lease(self, path: str) -> str:
+        """Add the lease's token to the URL path of a read, so that the daemon never returns stale data."""
         self.wait()
         if self._lease is None or self._lease.released:
             return path
@@ -391,7 +392,6 @@ def _info(entry: dict[str, Any]) -> CheckpointInfo:
 _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
     "bad_request": Refused,
     "disk_full": DiskFull,
-    "finished": JobFinished,
     "lease_lost": LeaseLost,
     "leased": Leased,
     "no_checkpoint": NoCheckpoint,

@@ -208,7 +208,7 @@ impl Survey<'_> {
     }
 
     /// Returns the highest progress counter of this node's store that the members of cluster `id` have seen.
-    /// The highest `byzantine_nodes` reports are ignored, because they could be lies.
+    /// The highest `byzantine_nodes` reports are ignored, because they could be false.
     fn witnessed(&self, id: ClusterId) -> Option<Mark> {
         let mut marks: Vec<Mark> =
             self.members_of(id).iter().filter_map(|peer| self.reports[peer].witnessed).collect();

@@ -373,7 +373,8 @@ impl CheckpointStore for BackupStore {
             }
             asked?;
             let taken = aggregator.wait_for(|now| *now > Some(epoch)).await;
-            let taken = taken.map_err(|_| StoreError::Closed { reason: "transfer interrupted".into() })?;
+            let taken = taken
+                .map_err(|_| StoreError::Closed { reason: "a leadership transfer was interrupted".into() })?;
             taken.ok_or_else(|| unavailable("no other node became the leader".into()))
         };
         let late = Err(unavailable(format!("the leadership transfer timed out after {timeout:?}")));

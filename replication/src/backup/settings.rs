@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Payload;
 use crate::settings::{
-    Conditions, Description, GivenOptions, InvalidSetting, Kind, Membership, Quorum, QuorumRule, Replicas,
-    Rules, Setting, Shared, StorageMedium,
+    Conditions, Description, GivenOptions, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules,
+    Setting, Shared, StorageMedium, ValueKind,
 };
 
 /// Describes the `backup` backend: primary-backup replication without consensus. Configured by [`Backup`].
@@ -16,7 +16,7 @@ pub const BACKUP: Description = Description {
         name: "backups",
         value: "K",
         about: "Number of nodes besides the aggregator that store a checkpoint before it is acknowledged [default: the value of --survive].",
-        kind: Kind::Count,
+        kind: ValueKind::Count,
         elsewhere: "it has no backups",
     }],
     payload: Payload::Digest,

@@ -117,7 +117,7 @@ impl Node {
         let id = checkpoint.id();
         let mut state = self.state();
         if state.closed {
-            return Err(StoreError::Closed { reason: "it was closed".into() });
+            return Err(StoreError::Closed { reason: "shutdown was requested".into() });
         }
         let current = state.election.epoch();
         if current != Some(id.epoch) {

@@ -200,7 +200,7 @@ impl Digest {
     /// Hashes `bytes` as a single chunk. For the digest of a checkpoint of any size, see [`Blob::new`].
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
-        work::timed(work::Kind::Hash, || Self(*blake3::hash(bytes).as_bytes()))
+        work::timed(work::WorkKind::Hash, || Self(*blake3::hash(bytes).as_bytes()))
     }
 
     /// Parses 64 hexadecimal digits. Returns `None` for any other input.

@@ -64,7 +64,7 @@ impl GossipConfig {
         u64::from(self.suspicion_milli).saturating_mul(self.heartbeat_ms) / 1000
     }
 
-    /// Returns whether a write needs a majority of the nodes ("linear mode"). If so, any two write or
+    /// Returns whether a write needs a majority of the nodes. If so, any two write or
     /// election quorums have a node in common.
     #[must_use]
     pub(super) fn linear(&self) -> bool {

@@ -483,7 +483,7 @@ impl Core {
     /// Accepts `epoch` as the current epoch if it is newer, and reports the change of aggregator. Returns
     /// whether the epoch was accepted.
     pub(super) fn follow(self: &Arc<Self>, epoch: Epoch) -> bool {
-        let (followed, yields) = {
+        let yields = {
             let mut state = self.state();
             // Unknown nodes cannot lead.
             let known = epoch.node == self.local || state.peers.contains_key(&epoch.node);
@@ -505,9 +505,9 @@ impl Core {
             let yields =
                 mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
             self.aggregator.send_replace(Some(epoch).filter(|_| !state.closed));
-            (epoch, yields)
+            yields
         };
-        self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(followed) });
+        self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(epoch) });
         if let Some(yields) = yields {
             let rivals = Yield { stays: epoch, yields };
             self.report_rivals(rivals);

@@ -3,7 +3,7 @@
 //! A candidate asks its peers to *promise* its epoch, much like requesting votes in Raft. A node that has
 //! promised an epoch accepts no writes of lower epochs.
 //!
-//! In *linear mode*, writes and elections both need a majority. The winner therefore hears of every
+//! By default (`linear`), writes and elections both need a majority. The winner therefore hears of every
 //! acknowledged write from at least one node. If writes need fewer replicas, a candidate asks only the nodes
 //! that it can reach. Each side of a partition can then elect an aggregator; when the partition heals, the
 //! higher epoch wins.
@@ -181,7 +181,7 @@ impl Election {
     }
 
     /// Returns whether a node that has promised `later` must refuse writes of `epoch`. If writes need a
-    /// majority (linear mode), only the counters are compared. Each counter then has at most one aggregator,
+    /// majority, only the counters are compared. Each counter then has at most one aggregator,
     /// so a promise to another node with the same counter went to a candidate that lost.
     fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
         if self.linear { later.counter > epoch.counter } else { later > epoch }
@@ -223,7 +223,7 @@ impl Election {
             // This node is the aggregator. If a peer has promised a later epoch, writes in the current epoch
             // can no longer succeed, so a new election is needed even if that candidate did not win.
             Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
-            // Another node is the aggregator. In linear mode, replacing it requires a live majority.
+            // Another node is the aggregator. If writes need a majority, so does replacing it.
             Some(epoch) => {
                 // If peers still follow an epoch that this node led before its restart, this node must start
                 // the election. The peers see this node alive, so they never would.
@@ -299,7 +299,7 @@ impl Election {
     }
 
     /// Returns whether this candidate has won, given that `answered` peers replied and `promises` of them
-    /// promised. It needs a majority of all members in linear mode, otherwise a majority of the nodes that
+    /// promised. It needs a majority of all members if writes do, otherwise a majority of the nodes that
     /// replied. The candidate counts itself.
     pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
         let of = if self.linear { self.nodes } else { answered + 1 };
@@ -317,7 +317,7 @@ impl Election {
     ) -> bool {
         let requested = transfer.is_some() && transfer == self.current;
         let incumbent = self.current.filter(|epoch| live.contains(&epoch.node) && !self.has_resigned());
-        // One promise per counter, like one vote per term: in linear mode a counter must have only one
+        // One promise per counter, like one vote per term: with majority writes, a counter must have only one
         // aggregator.
         if epoch.counter <= self.promises.promised.counter
             || self.current.is_some_and(|current| epoch.counter <= current.counter)

@@ -33,7 +33,7 @@ pub(crate) fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::GOSSIP_MESSAGE => gossip_message(&frame.head),
         wire::GOSSIP_PING => stable(frame, again::<Ack>),
         wire::GOSSIP_PING_FOR => stable(frame, again::<bool>),
-        wire::GOSSIP_RUMOUR | wire::GOSSIP_HAVE => stable(frame, again::<RumourResponse>),
+        wire::GOSSIP_RUMOUR => stable(frame, again::<RumourResponse>),
         wire::GOSSIP_DESCRIBE => stable(frame, again::<Option<Metadata>>),
         wire::GOSSIP_PROMISE => stable(frame, again::<PromiseResponse>),
         wire::GOSSIP_MEMBERS => stable(frame, again::<MembersResponse>),

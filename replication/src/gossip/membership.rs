@@ -15,7 +15,7 @@
 //! 4. Consecutive configurations differ by one node. If too few members of the new configuration respond, the
 //!    previous one is restored.
 //!
-//! If writes need a majority (linear mode), these rules ensure that any two quorums share a node, and that a
+//! If writes need a majority, these rules ensure that any two quorums share a node, and that a
 //! majority of the new members holds every acknowledged checkpoint. The write quorum grows with the
 //! membership, so that it remains a majority. It never falls below the configured number of replicas, and a
 //! node cannot leave if too few would remain for it.

@@ -273,7 +273,7 @@ impl GossipStore {
         let next = tokio::select! {
             biased;
             next = aggregator.wait_for(|now| *now > Some(epoch)) => {
-                *next.map_err(|_| StoreError::Closed { reason: "during a leadership transfer".into() })?
+                *next.map_err(|_| StoreError::Closed { reason: "a leadership transfer was interrupted".into() })?
             }
             reason = self.ask_to_lead(epoch, successors) => return Err(unavailable(reason)),
             () = tokio::time::sleep(timeout) => {

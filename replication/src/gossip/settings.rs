@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use super::{Detector, replicas_among};
 use crate::config::Payload;
 use crate::settings::{
-    Description, GivenOptions, InvalidSetting, Kind, Membership, Quorum, QuorumRule, Replicas, Rules,
-    Setting, Shared, StorageMedium, exact_ms, majority_of,
+    Description, GivenOptions, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules, Setting,
+    Shared, StorageMedium, ValueKind, exact_ms, majority_of,
 };
 
 /// Lower bound of `--suspicion`, in thousandths of the heartbeat interval. With a shorter detection time, one
@@ -22,28 +22,28 @@ pub const GOSSIP: Description = Description {
             name: "replicas",
             value: "K",
             about: "Nodes that store a checkpoint before it is acknowledged, including the writer [default: a majority].",
-            kind: Kind::Count,
+            kind: ValueKind::Count,
             elsewhere: "it has no configurable number of replicas",
         },
         Setting {
             name: "fan-out",
             value: "N",
             about: "Peers that a node passes news to per interval [default: 2].",
-            kind: Kind::Count,
+            kind: ValueKind::Count,
             elsewhere: "it does not gossip",
         },
         Setting {
             name: "suspicion",
             value: "INTERVALS",
             about: "Mean time to detect a failure, in heartbeat intervals [default: the middle of --election-timeout].",
-            kind: Kind::Thousandths,
+            kind: ValueKind::Thousandths,
             elsewhere: "its election timeout is set by --election-timeout",
         },
         Setting {
             name: "detector",
             value: "NAME",
             about: "Failure detector: swim has a fixed timeout; eventually-perfect lengthens it after each false suspicion [default: swim].",
-            kind: Kind::Word(&["swim", "eventually-perfect"]),
+            kind: ValueKind::Word(&["swim", "eventually-perfect"]),
             elsewhere: "its election timeout is set by --election-timeout",
         },
     ],
@@ -131,7 +131,7 @@ impl Rules for Gossip {
             "gossip messages are small, and a large value would delay later ones",
         )?;
         if self.suspicion_milli < MIN_SUSPICION_MILLI {
-            let suspicion = Kind::Thousandths.show(self.suspicion_milli.into());
+            let suspicion = ValueKind::Thousandths.show(self.suspicion_milli.into());
             let wrong = "one late probe would declare a node dead";
             let remedy = "use 2 or more, a longer --election-timeout or a shorter --heartbeat";
             return Err(InvalidSetting::new("suspicion", suspicion, wrong, remedy));

@@ -48,9 +48,9 @@ impl Core {
             biased;
             receipt = self.hold_and_replicate(announced, carrier) => receipt,
             closed = deposed => Err(if closed {
-                StoreError::Closed { reason: "while a write was under way".into() }
+                StoreError::Closed { reason: "a write was interrupted".into() }
             } else {
-                StoreError::Unavailable { reason: "the aggregator changed meanwhile".into() }
+                StoreError::Unavailable { reason: "the aggregator changed during the write".into() }
             }),
             () = self.timers.stalled(None, timeout) => {
                 let had = self.acknowledged(id).len();
@@ -70,7 +70,7 @@ impl Core {
         let state = self.state();
         let (id, current) = (announced.id, state.election.current());
         if state.closed {
-            return Err(StoreError::Closed { reason: "it was closed".into() });
+            return Err(StoreError::Closed { reason: "shutdown was requested".into() });
         }
         if current != Some(id.epoch) {
             return Err(match current {

@@ -291,7 +291,7 @@ impl CheckpointStore for LedgerStore {
             .reply_timeout(Duration::from_millis(self.node.config.election_timeout.to_ms));
         let outcome = match tokio::time::timeout(timeout, taken).await {
             Ok(Ok(next)) => next.ok_or_else(|| unavailable("no other node became the leader")),
-            Ok(Err(_)) => Err(StoreError::Closed { reason: "transfer interrupted".into() }),
+            Ok(Err(_)) => Err(StoreError::Closed { reason: "a leadership transfer was interrupted".into() }),
             Err(_) => Err(unavailable(&format!("leadership transfer timed out after {timeout:?}"))),
         };
         if outcome.is_err() {

@@ -349,7 +349,8 @@ impl Node {
         let stage = |record: &Record| {
             self.transfers.blobs().get(record.digest).map(|blob| blob.stage(Some(record.id)))
         };
-        content.puts.iter().all(|record| stage(record).is_some())
+        // Stage every blob that is here, even if an earlier one is missing.
+        content.puts.iter().filter_map(stage).count() == content.puts.len()
     }
 
     /// Obtains the checkpoint bytes of a proposed block and flushes them to disk. Then tells the consensus
@@ -370,8 +371,7 @@ impl Node {
                 return;
             }
         }
-        self.stage(content);
-        if self.transfers.blobs().flush().await.is_ok() {
+        if self.stage(content) && self.transfers.blobs().flush().await.is_ok() {
             // Fails only when the store is closing.
             let _ = self.events.send(Event::Checked(proposal)).await;
         }

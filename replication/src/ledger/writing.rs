@@ -27,7 +27,7 @@ impl Node {
         {
             let state = self.state();
             if state.closed {
-                return Err(StoreError::Closed { reason: "it was closed".into() });
+                return Err(StoreError::Closed { reason: "shutdown was requested".into() });
             }
             if state.leadership_transfer.is_some() {
                 return Err(StoreError::Unavailable {

@@ -20,7 +20,7 @@ use tokio::time::MissedTickBehavior;
 
 pub(crate) use self::settings::Alone;
 pub use self::settings::{LOCAL, NONE};
-use crate::acknowledged::{Acknowledged, Admission, Query};
+use crate::acknowledged::{self, Acknowledged, Admission, Query};
 use crate::archive::{Archive, Opened};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
@@ -214,22 +214,16 @@ impl Node {
 
     fn open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = self.state();
-        if state.closed { Err(StoreError::Closed { reason: "it was closed".into() }) } else { Ok(state) }
+        if state.closed {
+            Err(StoreError::Closed { reason: "shutdown was requested".into() })
+        } else {
+            Ok(state)
+        }
     }
 
     /// Checks that `from` may write `id` in the current epoch.
     fn may_write(&self, id: CheckpointId, from: NodeId) -> Result<(), StoreError> {
-        let current = self.current();
-        match current {
-            None => Err(StoreError::NotAggregator { current }),
-            Some(epoch) if epoch != id.epoch => Err(StoreError::Fenced { epoch: id.epoch, current }),
-            Some(epoch)
-                if from != epoch.node && !matches!(id.slot, Slot::Worker { node, .. } if node == from) =>
-            {
-                Err(StoreError::NotAggregator { current })
-            }
-            Some(_) => Ok(()),
-        }
+        acknowledged::may_write(id, (from, id.epoch.node), self.current())
     }
 
     /// Stores and acknowledges a checkpoint that node `from` has written. Called only on the aggregator.

@@ -6,7 +6,7 @@ use crate::settings::{Description, Membership, Quorum, QuorumRule, Replicas, Rul
 /// Describes the `none` backend: a fixed aggregator keeps checkpoints only in memory, so a crash loses them.
 pub const NONE: Description = Description {
     name: "none",
-    about: "No replication (level 0): checkpoints are only in the aggregator's memory, and lost with it.",
+    about: "No replication: checkpoints are only in the aggregator's memory, and lost with it.",
     options: &[],
     payload: Payload::Inline,
     heartbeat_ns: 100_000_000,
@@ -23,7 +23,7 @@ pub const NONE: Description = Description {
 /// after a restart.
 pub const LOCAL: Description = Description {
     name: "local",
-    about: "No replication (level 1): the aggregator resumes from disk (`--fault restart@aggregator,...`).",
+    about: "No replication: the aggregator resumes from disk (`--fault restart@aggregator,...`).",
     medium: StorageMedium::Disk,
     ..NONE
 };

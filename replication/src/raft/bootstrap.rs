@@ -92,10 +92,11 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
 }
 
 /// Waits until this node may bootstrap the group in place of the node with the lowest id. That is the case
-/// when no node with a lower id answers and a majority knows of no group. Returns false if a group already
-/// exists.
+/// when a majority knows of no group, and every node with a lower id that answers has had its turn. Such a node
+/// may be unable to reach a majority itself. Returns false if a group already exists.
 async fn stands_in(proposer: &Proposer) -> bool {
     let (local, nodes) = (proposer.transport.local(), &proposer.config.nodes);
+    let mut turns = 0;
     loop {
         tokio::time::sleep(proposer.timers.reply_timeout(WAIT_FOR_ALL)).await;
         if proposer.applied().is_some() {
@@ -105,9 +106,10 @@ async fn stands_in(proposer: &Proposer) -> bool {
         if reports.values().any(|report| report.in_group) {
             return false;
         }
-        if reports.len() >= nodes.len() / 2 && reports.keys().all(|node| *node > local) {
+        if reports.len() >= nodes.len() / 2 && reports.range(..local).count() <= turns {
             return true;
         }
+        turns += 1;
     }
 }
 

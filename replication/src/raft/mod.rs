@@ -68,7 +68,7 @@ use self::log::RaftLog;
 use self::machine::RaftCore;
 use self::notice::GroupView;
 use self::proposer::Proposer;
-pub use self::recover::Survivor;
+pub use self::recover::RaftSurvivor;
 
 pub(crate) use self::settings::Everyone;
 pub use self::settings::{EVERYONE, SUBSET, Subset};

@@ -25,7 +25,7 @@ use crate::storage::{Batch, Storage, StorageError};
 
 /// The state of a Raft group as found in one surviving node's storage, from which a new group can be seeded.
 #[derive(Debug, Clone)]
-pub struct Survivor {
+pub struct RaftSurvivor {
     applied: LogId,
     membership: StoredMembership,
     inline: bool,
@@ -37,7 +37,7 @@ pub struct Survivor {
     lacking: Vec<CheckpointId>,
 }
 
-impl Survivor {
+impl RaftSurvivor {
     /// Reads the surviving node's `storage` without changing it. Returns `None` if the node never belonged to
     /// a group.
     ///

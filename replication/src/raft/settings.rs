@@ -6,8 +6,8 @@ use super::{Electorate, Voting};
 use crate::checkpoint::NodeId;
 use crate::config::Payload;
 use crate::settings::{
-    Conditions, Description, GivenOptions, InvalidSetting, Kind, Membership, Quorum, QuorumRule, Replicas,
-    Rules, Setting, Shared, StorageMedium, exact_ms, majority_of,
+    Conditions, Description, GivenOptions, InvalidSetting, Membership, Quorum, QuorumRule, Replicas, Rules,
+    Setting, Shared, StorageMedium, ValueKind, exact_ms, majority_of,
 };
 
 /// The default of `--voter-grace` (how long a voter may be unreachable before it is replaced) is at least
@@ -18,7 +18,7 @@ const LEAST_GRACE_NS: u64 = 10_000_000_000;
 /// own.
 pub const EVERYONE: Description = Description {
     name: "raft",
-    about: "Full Raft: every node votes and stores checkpoints. Level 3; 2 with --stateless, 4 with --profile workers.",
+    about: "Full Raft: every node votes and stores checkpoints.",
     options: &[],
     payload: Payload::Inline,
     heartbeat_ns: 100_000_000,
@@ -41,14 +41,14 @@ pub const SUBSET: Description = Description {
             name: "voters",
             value: "K",
             about: "Number of nodes that vote and store checkpoints; the most suitable are chosen [default: 2 x --survive + 1].",
-            kind: Kind::Count,
+            kind: ValueKind::Count,
             elsewhere: "it does not select voters",
         },
         Setting {
             name: "voter-grace",
             value: "DURATION",
             about: "Replace a voter that is unreachable for this long (seconds unless a unit is given) [default: 10s, or twice the upper bound of --election-timeout if longer].",
-            kind: Kind::Duration,
+            kind: ValueKind::Duration,
             elsewhere: "it does not replace voters",
         },
     ],

@@ -14,7 +14,8 @@ const USUAL_BYTES: usize = 256;
 /// Encodes `value` as the head of a frame. Panics if postcard cannot serialise the value.
 #[must_use]
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
-    match work::timed(work::Kind::Encode, || postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES))) {
+    match work::timed(work::WorkKind::Encode, || postcard::to_extend(value, Vec::with_capacity(USUAL_BYTES)))
+    {
         Ok(encoded) => encoded.into(),
         Err(error) => unreachable!("heads are plain data and always encode: {error}"),
     }
@@ -25,7 +26,7 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 /// # Errors
 /// The head is malformed or has trailing bytes.
 pub fn decode<T: DeserializeOwned>(head: &[u8]) -> Result<T, Refusal> {
-    match work::timed(work::Kind::Decode, || postcard::take_from_bytes(head)) {
+    match work::timed(work::WorkKind::Decode, || postcard::take_from_bytes(head)) {
         Ok((value, [])) => Ok(value),
         Ok((_, rest)) => Err(Refusal(format!("{} bytes after the end of a message head", rest.len()))),
         Err(error) => Err(Refusal(format!("malformed message head: {error}"))),

@@ -14,6 +14,14 @@ use crate::checkpoint::NodeId;
 /// pass.
 pub const TRACE_PACKET_BYTES: u64 = 1500;
 
+/// Size of a full packet on Ethernet.
+const MTU_BYTES: f64 = 1500.0;
+/// QUIC's smallest congestion window (RFC 9002, section 7.2).
+const MIN_WINDOW_PACKETS: f64 = 2.0;
+/// How many packets of each congestion window a full buffer drops. Fitted to measurements of quinn 0.11 (CUBIC)
+/// behind Linux's token bucket; see "Checking the simulator" in docs/METHODOLOGY.md.
+const LOSSES_PER_WINDOW: f64 = 0.5;
+
 /// Describes the network between all pairs of nodes.
 pub trait LinkModel: fmt::Debug + Send + Sync {
     /// The route of messages from `from` to `to`.
@@ -55,6 +63,29 @@ pub struct Bottleneck {
     /// How many times each byte is transmitted over this bottleneck, on average. Exceeds 1 with relaying or
     /// link-layer retries.
     pub transmissions: f64,
+    /// How many bytes can wait here before packets are dropped. `None` is unlimited.
+    pub buffer_bytes: Option<u64>,
+}
+
+impl Bottleneck {
+    /// Returns a bottleneck with an unlimited buffer, which transmits each byte once.
+    #[must_use]
+    pub const fn new(queue: Queue, capacity: Capacity) -> Self {
+        Self { queue, capacity, transmissions: 1.0, buffer_bytes: None }
+    }
+
+    /// Returns the fraction of packets that overflow the buffer while `flows` connections send at full speed.
+    ///
+    /// Congestion control raises each sender's window until a packet is dropped. The smaller a sender's share
+    /// of the buffer and the path, the more often that happens.
+    pub(super) fn overflow_loss(&self, flows: usize, round_trip: Duration) -> f64 {
+        let (Some(buffer_bytes), Capacity::Rate { bytes_per_s }) = (self.buffer_bytes, &self.capacity) else {
+            return 0.0;
+        };
+        let in_flight_bytes = buffer_bytes as f64 + *bytes_per_s as f64 * round_trip.as_secs_f64();
+        let window_packets = (in_flight_bytes / MTU_BYTES / flows as f64).max(MIN_WINDOW_PACKETS);
+        LOSSES_PER_WINDOW / window_packets
+    }
 }
 
 /// How many bytes a [`Queue`] lets through over time.

@@ -317,7 +317,7 @@ struct SharedAir;
 impl LinkModel for SharedAir {
     fn link(&self, _from: NodeId, _to: NodeId) -> Route {
         let capacity = Capacity::Rate { bytes_per_s: 1_000_000 };
-        let air = Bottleneck { queue: Queue::Air, capacity, transmissions: 1.0 };
+        let air = Bottleneck::new(Queue::Air, capacity);
         Route { bottlenecks: vec![air], ..Route::default() }
     }
 }

@@ -4,6 +4,7 @@
 //! This module does not depend on how the aggregator is elected or how checkpoints are replicated. All state
 //! needed to resume is in the store; nothing is kept in memory across epochs.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -54,7 +55,8 @@ impl Aggregator {
             };
             (self.events)(Event::Restored { epoch, from: from.map(|held| held.id), digest: global.digest() });
             let mut leadership = Leadership::new(self, epoch, &failover.suspected, from.is_some(), global);
-            let is_starting = from.is_none() && failover.suspected.is_empty();
+            let is_starting =
+                from.is_none() && failover.suspected.is_empty() && !self.worker.was_instructed();
             let outcome = tokio::select! {
                 biased;
                 outcome = leadership.rounds(from, failover.finished_round) => outcome,
@@ -105,25 +107,35 @@ impl Aggregator {
         }
     }
 
-    /// Looks for a better aggregator if this node reaches fewer than `needed` peers. Returns the candidate
-    /// that reaches the most peers, provided that it reaches at least `needed`.
+    /// Returns the node to transfer leadership to, if this node reaches fewer than `needed` peers.
+    ///
+    /// That is the candidate that reaches the most peers, if it reaches enough. If only candidates that this
+    /// node cannot reach do so, it is a neighbour of such a candidate, which then transfers leadership again.
     async fn better_connected(&self, needed: u32) -> Option<NodeId> {
-        let timers = Timers::new(self.learning.clone());
-        let ask = async |node: NodeId| {
-            let request = self.learning.request(
-                node,
-                Class::LearningControl,
-                protocol::frame(protocol::COUNT_PEERS, &()),
-            );
-            let response =
-                timers.reply(timers.reply_timeout(REACH_TIMEOUT) * 3 / 2, request).await.ok()?.ok()?;
-            Some((protocol::head::<u32>(&response).ok()?, node))
-        };
-        if probe::count_reachable(&self.learning).await >= needed {
+        let is_enough = |peers: &[NodeId]| peers.len() >= needed as usize;
+        let own = probe::reachable(&self.learning).await;
+        if is_enough(&own) {
             return None;
         }
-        let counts = join_all(self.store.candidates().into_iter().map(ask)).await;
-        counts.into_iter().flatten().max().filter(|(reached, _)| *reached >= needed).map(|(_, node)| node)
+        let candidates = self.store.candidates();
+        let (near, far): (Vec<NodeId>, Vec<NodeId>) = candidates.iter().partition(|node| own.contains(node));
+        let ask = async |node| Some((node, probe::reachable_from(&self.learning, node, None).await?));
+        let mut near: Vec<_> = join_all(near.into_iter().map(ask)).await.into_iter().flatten().collect();
+        near.sort_by_key(|(node, peers)| Reverse((peers.len(), *node)));
+        if let Some((node, _)) = near.first().filter(|(_, peers)| is_enough(peers)) {
+            return Some(*node);
+        }
+        // To be elected, the neighbour needs a majority: itself, this node and enough other candidates.
+        near.retain(|(_, peers)| {
+            2 * (2 + peers.iter().filter(|peer| candidates.contains(peer)).count()) > candidates.len() + 1
+        });
+        let ask_through_neighbour = async |node| {
+            let rank = near.iter().position(|(_, peers)| peers.contains(&node))?;
+            let peers = probe::reachable_from(&self.learning, node, Some(near[rank].0)).await?;
+            is_enough(&peers).then_some(rank)
+        };
+        let rank = join_all(far.into_iter().map(ask_through_neighbour)).await.into_iter().flatten().min()?;
+        Some(near[rank].0)
     }
 }
 

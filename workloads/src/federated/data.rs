@@ -35,6 +35,13 @@ pub enum Split {
 }
 
 impl Split {
+    const fn name(self) -> &'static str {
+        match self {
+            Split::Train => "training",
+            Split::Test => "test",
+        }
+    }
+
     /// Returns the number of examples in this split.
     pub const fn examples(self) -> u32 {
         match self {
@@ -89,7 +96,7 @@ pub enum DataError {
     OtherShard { path: PathBuf, has: Box<ShardId>, wants: Box<ShardId> },
     #[error("{path} is not a valid shard file: create the shard again", path = .path.display())]
     ShardFileInvalid { path: PathBuf, source: serde_json::Error },
-    #[error("example {index} is out of range: the {split:?} split has {} examples", .split.examples())]
+    #[error("example {index} is out of range: the {} split has {} examples", .split.name(), .split.examples())]
     Index { split: Split, index: u32 },
     #[error("got {labels} labels and {pixels} pixel bytes; expected labels 0 to 9 with {PIXELS} bytes each")]
     Shape {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use replication::fuzz::{again, stable};
 use replication::transport::{Frame, Refusal};
-use replication::{Digest, Epoch};
+use replication::{Digest, Epoch, NodeId};
 
 use super::checkpoint;
 use super::protocol::{self, Answer, FitResult, Instruction, Missing, SliceOrder};
@@ -20,6 +20,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         protocol::JOIN => stable(frame, again::<Epoch>),
         protocol::FIT | protocol::EVALUATE => stable(frame, again::<Instruction>),
         protocol::TRANSFER_LEADERSHIP => stable(frame, again::<u64>),
+        protocol::REACHABLE_PEERS => stable(frame, again::<Option<NodeId>>),
         protocol::FETCH_UPDATE => stable(frame, again::<(Digest, Range<u64>)>),
         protocol::AVERAGE => stable(frame, again::<SliceOrder>),
         unknown => Err(Refusal(format!("unknown message {unknown}"))),
@@ -34,7 +35,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
         protocol::FIT => stable(frame, again::<Answer<FitResult>>),
         protocol::EVALUATE => stable(frame, again::<Answer<Evaluation>>),
-        protocol::COUNT_PEERS => stable(frame, again::<u32>),
+        protocol::REACHABLE_PEERS => stable(frame, again::<Vec<NodeId>>),
         protocol::AVERAGE => stable(frame, again::<Vec<Missing>>),
         unknown => Err(Refusal(format!("the response to message {unknown} has no content"))),
     }

@@ -167,7 +167,7 @@ pub fn encode(parameters: Vec<f32>) -> Result<Bytes, ModelError> {
 /// # Errors
 /// As [`check`].
 pub(super) fn encode_sized(parameters: Vec<f32>, expected: usize) -> Result<Bytes, ModelError> {
-    work::timed(work::Kind::Encode, || to_bytes(parameters, expected))
+    work::timed(work::WorkKind::Encode, || to_bytes(parameters, expected))
 }
 
 fn to_bytes(parameters: Vec<f32>, expected: usize) -> Result<Bytes, ModelError> {
@@ -203,7 +203,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, [f32]>, ModelError> {
 /// # Errors
 /// As [`decode`].
 pub(super) fn decode_sized(bytes: &[u8], expected: usize) -> Result<Cow<'_, [f32]>, ModelError> {
-    work::timed(work::Kind::Decode, || to_parameters(bytes, expected))
+    work::timed(work::WorkKind::Decode, || to_parameters(bytes, expected))
 }
 
 fn to_parameters(bytes: &[u8], expected: usize) -> Result<Cow<'_, [f32]>, ModelError> {

@@ -25,16 +25,30 @@ const SAMPLES: usize = 8;
 /// How long a peer has to answer to count as reachable.
 pub(super) const REACH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the number of peers that answer a probe now. The list of connections is not enough, because an
-/// idle connection can look open for seconds after its link has failed.
-pub(super) async fn count_reachable(learning: &Arc<dyn Transport>) -> u32 {
+/// Returns the peers that answer a probe now. The list of connections is not enough, because an idle
+/// connection can look open for seconds after its link has failed.
+pub(super) async fn reachable(learning: &Arc<dyn Transport>) -> Vec<NodeId> {
     let (timers, peers) = (Timers::new(learning.clone()), learning.connected().borrow().clone());
-    let probe = |peer| {
+    let probe = async |peer| {
         let request = learning.request(peer, Class::LearningControl, protocol::frame(protocol::PROBE, &()));
-        timers.reply(REACH_TIMEOUT, request)
+        matches!(timers.reply(REACH_TIMEOUT, request).await, Ok(Ok(_))).then_some(peer)
     };
-    let answers = join_all(peers.into_iter().map(probe)).await;
-    answers.iter().filter(|answer| matches!(answer, Ok(Ok(_)))).count() as u32
+    join_all(peers.into_iter().map(probe)).await.into_iter().flatten().collect()
+}
+
+/// Asks `node` which peers it can reach, either directly or through the node `via`. Returns `None` if there
+/// is no answer.
+pub(super) async fn reachable_from(
+    learning: &Arc<dyn Transport>,
+    node: NodeId,
+    via: Option<NodeId>,
+) -> Option<Vec<NodeId>> {
+    let timers = Timers::new(learning.clone());
+    let frame = protocol::frame(protocol::REACHABLE_PEERS, &via.map(|_| node));
+    let request = learning.request(via.unwrap_or(node), Class::LearningControl, frame);
+    // The node needs one timeout for its own probes. Allow another half for each hop.
+    let timeout = timers.reply_timeout(REACH_TIMEOUT) * (3 + u32::from(via.is_some())) / 2;
+    protocol::head(&timers.reply(timeout, request).await.ok()?.ok()?).ok()
 }
 
 /// Round-trip times from one node to its peers.

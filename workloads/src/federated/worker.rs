@@ -138,6 +138,11 @@ impl Instructions {
 }
 
 impl Worker {
+    /// Returns whether this worker has received an instruction, which shows that the job has started.
+    pub(crate) fn was_instructed(&self) -> bool {
+        *self.instructions.0.borrow() > 0
+    }
+
     pub(crate) fn new(participant: &Participant, initial: Blob) -> Self {
         let Participant { config, store, learning, learner, score, events, .. } = participant;
         let reuse = config.reuses(store.as_ref());
@@ -513,9 +518,15 @@ impl Handler for Inbox {
                 Ok(Frame::default())
             }
             protocol::PROBE => Ok(Frame::default()),
-            protocol::COUNT_PEERS => {
-                let reached = super::probe::count_reachable(&self.worker.learning).await;
-                Ok(protocol::frame(protocol::COUNT_PEERS, &reached))
+            protocol::REACHABLE_PEERS => {
+                let learning = &self.worker.learning;
+                let peers = match protocol::head(&request)? {
+                    None => super::probe::reachable(learning).await,
+                    Some(node) => super::probe::reachable_from(learning, node, None)
+                        .await
+                        .ok_or_else(|| Refusal(format!("node {node} does not answer")))?,
+                };
+                Ok(protocol::frame(protocol::REACHABLE_PEERS, &peers))
             }
             protocol::FETCH_UPDATE => {
                 let (digest, slice): (Digest, Range<u64>) = protocol::head(&request)?;

@@ -95,7 +95,7 @@ fn uncertainty(maybe: bool) -> &'static str {
 }
 
 /// Rounds down to a millisecond.
-fn round(waited: Duration) -> String {
+pub(crate) fn round(waited: Duration) -> String {
     format!("{:?}", Duration::from_millis(waited.as_millis() as u64))
 }
 

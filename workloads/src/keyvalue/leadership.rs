@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::journal::SnapshotPolicy;
 use super::message::{Change, Command, Effect, Freshness, Response};
-use super::meter::Operation;
+use super::meter::OperationKind;
 use super::replica::{SinceSnapshot, may_diverge};
 use super::server::{PAUSE, Shared, lock, look_up, unavailable};
 
@@ -119,7 +119,7 @@ impl Shared {
         let (id, bytes) = (checkpoint.id(), checkpoint.parameters().len() as u64);
         let written = put(&self.store, checkpoint).await;
         let replicas = written.as_ref().map_or(0, |receipt| receipt.replicas.len());
-        self.measured(Operation::Put { replicas }, begun, written.is_ok());
+        self.measured(OperationKind::Put { replicas }, begun, written.is_ok());
         written?;
         lock(&self.rates).note(Instant::now(), |bucket| bucket.appends += 1);
         let mut replica = lock(&self.replica);

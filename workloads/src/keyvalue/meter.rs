@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The type of a measured operation, which defines the interval that is timed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Operation {
+pub enum OperationKind {
     /// A read, from its arrival at this node to its response.
     Read,
     /// A write, from its arrival at this node to its response.
@@ -23,5 +23,5 @@ pub enum Operation {
 /// Observes operations, from any thread. Must not block.
 pub trait Meter: Send + Sync + 'static {
     /// Records an operation that took `took`. `done` is true if it succeeded.
-    fn measured(&self, operation: Operation, took: Duration, done: bool);
+    fn measured(&self, operation: OperationKind, took: Duration, done: bool);
 }

@@ -23,7 +23,7 @@ pub(super) use super::leadership::Query;
 use super::leadership::{Leadership, Read, Write};
 use super::machine::Machine;
 use super::message::{Command, Freshness, PAGE_BYTES, Request, Response, Status, check_key, decode, encode};
-use super::meter::{Meter, Operation};
+use super::meter::{Meter, OperationKind};
 use super::rates::{Bucket, Rates};
 use super::replica::{Replica, ReplicaError};
 
@@ -68,7 +68,7 @@ pub struct ServerOptions {
 
 impl std::fmt::Debug for ServerOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Extras").finish_non_exhaustive()
+        f.debug_struct("ServerOptions").finish_non_exhaustive()
     }
 }
 
@@ -141,7 +141,7 @@ impl Server {
     }
 
     /// Reports an operation that started at `begun` to the meter, if there is one.
-    pub(crate) fn measured(&self, operation: Operation, begun: Instant, done: bool) {
+    pub(crate) fn measured(&self, operation: OperationKind, begun: Instant, done: bool) {
         self.0.measured(operation, begun, done);
     }
 
@@ -213,7 +213,7 @@ impl Shared {
         let (reply, answer) = oneshot::channel();
         let queue = lock(&self.leadership).as_ref().map(|leadership| leadership.writes.clone());
         let response = self.ask(queue, Write { command, reply }, answer).await;
-        self.answered(Operation::Write, begun, &response);
+        self.answered(OperationKind::Write, begun, &response);
         lock(&self.rates).note(Instant::now(), |bucket| bucket.writes += 1);
         response
     }
@@ -227,19 +227,19 @@ impl Shared {
             let queue = lock(&self.leadership).as_ref().map(|leadership| leadership.reads.clone());
             self.ask(queue, Read { query, freshness, reply }, answer).await
         };
-        self.answered(Operation::Read, begun, &response);
+        self.answered(OperationKind::Read, begun, &response);
         lock(&self.rates).note(Instant::now(), |bucket| bucket.reads += 1);
         response
     }
 
-    pub(super) fn measured(&self, operation: Operation, begun: Instant, done: bool) {
+    pub(super) fn measured(&self, operation: OperationKind, begun: Instant, done: bool) {
         if let Some(meter) = &self.meter {
             meter.measured(operation, begun.elapsed(), done);
         }
     }
 
     /// Reports an operation to the meter. Redirected operations are skipped, since the leader reports them.
-    fn answered(&self, operation: Operation, begun: Instant, response: &Response) {
+    fn answered(&self, operation: OperationKind, begun: Instant, response: &Response) {
         if !matches!(response, Response::Redirect { .. }) {
             self.measured(operation, begun, !matches!(response, Response::Unavailable { .. }));
         }

@@ -12,8 +12,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::board::{self, Invalid, MAX_PLAYERS, RankingEntry};
 use crate::keyvalue::Server;
+use crate::keyvalue::client::round;
 use crate::keyvalue::message::{Effect, Refused, Request, Response, Status, decode, encode};
-use crate::keyvalue::meter::Operation;
+use crate::keyvalue::meter::OperationKind;
 
 /// Timeout of a vote, after which the voter is asked to retry.
 pub const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ pub enum VoteError {
     #[error("too many votes at once; this one was not counted")]
     Busy,
     /// The vote was not acknowledged before the timeout.
-    #[error("no leader found within {waited:?}{}", if *.maybe { "; the vote may have been counted: repeat it with the same Idempotency-Key" } else { "" })]
+    #[error("no leader found within {}{}", round(*.waited), if *.maybe { "; the vote may have been counted: repeat it with the same Idempotency-Key" } else { "" })]
     NoLeader {
         /// Time since the vote arrived.
         waited: Duration,
@@ -101,7 +102,7 @@ impl VoteService {
         // Record the latency only of votes that were counted, or that failed because of overload or a missing
         // leader. Invalid votes say nothing about the service's performance.
         if let Ok(_) | Err(VoteError::Busy | VoteError::NoLeader { .. }) = &outcome {
-            self.server.measured(Operation::Vote, begun, outcome.is_ok());
+            self.server.measured(OperationKind::Vote, begun, outcome.is_ok());
         }
         outcome
     }

@@ -319,13 +319,16 @@ pub(crate) async fn assert_final_parameters(job: &Job, rounds: u64) {
     let node = job.nodes.values().next().unwrap();
     let last = job.completed().await;
     // A follower learns of the last acknowledged checkpoint with its leader's next message.
-    let latest = loop {
-        let latest = node.store.latest().await.unwrap().unwrap();
-        if latest.digest() == last {
-            break latest;
+    let learned = async {
+        loop {
+            let latest = node.store.latest().await.unwrap().unwrap();
+            if latest.digest() == last {
+                break latest;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
     };
+    let latest = tokio::time::timeout(Duration::from_secs(60), learned).await.expect("the last checkpoint");
     assert_eq!(latest.id().round, rounds);
     let parameters = model::decode(latest.parameters()).unwrap().into_owned();
     let worst = parameters.iter().zip(expected(5, rounds)).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);

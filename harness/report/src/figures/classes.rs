@@ -51,8 +51,8 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
             says: says(&rows),
             how: format!(
                 "Encoded frames sent by all nodes per round, excluding start-up and QUIC, TLS, UDP and IP \
-                 overhead. A response counts in the class of its request. Medians over {} trials per bar.",
-                count_words(rows.iter().map(|row| row.n))
+                 overhead. A response counts in the class of its request. Medians over {} per bar.",
+                count_words(rows.iter().map(|row| row.n), "trial")
             ),
             drawn: body(&rows),
         }

@@ -71,8 +71,8 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
                 "Kernel counters of each node's process up to its last status report, including training. \
                  CPU time counts from the start of the job, memory from the start of the process. Nodes \
                  that did not survive the run are excluded. Medians over nodes and trials with 95 % \
-                 bootstrap intervals; {} nodes per bar.",
-                count_words(rows.iter().map(|row| row.n))
+                 bootstrap intervals; {} per bar.",
+                count_words(rows.iter().map(|row| row.n), "node")
             ),
             drawn: body(&rows),
         }

@@ -38,9 +38,9 @@ pub(super) fn draw(folders: &[Elections]) -> Option<Figure> {
         says: says(&curves),
         how: format!(
             "Share of elections in which all survivors agreed within a given time after the fault; {} \
-             elections per curve. Thin lines show the lower bound: the earliest time at which an eligible \
+             per curve. Thin lines show the lower bound: the earliest time at which an eligible \
              survivor's timer could expire. The axis ends at the 99.5th percentile.",
-            count_words(curves.iter().map(|curve| curve.agreed.len()))
+            count_words(curves.iter().map(|curve| curve.agreed.len()), "election")
         ),
         command: first.command.clone(),
         height,

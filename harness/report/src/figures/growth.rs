@@ -86,8 +86,8 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
             title: titled("Scaling with cluster size", &[&facet.label]),
             says: says(&curves, &panels),
             how: format!(
-                "Dots are trials, lines join medians; {} trials per point.",
-                count_words(counts.map(|(_, trials)| trials.len()).collect::<Vec<_>>().into_iter())
+                "Dots are trials, lines join medians; {} per point.",
+                count_words(counts.map(|(_, trials)| trials.len()).collect::<Vec<_>>().into_iter(), "trial")
             ),
             command: command(experiment),
             height,

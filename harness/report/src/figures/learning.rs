@@ -40,10 +40,10 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
         Content {
             says: says(&lines),
             how: format!(
-                "Means over all of the workers' test examples; medians over {} trials per line. If a round \
+                "Means over all of the workers' test examples; medians over {} per line. If a round \
                  was evaluated again after a failover, the last evaluation is used. Dashed lines mark \
                  the times at which an aggregator failed in the first trial.",
-                count_words(lines.iter().map(|line| line.n))
+                count_words(lines.iter().map(|line| line.n), "trial")
             ),
             drawn: body(&lines),
         }

@@ -111,14 +111,24 @@ pub(super) fn titled(title: &str, settings: &[&str]) -> String {
 
 /// Formats the range of `values` with their labels: `984 ms (gossip) to 1.36 s (raft)`.
 fn range_words(values: &[(&str, u64)], show: impl Fn(u64) -> String) -> String {
+    range_with(values, show, |least, greatest| format!("{least} to {greatest}"))
+}
+
+/// Like [`range_words`], but `join` combines the two ends if they differ.
+fn range_with(
+    values: &[(&str, u64)],
+    show: impl Fn(u64) -> String,
+    join: fn(&str, &str) -> String,
+) -> String {
     let least = values.iter().min_by_key(|(_, value)| *value);
     let greatest = values.iter().max_by_key(|(_, value)| *value);
     match least.zip(greatest) {
         None => "unknown".into(),
         Some((least, greatest)) if least.1 == greatest.1 => format!("{} ({})", show(least.1), least.0),
-        Some((least, greatest)) => {
-            format!("{} ({}) to {} ({})", show(least.1), least.0, show(greatest.1), greatest.0)
-        }
+        Some((least, greatest)) => join(
+            &format!("{} ({})", show(least.1), least.0),
+            &format!("{} ({})", show(greatest.1), greatest.0),
+        ),
     }
 }
 
@@ -173,8 +183,17 @@ pub(super) fn line_classes(backend: &str, digest: bool) -> (String, String) {
     }
 }
 
-/// Formats sample counts: `n = 5`, `n = 3 to 5`.
-pub(super) fn count_words(counts: impl Iterator<Item = usize> + Clone) -> String {
+/// Formats sample counts with their noun: `n = 1 trial`, `n = 3 to 5 trials`.
+pub(super) fn count_words(counts: impl Iterator<Item = usize> + Clone, noun: &str) -> String {
     let (fewest, most) = (counts.clone().min().unwrap_or(0), counts.max().unwrap_or(0));
-    if fewest == most { format!("n = {most}") } else { format!("n = {fewest} to {most}") }
+    if fewest == most {
+        format!("n = {}", plural(most, noun))
+    } else {
+        format!("n = {fewest} to {most} {noun}s")
+    }
+}
+
+/// Formats a count with its noun: `1 trial`, `2 trials`.
+pub(super) fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

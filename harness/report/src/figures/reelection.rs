@@ -111,8 +111,8 @@ fn how(curves: &[Curve], factor: &str) -> String {
     };
     format!(
         "Time from an aggregator fault to each stage, measured with the nodes' own clocks. Dots are \
-         samples, lines join medians, whiskers are 95 % bootstrap intervals; {} failovers per \
+         samples, lines join medians, whiskers are 95 % bootstrap intervals; {} per \
          point.{reference}",
-        count_words(counts)
+        count_words(counts, "failover")
     )
 }

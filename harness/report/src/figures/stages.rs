@@ -33,8 +33,8 @@ pub(super) fn draw(experiment: &Experiment, _: &Reference) -> Vec<Figure> {
                  the aggregator, a new aggregator is elected, all survivors agree, the parameters are \
                  restored, the first worker is accepted, the first checkpoint is acknowledged. The new \
                  aggregator may restore the parameters before all survivors agree; a stage that ends before \
-                 the previous one has no width. {} aggregator failovers per bar.",
-                count_words(rows.iter().map(|row| row.n))
+                 the previous one has no width. {} per bar.",
+                count_words(rows.iter().map(|row| row.n), "aggregator failover")
             ),
             drawn: body(&rows),
         }

@@ -7,7 +7,7 @@ use schema::rows::Source;
 use schema::stats::median;
 use schema::units::show_bytes;
 
-use super::{axis_name, by_number, command, count_words, id, range_words, titled};
+use super::{axis_name, by_number, command, count_words, id, range_with, titled};
 use crate::cell::{Series, facets};
 use crate::draw::{Area, Figure, Key, Scale, bar, legend, line, n, text, tick_label, y_axis};
 use crate::reference::{PARAMETER_BYTES, Reference};
@@ -38,7 +38,7 @@ struct Panel {
 }
 
 pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure> {
-    let counted: Vec<&Trial> = experiment.trials.iter().filter(|trial| trial.tells_traffic()).collect();
+    let counted: Vec<&Trial> = experiment.trials.iter().filter(|trial| trial.has_traffic()).collect();
     let factors = ["workers", "rounds_planned", "parameter_bytes"];
     let mut swept: Vec<&str> =
         factors.into_iter().filter(|factor| super::swept(&counted, &[factor]).is_some()).collect();
@@ -155,10 +155,10 @@ fn says(panels: &[Panel], factor: &str) -> String {
     let learning =
         panels.iter().filter_map(|panel| panel.bars.last()).map(|bar| bar.learning).max().unwrap_or(0);
     format!(
-        "With {} {}, replication adds {} to at most {} of learning traffic, including start-up.",
+        "With {} {}, the replication port carries {}, including start-up; learning traffic is at most {}.",
         n(largest),
         axis_name(factor),
-        range_words(&added, show_bytes),
+        range_with(&added, show_bytes, |least, greatest| format!("between {least} and {greatest}")),
         show_bytes(learning)
     )
 }
@@ -182,9 +182,9 @@ fn how(panels: &[Panel], trials: &[&Trial]) -> String {
     format!(
         "{source}, summed over all nodes and the whole trial. Grey: learning port; colour: replication \
          port. The black tick marks one copy of the model per worker and round. All panels share a scale, \
-         except those of the re-measured prototype. Medians; {} trials per bar; trials with invalid counts \
+         except those of the re-measured prototype. Medians; {} per bar; trials with invalid counts \
          are excluded.{faults}",
-        count_words(counts)
+        count_words(counts, "trial")
     )
 }
 

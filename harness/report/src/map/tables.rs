@@ -150,7 +150,12 @@ impl Map {
             note: "A store that is not safe in a partition ranks first only where the safe ones finish less often or lose checkpoints."
                 .into(),
         };
-        let settings = self.settings.iter().map(|setting| self.costs(setting));
+        let mut settings: Vec<Table> = self.settings.iter().map(|setting| self.costs(setting)).collect();
+        if let Some(table) = settings.first_mut() {
+            table.note += " This table and those for the other settings show means of the finished runs. Byte \
+                counts exclude the baseline's traffic, except that of the busiest node, which is its total \
+                replication traffic per run.";
+        }
         [stores].into_iter().chain(settings).chain(self.fidelity()).collect()
     }
 
@@ -188,10 +193,7 @@ impl Map {
             title: setting.name.clone(),
             head: head.map(String::from).into(),
             rows: self.row(&setting.name, Purpose::Map).iter().map(row).collect(),
-            note: format!(
-                "{} Means of the finished runs. Bytes are net of the baseline, except for the busiest node, whose replication bytes of a whole run are shown.",
-                setting.about
-            ),
+            note: setting.about.clone(),
         }
     }
 
@@ -209,12 +211,12 @@ impl Map {
             }
         }
         (!rows.is_empty()).then(|| Table {
-            title: "The simulator against real processes".into(),
+            title: "Simulator validation".into(),
             head: ["", "finished, real", "finished, simulated", "time", "all bytes", "replication bytes"]
                 .map(String::from)
                 .into(),
             rows,
-            note: "A shorter job in network namespaces, and its simulation. Ratios are simulated to real."
+            note: "A shorter job in network namespaces, and its simulation. Ratios are simulated / measured."
                 .into(),
         })
     }

@@ -3,6 +3,7 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::error::Category;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 /// Maximum line length, including the newline. This leaves ample room: a start message with 4 kB of
@@ -109,8 +110,13 @@ impl<R: AsyncBufRead + Unpin> LineReader<R> {
 
     fn decode<T: DeserializeOwned>(&self, line: &[u8]) -> Result<T, LineError> {
         serde_json::from_slice(line).map_err(|error| {
-            let reason =
-                if self.secret { format!("{:?} error", error.classify()) } else { error.to_string() };
+            let reason = match error.classify() {
+                _ if !self.secret => error.to_string(),
+                Category::Io => "I/O error".into(),
+                Category::Syntax => "invalid JSON".into(),
+                Category::Data => "unexpected JSON value".into(),
+                Category::Eof => "truncated JSON".into(),
+            };
             LineError::Garbage { reason, excerpt: self.excerpt(line) }
         })
     }

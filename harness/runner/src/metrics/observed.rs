@@ -16,7 +16,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use replication::{CheckpointId, Observer, Slot, StoreEvent};
 use workloads::federated::Event;
-use workloads::keyvalue::meter::{Meter, Operation};
+use workloads::keyvalue::meter::{Meter, OperationKind};
 
 /// Upper bounds of the latency histogram's buckets, in seconds. The range is wide because a key-value write
 /// on loopback takes half a millisecond, while a training round takes minutes.
@@ -164,18 +164,18 @@ impl Observer for Observed {
 }
 
 impl Meter for Observed {
-    fn measured(&self, operation: Operation, took: Duration, done: bool) {
+    fn measured(&self, operation: OperationKind, took: Duration, done: bool) {
         let name = match operation {
-            Operation::Read => "read",
-            Operation::Write => "write",
-            Operation::Vote => "vote",
-            Operation::Put { .. } => "put",
+            OperationKind::Read => "read",
+            OperationKind::Write => "write",
+            OperationKind::Vote => "vote",
+            OperationKind::Put { .. } => "put",
         };
         if !done {
             return self.failed(name);
         }
         self.done(name, took);
-        if let Operation::Put { replicas } = operation {
+        if let OperationKind::Put { replicas } = operation {
             self.lock().replicas = Some(replicas);
         }
     }

@@ -10,7 +10,7 @@ use replication::{
     CheckpointId, Digest, Epoch, Guarantee, Observer as _, Phase, Slot, StoreEvent, Suspicion,
 };
 use workloads::federated::Event;
-use workloads::keyvalue::meter::{Meter as _, Operation};
+use workloads::keyvalue::meter::{Meter as _, OperationKind};
 
 use super::samples::{Sample, parse};
 use super::status::NodeStatus;
@@ -55,7 +55,7 @@ fn everything() -> Shown {
     observed.federated(&put(id(7, Slot::Global), vec![NodeId(1), NodeId(3)]));
     observed.federated(&put(id(7, Slot::Worker { node: NodeId(1), part: 0 }), Vec::new()));
     observed.observe(StoreEvent::Suspected { epoch: None, silence_ns: None, connection_closed: false });
-    for operation in [Operation::Read, Operation::Write, Operation::Vote] {
+    for operation in [OperationKind::Read, OperationKind::Write, OperationKind::Vote] {
         observed.measured(operation, Duration::from_millis(20), true);
         observed.measured(operation, Duration::from_millis(20), false);
     }

@@ -168,7 +168,7 @@ impl Placement for Hosts {
         let remote = self.remotes.get_mut(&node)?;
         let status = match remote.command.try_wait() {
             Ok(status) => status,
-            Err(error) => return Some(format!("its end is unknown: {error}")),
+            Err(error) => return Some(format!("exit status unknown: {error}")),
         };
         let code = status.map(|status| status.code());
         match (remote.fate, code) {

@@ -126,7 +126,7 @@ impl Placement for Processes {
     fn ended(&mut self, node: NodeId) -> Option<String> {
         match self.children.get_mut(&node)?.try_wait() {
             Ok(status) => status.map(describe),
-            Err(error) => Some(format!("its end is unknown: {error}")),
+            Err(error) => Some(format!("exit status unknown: {error}")),
         }
     }
 

@@ -86,8 +86,15 @@ impl Totals {
         Self { busiest_node_bytes: by_node.into_values().max().unwrap_or(0), ..totals }
     }
 
+    /// Returns the work and the checkpoints since `earlier`, or `None` if no checkpoint was written since.
+    pub(crate) fn since(self, earlier: Self) -> Option<Self> {
+        let checkpoints = self.checkpoints.saturating_sub(earlier.checkpoints);
+        let work_bytes = self.work_bytes.saturating_sub(earlier.work_bytes);
+        (checkpoints > 0).then_some(Self { work_bytes, checkpoints, ..self })
+    }
+
     /// Returns the cost of a run that lasted `duration` and had `faults` faults. `before_fault` holds the
-    /// totals at the time of the first fault.
+    /// totals of the rounds before the first fault.
     pub(crate) fn cost(self, duration: Duration, before_fault: Option<Self>, faults: u64) -> Cost {
         let undisturbed = before_fault.unwrap_or(self);
         let bytes_per_checkpoint = undisturbed.work_bytes.checked_div(undisturbed.checkpoints);
@@ -108,6 +115,15 @@ impl Totals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn whole_rounds_include_the_spreading_of_the_previous_checkpoint() {
+        let totals = |work_bytes, checkpoints| Totals { work_bytes, checkpoints, ..Totals::default() };
+        // Each checkpoint costs 400 B before it is acknowledged, and 600 B during the next round.
+        let (first, second) = (totals(400, 1), totals(1400, 2));
+        assert_eq!(second.since(first), Some(totals(1000, 1)));
+        assert_eq!(first.since(first), None);
+    }
 
     #[test]
     fn the_parts_add_up_to_the_replication_traffic() {

@@ -67,6 +67,8 @@ struct Leadership {
     restored: Option<u64>,
     serving: Option<u64>,
     resumed: Option<u64>,
+    /// When this epoch's aggregator last wrote a checkpoint.
+    last_put: Option<u64>,
     /// When this epoch's aggregator started to transfer leadership.
     transferring_leadership: Option<u64>,
 }
@@ -103,7 +105,9 @@ impl Failovers {
             // Workers also write checkpoints, so count only writes by the epoch's aggregator, which writes
             // the global state.
             NodeEvent::Federated(Event::CheckpointPut { id, .. }) if node == id.epoch.node => {
-                earliest(&mut self.leadership(id.epoch).resumed);
+                let leadership = self.leadership(id.epoch);
+                earliest(&mut leadership.resumed);
+                leadership.last_put = leadership.last_put.max(Some(at_ns));
             }
             NodeEvent::Federated(Event::TransferringLeadership { epoch, .. }) => {
                 self.leadership(*epoch).transferring_leadership = Some(at_ns);
@@ -175,8 +179,10 @@ impl Failovers {
         self.suspected.iter().filter(is_false).count() as u64
     }
 
-    /// Returns a row for each change of aggregator after a fault, attributed to the most recent fault.
-    /// Leadership transfers are excluded.
+    /// Returns a row for each change of aggregator after a fault. Leadership transfers are excluded.
+    ///
+    /// A change is attributed to the most recent fault that affected the previous aggregator after its last
+    /// write. If there is none, it is attributed to the most recent fault on any node.
     ///
     /// `uncertainties_ns` is the maximum timestamp error per node. It omits nodes that share the controller's
     /// clock.
@@ -201,7 +207,6 @@ impl Failovers {
         epoch: Epoch,
         uncertainties_ns: &BTreeMap<NodeId, u64>,
     ) -> Option<Failover> {
-        let injection = self.injections.iter().rfind(|injection| injection.at_ns <= elected_ns)?;
         let before = |at_ns: u64| elected.iter().rfind(|(at, other)| *at <= at_ns && *other < epoch);
         let predecessor = before(elected_ns).and_then(|(_, epoch)| self.leaderships.get(epoch));
         if predecessor
@@ -209,6 +214,12 @@ impl Failovers {
         {
             return None;
         }
+        let earlier = || self.injections.iter().filter(|injection| injection.at_ns <= elected_ns);
+        let on_predecessor = before(elected_ns).and_then(|(_, previous)| {
+            let active_ns = predecessor?.last_put?;
+            earlier().rfind(|fault| fault.at_ns >= active_ns && fault.nodes.contains(&previous.node))
+        });
+        let injection = on_predecessor.or_else(|| earlier().next_back())?;
         let leadership = self.leaderships.get(&epoch)?;
         let since = |at_ns: u64| at_ns.saturating_sub(injection.at_ns);
         let survived = |node: &NodeId| injection.survivors.contains(node);
@@ -376,6 +387,18 @@ mod tests {
     }
 
     #[test]
+    fn a_fault_on_a_worker_during_a_failover_is_not_its_cause() {
+        let mut failovers = affected();
+        failovers.injected(1200, "kill@node:4".into(), &[NodeId(4)], vec![NodeId(2), NodeId(3)]);
+        observe(&mut failovers, &failover_events(2600, epoch(2, 2)));
+        let cause = |failovers: &Failovers| failovers.rows(&BTreeMap::new())[0].injected_at_ns;
+        assert_eq!(cause(&failovers), 1000);
+        // A later write shows that the aggregator had survived the first fault.
+        observe(&mut failovers, &[(1100, 1, put(epoch(1, 1), 2))]);
+        assert_eq!(cause(&failovers), 1200);
+    }
+
+    #[test]
     fn suspicions_of_a_healthy_aggregator_are_counted() {
         let suspects = |epoch| {
             NodeEvent::Store(StoreEvent::Suspected {
@@ -402,7 +425,7 @@ mod tests {
         let failed = Event::LeadershipTransferFailed {
             epoch: epoch(2, 2),
             to: NodeId(3),
-            reason: "nobody took over".into(),
+            reason: "no new aggregator".into(),
         };
         observe(&mut failovers, &[(3950, 2, NodeEvent::Federated(failed))]);
         assert_eq!(failovers.rows(&BTreeMap::new()).len(), 2);

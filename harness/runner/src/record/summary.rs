@@ -93,27 +93,27 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    pub fn fails(&mut self, message: String) {
+    pub fn mark_failed(&mut self, message: String) {
         (self.outcome, self.message) = (Outcome::Failed, message);
         self.exit_code = self.outcome.exit().code();
     }
 
     /// Records that a fault could not be injected. A completed run then counts as failed, because it did not
     /// test what was requested. Other outcomes are unchanged.
-    pub fn lacks_a_fault(&mut self, error: &anyhow::Error) {
-        self.message = format!("{}; but a fault was not carried out: {error:#}", self.message);
+    pub fn record_missed_fault(&mut self, error: &anyhow::Error) {
+        self.message = format!("{}; fault injection failed: {error:#}", self.message);
         if self.outcome == Outcome::Completed {
-            self.fails(self.message.clone());
+            self.mark_failed(self.message.clone());
         }
     }
 
     /// Records that some results could not be written, which fails the run regardless of its outcome.
-    pub fn is_not_whole(&mut self, error: &anyhow::Error) {
+    pub fn mark_incomplete(&mut self, error: &anyhow::Error) {
         let error = format!("{error:#}");
         let known = self.message.contains(&error);
-        self.fails(match known {
+        self.mark_failed(match known {
             true => self.message.clone(),
-            false => format!("{}; but its results are incomplete: {error}", self.message),
+            false => format!("{}; results are incomplete: {error}", self.message),
         });
     }
 }

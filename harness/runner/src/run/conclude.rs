@@ -43,7 +43,7 @@ impl Controller {
         };
         let mut summary = workload.summary(&self, &ending);
         if let Err(error) = cut.and(repaired) {
-            summary.as_mut().lacks_a_fault(&error);
+            summary.as_mut().record_missed_fault(&error);
         }
         let outcome = summary.as_mut().outcome;
         let noted = self.recorder.controller_event(&ControllerEvent::Ending { outcome });
@@ -69,7 +69,7 @@ impl Controller {
         let written = written.and_then(|()| self.write_summary(&mut summary));
         let summarised = summary.as_mut();
         if let Err(error) = surveyed.and(noted).and(finished).and(captured).and(written) {
-            summarised.is_not_whole(&error);
+            summarised.mark_incomplete(&error);
         }
         self.manifest.ended(summarised.outcome, summarised.message.clone(), summarised.exit_code);
         self.recorder.manifest(&self.manifest)?;

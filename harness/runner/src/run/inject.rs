@@ -94,19 +94,19 @@ impl Controller {
         let done = match fault.kind {
             Kind::Kill | Kind::Restart { .. } => "killed",
             Kind::Wipe { .. } => "killed, to restart with an empty store",
-            Kind::PowerOff => "to be cut off from power",
+            Kind::PowerOff => "powering off",
             Kind::Stop => "stopped",
-            Kind::Partition => "cut off from the others",
-            Kind::Cut(_) => "lost links",
-            Kind::Loss { .. } => "given lossy links",
-            Kind::OmitSend => "kept from sending",
-            Kind::OmitReceive => "kept from receiving",
-            Kind::Corrupt { .. } => "made to send corrupted frames",
-            Kind::Byzantine { .. } => "made Byzantine",
-            Kind::Delay { .. } => "given slow links",
+            Kind::Partition => "partitioned",
+            Kind::Cut(_) => "affected by link failures",
+            Kind::Loss { .. } => "affected by packet loss",
+            Kind::OmitSend => "dropping outgoing messages",
+            Kind::OmitReceive => "dropping incoming messages",
+            Kind::Corrupt { .. } => "sending corrupted frames",
+            Kind::Byzantine { .. } => "now Byzantine",
+            Kind::Delay { .. } => "affected by added latency",
         };
         self.progress.detail(&format!("fault {fault}: {} {done}", list(nodes)));
-        let mut survivors = self.timeline.well();
+        let mut survivors = self.timeline.healthy_nodes();
         // Remove the affected nodes explicitly. The timeline does not know about faults that a workload
         // injects itself, and would list those nodes as healthy.
         if fault.kind.ends_processes() || fault.kind == Kind::Stop {

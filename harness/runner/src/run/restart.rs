@@ -12,7 +12,7 @@ use super::Controller;
 /// A restart delay that is longer than any run, for nodes that stay down until they are explicitly restarted.
 const NEVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// The state of a node whose restart was still pending at the end of the run.
-const NOT_AGAIN: &str = "killed, not started again";
+const NOT_RESTARTED: &str = "killed, not restarted";
 
 impl Controller {
     /// Schedules the restart of a killed node. It keeps its id if its store is on disk, and is replaced by a
@@ -62,7 +62,7 @@ impl Controller {
             self.timeline.returned(node);
             let life = self.cluster.returned(node);
             self.launch(node, life)?;
-            self.progress.detail(&format!("node {node} was started again"));
+            self.progress.detail(&format!("node {node} restarted"));
         }
         Ok(())
     }
@@ -70,7 +70,7 @@ impl Controller {
     /// Cancels pending restarts at the end of the run.
     pub(super) fn leave_away(&mut self) {
         for node in self.cluster.returning() {
-            self.cluster.gone(node, NOT_AGAIN.into(), true);
+            self.cluster.gone(node, NOT_RESTARTED.into(), true);
         }
     }
 }

@@ -267,7 +267,7 @@ fn finished(epoch: Epoch, round: u64, digest: Digest) -> Event {
 
 struct Ran {
     summary: Summary,
-    dir: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     world: Arc<Mutex<World>>,
 }
 
@@ -279,7 +279,6 @@ impl Ran {
     /// Asserts that no node task is left.
     fn assert_nothing_is_left(&self) {
         assert!(self.world.lock().unwrap().alive.is_empty());
-        assert!(self.dir.path().exists());
     }
 }
 
@@ -320,7 +319,7 @@ async fn ran(fakes: Fakes, rounds: u64, faults: &[&str], stop: Option<Stop>) -> 
     let world = fakes.world.clone();
     let run = Controller::prepare(setup, Box::new(fakes), Progress::silent(), stops).unwrap();
     let summary = Box::pin(carry_out(run, Federated::new(job))).await.unwrap();
-    Ran { summary, dir, world }
+    Ran { summary, _dir: dir, world }
 }
 
 #[tokio::test]
@@ -424,9 +423,11 @@ async fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
     let held = ran.world.lock().unwrap().held.unwrap();
     let (id, digest) = (held.id, held.digest);
     let expected = format!(
-        "no majority is left: 2 of 4 nodes alive, 3 needed; acknowledged last: {id}, digest {digest}; \
-         among the survivors {id} (digest {digest}) is on nodes "
+        "no majority is left: 2 of 4 nodes alive, 3 needed; last acknowledged checkpoint: {id}, \
+         digest {digest}; surviving replicas: nodes "
     );
+    let replicas = format!(" have {id} (digest {digest})");
+    assert!(summary.run.message.contains(&replicas), "{}", summary.run.message);
     assert!(summary.run.message.starts_with(&expected), "{}\n{expected}", summary.run.message);
     let checkpoint = summary.checkpoint.as_ref().unwrap();
     assert_eq!((checkpoint.round, checkpoint.replicas.len()), (id.round, 2));

@@ -210,7 +210,7 @@ impl Timeline {
                     motion.started_ns.get_or_insert(now_ns);
                 }
             }
-            Event::FitStarted { epoch, round } if self.is_well(node) => {
+            Event::FitStarted { epoch, round } if self.is_healthy(node) => {
                 if let Some(motion) = self.motion_of(epoch, round) {
                     motion.training.push(node);
                 }
@@ -405,8 +405,8 @@ impl Timeline {
 
     /// Returns the healthy nodes: those that are neither dead nor disabled by an active fault.
     #[must_use]
-    pub(crate) fn well(&self) -> Vec<NodeId> {
-        self.nodes.iter().copied().filter(|node| self.is_well(*node)).collect()
+    pub(crate) fn healthy_nodes(&self) -> Vec<NodeId> {
+        self.nodes.iter().copied().filter(|node| self.is_healthy(*node)).collect()
     }
 
     /// Returns whether a node is stopped. It answers requests only after it resumes.
@@ -426,7 +426,7 @@ impl Timeline {
     }
 
     /// Returns whether a node is a member that is neither dead nor disabled by a fault.
-    fn is_well(&self, node: NodeId) -> bool {
+    fn is_healthy(&self, node: NodeId) -> bool {
         let disabled = |fault: &ActiveFault| fault.disables(node, self.nodes.len());
         self.nodes.contains(&node) && !self.dead.contains(&node) && !self.active.iter().any(disabled)
     }
@@ -434,7 +434,7 @@ impl Timeline {
     /// Returns the round in progress that an event belongs to, or `None` if the event is from an older round
     /// or a failed aggregator.
     fn motion_of(&mut self, epoch: Epoch, round: u64) -> Option<&mut Motion> {
-        if !self.is_well(epoch.node) || Some(epoch) <= self.over {
+        if !self.is_healthy(epoch.node) || Some(epoch) <= self.over {
             return None;
         }
         let current = self.motion.as_ref().map(|motion| (motion.epoch, motion.round));
@@ -479,37 +479,37 @@ impl Timeline {
 
     /// Returns the aggregator that the stores report, if it is healthy.
     fn leader(&self) -> Option<NodeId> {
-        self.aggregator.map(|epoch| epoch.node).filter(|node| self.is_well(*node))
+        self.aggregator.map(|epoch| epoch.node).filter(|node| self.is_healthy(*node))
     }
 
     /// Resolves `who` to healthy nodes, in ascending order.
     fn whom(&mut self, who: Who) -> Vec<NodeId> {
-        let well = self.well();
+        let healthy = self.healthy_nodes();
         let aggregator = self.motion.as_ref().map(|motion| motion.epoch.node).or_else(|| self.leader());
         let worker = self.motion.as_ref().and_then(|motion| motion.training.first().copied());
         let mut nodes: Vec<NodeId> = match who {
             Who::Aggregator => aggregator.into_iter().collect(),
             // Prefer the first worker that began to train. If the fault is due before any worker has begun,
             // pick a random node other than the aggregator.
-            Who::Worker => worker.or_else(|| self.draw(&well, aggregator, 1).pop()).into_iter().collect(),
-            Who::Random => self.draw(&well, None, 1),
+            Who::Worker => worker.or_else(|| self.draw(&healthy, aggregator, 1).pop()).into_iter().collect(),
+            Who::Random => self.draw(&healthy, None, 1),
             Who::Node(node) => vec![node],
-            Who::All => well.clone(),
+            Who::All => healthy.clone(),
             Who::Majority | Who::Minority => {
                 let size = who.most_of(self.nodes.len());
-                let mut nodes = self.draw(&well, aggregator, size - aggregator.iter().len());
+                let mut nodes = self.draw(&healthy, aggregator, size - aggregator.iter().len());
                 nodes.extend(aggregator);
                 nodes
             }
         };
-        nodes.retain(|node| well.contains(node));
+        nodes.retain(|node| healthy.contains(node));
         nodes.sort_unstable();
         nodes
     }
 
-    /// Picks up to `count` random nodes from `well`, excluding `without`.
-    fn draw(&mut self, well: &[NodeId], without: Option<NodeId>, count: usize) -> Vec<NodeId> {
-        let mut others: Vec<NodeId> = well.iter().copied().filter(|node| Some(*node) != without).collect();
+    /// Picks up to `count` random nodes from `healthy`, excluding `without`.
+    fn draw(&mut self, healthy: &[NodeId], without: Option<NodeId>, count: usize) -> Vec<NodeId> {
+        let mut others: Vec<NodeId> = healthy.iter().copied().filter(|node| Some(*node) != without).collect();
         others.shuffle(&mut self.rng);
         others.truncate(count);
         others

@@ -191,7 +191,7 @@ fn omission_is_one_way_and_corruption_applies_to_the_sender() {
     assert_eq!(losses(3), []);
     let corrupt = |from| (faults.impairment(NodeId(from)).corrupt * 100.0).round() as u64;
     assert_eq!((corrupt(3), corrupt(4)), (0, 25));
-    assert_eq!(faults.well(), [1, 4, 5].map(NodeId));
+    assert_eq!(faults.healthy_nodes(), [1, 4, 5].map(NodeId));
     let mut faults = timeline(&["byzantine:20@node:4,round:1"]);
     begin(&mut faults);
     assert_eq!([3, 4].map(|node| faults.impairment(NodeId(node)).byzantine > 0.19), [false, true]);
@@ -247,7 +247,7 @@ fn members_join_and_leave_on_schedule_and_only_members_get_faults() {
     let second = timeline.observe(0, NodeId(6), &fit(epoch(1, 1), 2));
     let expected = [Action::Join { node: NodeId(7) }, Action::Leave { node: NodeId(1) }];
     assert_eq!(second, expected);
-    assert_eq!(timeline.well(), [2, 3, 6, 7].map(NodeId));
+    assert_eq!(timeline.healthy_nodes(), [2, 3, 6, 7].map(NodeId));
     // A node that has left is no longer the aggregator, and faults miss it.
     timeline.observe(0, NodeId(1), &started(epoch(1, 1), 3));
     assert!(timeline.observe(0, NodeId(6), &fit(epoch(1, 1), 3)).is_empty());
@@ -255,7 +255,7 @@ fn members_join_and_leave_on_schedule_and_only_members_get_faults() {
     assert_eq!(affected(&timeline.observe(0, NodeId(6), &fit(epoch(2, 2), 3))), [0]);
     timeline.died(NodeId(3));
     timeline.replaced(NodeId(3), NodeId(8));
-    assert_eq!(timeline.well(), [2, 6, 7, 8].map(NodeId));
+    assert_eq!(timeline.healthy_nodes(), [2, 6, 7, 8].map(NodeId));
     assert_eq!(timeline.remaining(), []);
 }
 

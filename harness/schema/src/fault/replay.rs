@@ -130,7 +130,8 @@ impl<'a> Replayer<'a> {
                 self.down.remove(machine);
                 self.revive(fault, at_ns, |after_ns| Kind::Restart { after_ns });
             }
-            // Ignore events of machines that are not part of the run.
+            // Ignore machines that are not part of the run, and the end of an outage that began before the
+            // trace.
             _ => {}
         }
     }
@@ -170,6 +171,9 @@ fn parse_spot(text: &str) -> Result<Vec<Event>, String> {
         else {
             return Err(format!("line {number}: expected MILLISECONDS,add|remove,NAME"));
         };
+        if machine.is_empty() {
+            return Err(format!("line {number}: the machine has no name"));
+        }
         let (at_s, arrives) = (at_ms as f64 / 1e3, *step == "add");
         if events.last().is_some_and(|last| last.at_s > at_s) {
             return Err(format!("line {number}: times must not decrease"));
@@ -283,6 +287,7 @@ mod tests {
                 "[\n{\"node_id\": 1, \"event_time\": -1, \"event_type\": \"fault_end\"}]",
                 "line 2: expected node_id",
             ),
+            ("0,add,a\n0,add,\n", "line 2: the machine has no name"),
             ("[\n{", "line 2"),
             ("", "it starts with 0 machines"),
         ] {

@@ -150,7 +150,7 @@ impl Inventory {
             bandwidth_bits_per_s: host.bandwidth_bits_per_s,
             mains_power: host.mains_power,
         });
-        given.filter(Override::says_something).collect()
+        given.filter(Override::has_values).collect()
     }
 }
 
@@ -226,7 +226,7 @@ pub fn load(path: &Path, group: Option<&str>) -> Result<Vec<Host>, Usage> {
     // file.
     let metadata = fs::metadata(path).map_err(|cause| invalid(error(format!("cannot be read ({cause})"))))?;
     if !metadata.is_file() {
-        return Err(invalid(error("is no file")));
+        return Err(invalid(error("not a file")));
     }
     let listing = ansible::list(path, is_yaml(path)).map_err(invalid)?.ok_or_else(|| {
         let remedy = "install Ansible (apt-get install ansible-core), or list the hosts with --hosts";

@@ -49,6 +49,11 @@ const MAX_MS: f64 = 10_000.0;
 const NETEM_QUEUE_PACKETS: u32 = 16_384;
 /// The highest rate that `--link` accepts, which is more than any single host can send.
 const MAX_MBIT_PER_S: f64 = 100_000.0;
+/// Minimum burst size in bytes. The token bucket needs it to sustain its rate between two timer ticks.
+const MIN_BURST_BYTES: u64 = 4_000;
+/// The token bucket holds this many milliseconds of traffic at the link's rate, which limits the size of a
+/// burst.
+const BURST_MS: u64 = 2;
 
 /// The network conditions of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -137,6 +142,18 @@ impl Link {
     #[must_use]
     pub fn rate_bits_per_s(&self) -> Option<u64> {
         self.rate_mbit_per_s.map(|rate| (rate * 1e6).round() as u64)
+    }
+
+    /// Returns the size of the token bucket that enforces the rate, if there is a rate.
+    #[must_use]
+    pub fn burst_bytes(&self) -> Option<u64> {
+        Some((self.rate_bits_per_s()? / 8 * BURST_MS / 1000).max(MIN_BURST_BYTES))
+    }
+
+    /// Returns how many bytes the rate limit queues before it drops packets, as the kernel computes it.
+    #[must_use]
+    pub fn buffer_bytes(&self) -> Option<u64> {
+        Some(self.rate_bits_per_s()? / 8 * u64::from(self.queue_ms) / 1000 + self.burst_bytes()?)
     }
 
     /// Returns the lowest rate of any node, or infinity if there is no limit.
@@ -245,10 +262,11 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
         let wrong = error.message().replace('\n', " ");
         Usage::option("--link", name, format_args!("line {line}: {wrong}"), "see docs/NETWORKS.md")
     })?;
-    match link.contradiction() {
-        None => Ok(link),
-        Some(wrong) => Err(Usage::option("--link", name, wrong, "correct it")),
-    }
+    let Some(wrong) = link.contradiction() else { return Ok(link) };
+    // Most messages start with the name of the setting.
+    let sets_it = |line: &str| line.split('=').next().map(str::trim) == wrong.split(' ').next();
+    let line = text.lines().position(sets_it).map(|index| format!("line {}: ", index + 1));
+    Err(Usage::option("--link", name, line.unwrap_or_default() + &wrong, "correct it"))
 }
 
 /// Returns whether `name` is the path of a profile or a trace.
@@ -264,7 +282,9 @@ fn is_profile(name: &str) -> bool {
 
 /// Reads a user-supplied file. The error is a message suitable for a [`Usage`] error.
 pub(crate) fn read_input(path: &Path) -> Result<String, String> {
-    files::text(path).map_err(|error| format!("cannot be read ({error})"))
+    let text = files::text(path).map_err(|error| format!("cannot be read ({error})"))?;
+    // Editors on Windows may start a file with a byte order mark.
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 /// Returns the number of the line on which `part`, a slice of `text`, starts.
@@ -378,7 +398,7 @@ mod tests {
             ("delay_ms = 1\ndelai_ms = 2\n", "--link x.toml: line 2: unknown field `delai_ms`"),
             ("\n\nloss = \"no\"", "--link x.toml: line 3: invalid type"),
             ("loss = ", "--link x.toml: line 1:"),
-            ("loss = 1.0", "loss 1 is outside of [0, 1)"),
+            ("delay_ms = 1\nloss = 1.0", "line 2: loss 1 is outside of [0, 1)"),
             ("loss = nan", "loss NaN is outside of [0, 1)"),
             ("rate_mbit_per_s = 0", "rate_mbit_per_s 0 is outside"),
             ("delay_ms = -1", "delay_ms -1 is outside"),

@@ -36,8 +36,8 @@ pub fn parse_trace(text: &str) -> Result<Trace, String> {
     let mut times_ms: Vec<u64> = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty()) {
         let time_ms = line.parse().ok().filter(|time_ms| *time_ms <= MAX_TRACE_MS);
-        let time_ms =
-            time_ms.ok_or_else(|| format!("line {number}: expected a whole number of milliseconds"))?;
+        let time_ms = time_ms
+            .ok_or_else(|| format!("line {number}: expected whole milliseconds, up to {MAX_TRACE_MS}"))?;
         if times_ms.last() > Some(&time_ms) {
             return Err(format!("line {number}: times must not decrease"));
         }
@@ -114,7 +114,10 @@ fn interface(
     let bottleneck = |queue, trace: &Option<Arc<Trace>>| {
         let traced =
             trace.clone().map(|trace| Capacity::Trace { offset: trace.period().mul_f64(position), trace });
-        Some(Bottleneck { queue, capacity: traced.or_else(|| rate.clone())?, transmissions: 1.0 })
+        let limited = || {
+            Some(Bottleneck { buffer_bytes: link.buffer_bytes(), ..Bottleneck::new(queue, rate.clone()?) })
+        };
+        traced.map(|traced| Bottleneck::new(queue, traced)).or_else(limited)
     };
     if link.shared_air {
         [bottleneck(Queue::Air, &None), None]

@@ -11,6 +11,7 @@ use std::time::Duration;
 use replication::NodeId;
 use replication::transport::route::{Bottleneck, Capacity, Queue, Route};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 use super::{line_of, read_input};
 use crate::exit::Usage;
@@ -19,7 +20,7 @@ use crate::exit::Usage;
 /// nodes.
 const MAX_NODES: usize = 1000;
 /// Longest round-trip time, in milliseconds.
-const MAX_ROUND_TRIP_MS: f64 = 20_000.0;
+const MAX_ROUND_TRIP_MS: f64 = 8000.0;
 /// How often a radio sends a frame before it gives up: the short retry limit of IEEE 802.11.
 const MAX_ATTEMPTS: i32 = 7;
 /// The delay assumed for each hop of a mesh, because mesh files specify no delays.
@@ -141,9 +142,12 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
     if text.trim_start().starts_with('{') {
         return parse_mesh(text);
     }
-    let mut rows: Vec<(String, Row)> = Vec::new();
+    let (mut rows, mut names) = (Vec::<(String, Row)>::new(), BTreeSet::new());
     for (number, line) in numbered_lines(text) {
         match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')), rows.last_mut()) {
+            (Some(name), _) if !names.insert(name) => {
+                return Err(format!("line {number}: {name} is listed twice"));
+            }
             (Some(name), _) => rows.push((name.into(), Row::new())),
             (None, Some((_, row))) => add_round_trip(row, number, line)?,
             (None, None) => {
@@ -204,8 +208,8 @@ fn read_folder(folder: &Path) -> Result<Parsed, String> {
 /// ignored, so that a user can select nodes by deleting the files of the others.
 fn matrix(rows: Vec<(String, Row)>) -> Result<Parsed, String> {
     let names: Vec<String> = rows.iter().map(|(name, _)| name.clone()).collect();
-    if names.len() > MAX_NODES || BTreeSet::from_iter(&names).len() < names.len() {
-        return Err(format!("it needs at most {MAX_NODES} nodes, with different names"));
+    if names.len() > MAX_NODES {
+        return Err(format!("it has more than {MAX_NODES} nodes"));
     }
     let complete = |(from, row): &(String, Row)| {
         let time = |to: &String| {
@@ -218,14 +222,14 @@ fn matrix(rows: Vec<(String, Row)>) -> Result<Parsed, String> {
     Ok((names, Shape::RoundTripsUs(times)))
 }
 
-/// A JSON file that describes a mesh, in the format of the emulator meshnet-lab.
+/// A JSON file that describes a mesh, in the format of the emulator meshnet-lab. Nodes and links are kept as
+/// unparsed JSON, so that an error message can give the line of an invalid one.
 #[derive(Deserialize)]
 struct MeshFile<'a> {
-    #[serde(default)]
-    nodes: Vec<MeshNode>,
-    /// The links are kept as unparsed JSON, so that an error message can give the line of an invalid link.
+    #[serde(default, borrow)]
+    nodes: Vec<&'a RawValue>,
     #[serde(borrow)]
-    links: Vec<&'a serde_json::value::RawValue>,
+    links: Vec<&'a RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -242,7 +246,7 @@ struct MeshLink {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "an id must be a number or a string")]
+#[serde(untagged)]
 enum Name {
     Number(i64),
     Text(String),
@@ -261,13 +265,18 @@ fn parse_mesh(text: &str) -> Result<Parsed, String> {
     let file: MeshFile = serde_json::from_str(text).map_err(|error| error.to_string())?;
     let has_list = !file.nodes.is_empty();
     let mut indexes = BTreeMap::new();
-    for node in file.nodes {
-        let next = indexes.len();
-        indexes.entry(node.id.into_text()).or_insert(next);
+    let refuse = |raw: &RawValue, problem: &str| format!("line {}: {problem}", line_of(text, raw.get()));
+    for raw in file.nodes {
+        let node: MeshNode = serde_json::from_str(raw.get())
+            .map_err(|_| refuse(raw, "a node needs an id, which is a number or a string"))?;
+        let (name, next) = (node.id.into_text(), indexes.len());
+        if indexes.insert(name.clone(), next).is_some() {
+            return Err(refuse(raw, &format!("node {name} is listed twice")));
+        }
     }
     let mut links = Vec::new();
     for raw in file.links {
-        let refuse = |problem: &str| format!("line {}: {problem}", line_of(text, raw.get()));
+        let refuse = |problem: &str| refuse(raw, problem);
         let link: MeshLink = serde_json::from_str(raw.get())
             .map_err(|_| refuse("a link needs a source and a target, and its qualities must be numbers"))?;
         // Mesh files give no quality for wired links and tunnels, so treat those as lossless.
@@ -340,9 +349,8 @@ impl MeshRoutes {
     pub(super) fn route(&self, from: usize, to: usize) -> Route {
         let id = |index: usize| NodeId(index as u64 + 1);
         let radio = |index, transmissions| Bottleneck {
-            queue: Queue::Radio(id(index)),
-            capacity: self.radio.clone(),
             transmissions,
+            ..Bottleneck::new(Queue::Radio(id(index)), self.radio.clone())
         };
         let (mut route, mut at, mut received) = (Route::default(), from, 0.0);
         while let Some((next, quality)) = self.next_hops[to][at] {
@@ -415,6 +423,9 @@ mod tests {
                 "line 2: node 2 is not",
             ),
             ("{\"links\": [\n\n}", "line 3"),
+            ("{\"nodes\": [{\"id\": 1},\n{\"id\": 1}], \"links\": []}", "line 2: node 1 is listed twice"),
+            ("{\"nodes\": [\n{\"id\": null}], \"links\": []}", "line 2: a node needs an id"),
+            ("[a]\n[b]\n[a]\n", "line 3: a is listed twice"),
             ("{\"nodes\": [{\"id\": 1}, {\"id\": 5}], \"links\": []}", "node 5 has no path to node 1"),
             ("[a]\n1/1/1/1:b\n[b]\n", "b has no round-trip time to a"),
             ("[a]\n1/nan/1/1:b\n", "line 2: expected"),

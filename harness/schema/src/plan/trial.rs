@@ -26,7 +26,7 @@ impl Trial {
             return Err(Usage::option("--durability", "disk", wrong, remedy));
         }
         if self.durability == Durability::Memory && backend.medium == StorageMedium::Disk {
-            let wrong = "this backend (level 1) resumes from the aggregator's own disk";
+            let wrong = "this backend resumes from the aggregator's own disk";
             let remedy = "use --durability disk, or --backend none for an aggregator without a disk";
             return Err(Usage::option("--durability", "memory", wrong, remedy));
         }

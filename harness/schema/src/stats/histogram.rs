@@ -130,7 +130,7 @@ fn interval_log(
         .context("cannot start an interval log")?;
     for (name, histogram) in histograms {
         let written = writer.write_histogram(histogram, Duration::ZERO, lasted, Tag::new(name));
-        written.map_err(|error| anyhow::anyhow!("cannot write an interval: {error:?}"))?;
+        written.map_err(|error| anyhow::anyhow!("cannot write an interval: {error}"))?;
     }
     drop(writer);
     Ok(log)

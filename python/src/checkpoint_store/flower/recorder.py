@@ -242,7 +242,7 @@ class Recorder:
         try:
             packed = packer.pack(value, "")
         except TypeError as error:
-            raise Refused(f"save({server_round}, ...): the value holds {error}; give that state_dict() and load_state_dict()") from None
+            raise Refused(f"save({server_round}, ...): the value contains {error}; implement state_dict() and load_state_dict() on it") from None
         self._store(server_round, packer, packer.take_file(), {"value": packed})
 
     # The intercepted methods.
@@ -334,7 +334,7 @@ class Recorder:
         saved = self._saved["fits"][fit.index]
         is_last = self._round == self.stored_round
         if fit.round > saved["round"] or self._round > self.stored_round:
-            raise self._other_job(f"its {fit.name} has ended after round {saved['round']}, and the app's after another one")
+            raise self._other_job(f"its {fit.name} ended after round {saved['round']}, but the app's ends after a different round")
         if fit.is_legacy and self.history and (result := self._result(fit, fit.round, "aggregate_train")) is not None:
             self.history.add_metrics_distributed_fit(server_round=fit.round, metrics=result)
         if is_last and fit.is_legacy:
@@ -509,7 +509,7 @@ class Recorder:
     def _checkpoint(self, current: _Fit) -> None:
         ended = [fit for fit in self._fits if fit is not current and fit.model is not None and (fit.has_ended or fit.strategy() is None)]
         for fit in ended[:-KEPT_FITS]:
-            self._warn(f"only the models of the last {KEPT_FITS} finished start() calls survive a failover; earlier calls return a later one")
+            self._warn(f"only the models of the last {KEPT_FITS} finished start() calls survive a failover; earlier calls return a newer model")
             fit.model, fit.previous, fit.aggregates = None, None, {}
             _freeze(fit)
         packer = StatePacker()
@@ -543,7 +543,7 @@ class Recorder:
         try:
             self._saved = about_of(checkpoint[STATE])
         except (KeyError, ValueError):
-            raise OtherJob(f"job {self.job} has checkpoints that are not of a Flower app; use another job name") from None
+            raise OtherJob(f"job {self.job} has checkpoints that were not written by a Flower app; use a different job name") from None
         self.stored_round, self.notes = self._saved["round"], self._saved["notes"]
         if self._saved["format"] != FORMAT:
             raise self._other_job(f"it has format {self._saved['format']}, and this version reads {FORMAT}")

@@ -282,7 +282,7 @@ class Tracker:
                 packed = packer.pack(value, "")
             except (TypeError, RecursionError) as error:
                 what = error if isinstance(error, TypeError) else "a cycle"
-                self._warn(f"{holder}.{key} will not survive a failover: it holds {what}. Give that state_dict() and load_state_dict()")
+                self._warn(f"{holder}.{key} will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it")
             else:
                 yield key, value, packed, list(packer.sources.values())
 

@@ -48,7 +48,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use model::{Interfaces, Model, Pair, Scope, Timer};
+use model::{Departure, Interfaces, Model, Pair, Scope, Timer};
 pub use model::{LinkSpec, NodeFaults, PACKET_BYTES};
 use overhead::{Cost, KeepAlive};
 use progress::Flows;
@@ -392,8 +392,9 @@ impl Net {
             sleep_until(departure.first_arrives).await;
             let mut interfaces = lock(&self.interfaces);
             for bottleneck in &departure.bottlenecks {
-                arrives =
-                    arrives.max(interfaces.pass(bottleneck, lane, departure.first_arrives, link_bytes).1);
+                let Departure { first_arrives, link_bytes, .. } = departure;
+                arrives = arrives
+                    .max(interfaces.pass(bottleneck, (from.id, to), lane, first_arrives, link_bytes).1);
             }
         }
         sleep_until(arrives).await;

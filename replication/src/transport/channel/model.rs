@@ -23,6 +23,13 @@ pub const PACKET_BYTES: u64 = 1200;
 /// if the link loses every packet.
 const MAX_RETRANSMISSIONS: u32 = 64;
 
+/// How long a sender still counts as competing for a buffer after its last message has passed. Simulated
+/// messages pass one after another, whereas real ones are interleaved and all finish near the end.
+const FLOW_LINGER: Duration = Duration::from_secs(1);
+
+/// QUIC's initial congestion window (RFC 9002, section 7.2).
+const INITIAL_WINDOW_BYTES: u64 = 10 * PACKET_BYTES;
+
 /// Faults that affect the messages sent by one node.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NodeFaults {
@@ -104,6 +111,8 @@ struct Connection {
     /// Incremented whenever `reachable` changes. A timer that was started with an earlier value is ignored
     /// when it fires.
     epoch: u64,
+    /// The bulk bytes sent in each direction since the connection was opened.
+    bulk_bytes: [u64; 2],
 }
 
 /// A timer that opens a connection when its handshake completes, or closes it when its idle timeout expires.
@@ -113,6 +122,9 @@ pub(super) struct Timer {
     epoch: u64,
 }
 
+/// The sender and the receiver of a message.
+type Flow = (NodeId, NodeId);
+
 /// The path and timing of one message, computed when the message is sent.
 #[derive(Debug)]
 pub(super) struct Departure {
@@ -121,16 +133,20 @@ pub(super) struct Departure {
     /// When the first byte reaches the remaining `bottlenecks`, having already passed the sender's own link.
     pub(super) first_arrives: Instant,
     pub(super) bottlenecks: Vec<Bottleneck>,
+    /// The bytes that pass each bottleneck, including retransmissions after a buffer overflowed.
+    pub(super) link_bytes: u64,
     pub(super) relays: Vec<NodeId>,
     pub(super) lost_packets: u64,
 }
 
 /// How much of a bottleneck's capacity is already reserved by queued control and bulk messages; see
 /// [`Capacity::pass`].
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Default)]
 struct Busy {
     control: u64,
     bulk: u64,
+    /// For each sender and receiver, when their last bulk message has passed. Kept only for a limited buffer.
+    flows: BTreeMap<Flow, Instant>,
 }
 
 /// The queues at all bottlenecks. Two networks of the same nodes, such as the two planes, can share these
@@ -421,7 +437,7 @@ impl Model {
         }
         let at = |queue, node| {
             let bytes_per_s = self.bandwidths.get(&node).copied().or(self.link.bandwidth_bytes_per_s)?;
-            Some(Bottleneck { queue, capacity: Capacity::Rate { bytes_per_s }, transmissions: 1.0 })
+            Some(Bottleneck::new(queue, Capacity::Rate { bytes_per_s }))
         };
         let bottlenecks = [at(Queue::Uplink(from), from), at(Queue::Downlink(to), to)];
         Route { bottlenecks: bottlenecks.into_iter().flatten().collect(), ..Route::default() }
@@ -450,13 +466,22 @@ impl Model {
         let LinkSpec { jitter, loss, .. } = self.link;
         let Route { delay: distance, loss: route_loss, mut bottlenecks, relays } = self.route(from, to);
         let delay = self.delay(from, to) + distance;
+        let is_congestion_controlled = self.quic.is_some() && lane == Lane::Bulk;
+        let overflow = match is_congestion_controlled {
+            true => lock(&self.interfaces).overflow_loss(&bottlenecks, (from, to), delay * 2, now),
+            false => 0.0,
+        };
+        let dropped_bytes = (bytes as f64 * overflow / (1.0 - overflow)) as u64;
+        let link_bytes = bytes + dropped_bytes;
         let (first, mut leaves) = match bottlenecks.first().map(|first| first.queue) {
             None | Some(Queue::Downlink(_)) => (now, now),
-            Some(_) => lock(&self.interfaces).pass(&bottlenecks.remove(0), lane, now, bytes),
+            Some(_) => lock(&self.interfaces).pass(&bottlenecks.remove(0), (from, to), lane, now, link_bytes),
         };
         let loss = 1.0 - (1.0 - loss) * (1.0 - self.lost_share(from, to).min(1.0)) * (1.0 - route_loss);
-        if self.quic.is_some() && lane == Lane::Bulk {
-            leaves = leaves.max(now + congested_time(bytes, delay * 2, loss));
+        if is_congestion_controlled {
+            let connection = self.connections.entry(Pair::new(from, to)).or_default();
+            let slow_start = delay * 2 * connection.slow_start_round_trips(from < to, bytes);
+            leaves = leaves.max(now + slow_start.max(congested_time(bytes, delay * 2, loss)));
         }
         let retransmission = self.link.retransmission_timeout() + distance * 2;
         let rng = self.rng(from, to);
@@ -467,7 +492,7 @@ impl Model {
         let mut missing = if lane == Lane::Control { 1 } else { bytes.div_ceil(PACKET_BYTES) };
         let mut arrives = leaves + delay + jitter;
         let first_arrives = first + delay + jitter;
-        let mut lost_packets = 0;
+        let mut lost_packets = dropped_bytes / PACKET_BYTES;
         for _ in 0..MAX_RETRANSMISSIONS {
             missing = (0..missing).map(|_| u64::from(loss > 0.0 && rng.random::<f64>() < loss)).sum();
             if missing == 0 {
@@ -476,7 +501,7 @@ impl Model {
             lost_packets += missing;
             arrives += retransmission;
         }
-        Departure { arrives, first_arrives, bottlenecks, relays, lost_packets }
+        Departure { arrives, first_arrives, bottlenecks, link_bytes, relays, lost_packets }
     }
 
     /// Decides randomly whether a request is delivered twice.
@@ -498,6 +523,7 @@ impl Interfaces {
     pub(super) fn pass(
         &mut self,
         at: &Bottleneck,
+        flow: Flow,
         lane: Lane,
         ready: Instant,
         bytes: u64,
@@ -510,7 +536,21 @@ impl Interfaces {
             Lane::Control => at.capacity.pass(&mut busy.control, ready, bytes),
             Lane::Bulk => behind_bulk,
         };
+        if lane == Lane::Bulk && at.buffer_bytes.is_some() {
+            busy.flows.insert(flow, start + last);
+        }
         (start + first, start + last)
+    }
+
+    /// Returns the fraction of the packets of `flow` that buffers drop. The bottleneck that leaves the flow
+    /// the smallest window determines it.
+    fn overflow_loss(&mut self, route: &[Bottleneck], flow: Flow, round_trip: Duration, now: Instant) -> f64 {
+        let loss = |at: &Bottleneck| {
+            let flows = &mut self.queues.entry(at.queue).or_default().flows;
+            flows.retain(|_, until| *until + FLOW_LINGER > now);
+            at.overflow_loss(flows.len() + usize::from(!flows.contains_key(&flow)), round_trip)
+        };
+        route.iter().map(loss).fold(0.0, f64::max)
     }
 }
 
@@ -522,7 +562,17 @@ fn congested_time(bytes: u64, round_trip: Duration, loss: f64) -> Duration {
 }
 
 impl Connection {
+    /// Returns how many round trips a sender waits for its congestion window before `bytes` have left. In slow
+    /// start the window grows by every byte that is sent, so it doubles in each round trip.
+    fn slow_start_round_trips(&mut self, from_lower_id: bool, bytes: u64) -> u32 {
+        let sent = &mut self.bulk_bytes[usize::from(from_lower_id)];
+        let window = INITIAL_WINDOW_BYTES + *sent;
+        *sent += bytes;
+        bytes.div_ceil(window).max(1).ilog2()
+    }
+
     fn lose(&mut self) {
+        self.bulk_bytes = [0; 2];
         self.up = false;
         self.stale = false;
         self.generation += 1;

@@ -39,11 +39,6 @@ const BRIDGE: &str = "switch";
 const AIR: &str = "air0";
 /// Largest packet, in bytes, IP header included.
 const MTU: &str = "1500";
-/// Minimum burst size in bytes. The token bucket needs it to sustain its rate between two timer ticks.
-const MIN_BURST_BYTES: u64 = 4_000;
-/// The token bucket holds this many milliseconds of traffic at the link's rate, which limits the size of a
-/// burst.
-const BURST_MS: u64 = 2;
 
 /// The network namespaces of a run. After this value is dropped, each namespace lives on until the processes
 /// inside it exit.
@@ -230,7 +225,7 @@ fn neighbours(member: &Member, members: &[Member], lost: &[NodeId]) -> String {
 /// Returns the command for a token bucket with the link's rate, if it has one.
 fn bucket(device: &str, link: &Link) -> Option<Step> {
     let rate = link.rate_bits_per_s()?;
-    let burst = (rate / 8 * BURST_MS / 1000).max(MIN_BURST_BYTES);
+    let burst = link.burst_bytes()?;
     let queue = link.queue_ms;
     Some(step(&format!(
         "tc qdisc add dev {device} root handle 1: tbf rate {rate}bit burst {burst}b latency {queue}ms"

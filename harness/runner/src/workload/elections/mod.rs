@@ -291,7 +291,7 @@ impl Repeated {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let what = "every node to be connected and to follow the same aggregator";
-            let epoch = self.wait(run, left, what, |cluster| cluster.whole()).await?;
+            let epoch = self.wait(run, left, what, |cluster| cluster.recovered_epoch()).await?;
             let round = self.write(run, epoch);
             let backend = &run.trial.plan.backend;
             let replicas = match backend.description().has_log {
@@ -303,7 +303,7 @@ impl Repeated {
                 let held = cluster.holds(round, &replicas).then_some(true);
                 held.or_else(|| cluster.take_failure().map(|_| false))
             });
-            if written.await? && self.cluster.whole() == Some(epoch) {
+            if written.await? && self.cluster.recovered_epoch() == Some(epoch) {
                 return Ok(epoch);
             }
             // The write failed or the aggregator changed in the meantime, so try again.

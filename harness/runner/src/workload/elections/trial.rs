@@ -100,7 +100,7 @@ impl Cluster {
     }
 
     /// Returns the current epoch if all nodes agree on it and are connected to each other.
-    pub(super) fn whole(&self) -> Option<Epoch> {
+    pub(super) fn recovered_epoch(&self) -> Option<Epoch> {
         let epoch = self.views.values().next()?.epoch?;
         let others = self.views.len() as u64 - 1;
         let whole = self.views.values().all(|view| view.epoch == Some(epoch) && view.peers == others);
@@ -206,13 +206,13 @@ mod tests {
     fn a_cluster_is_healthy_when_all_nodes_are_connected_and_agree() {
         let mut cluster = cluster();
         for node in 1..=3 {
-            assert_eq!(cluster.whole(), None);
+            assert_eq!(cluster.recovered_epoch(), None);
             let connected = Lifecycle::Connected { peers: 2 };
             cluster.observe(NodeId(node), 20, &NodeEvent::Node(connected));
         }
-        assert_eq!(cluster.whole(), Some(epoch(1, 1)));
+        assert_eq!(cluster.recovered_epoch(), Some(epoch(1, 1)));
         cluster.begin(NodeId(1));
-        assert_eq!(cluster.whole(), None, "node 1 restarted");
+        assert_eq!(cluster.recovered_epoch(), None, "node 1 restarted");
     }
 
     #[test]

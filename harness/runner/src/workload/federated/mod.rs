@@ -3,10 +3,11 @@
 
 pub(super) mod node;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use replication::settings::{Replicas, Shortfall};
-use replication::{AdmissionState, CheckpointId, Epoch, NodeId, StoreEvent};
+use replication::{AdmissionState, CheckpointId, Digest, Epoch, NodeId, Phase, StoreEvent};
 use schema::fault::Kind;
 use schema::rows::STAGES;
 use schema::stats::median;
@@ -69,8 +70,9 @@ pub(crate) struct Federated {
     completed: Option<Duration>,
     /// When all nodes were ready, and when the last round ended.
     span: (Option<Instant>, Option<Instant>),
-    /// The traffic totals at the time of the first fault. The normal cost of a checkpoint is computed from
-    /// them.
+    /// The traffic totals when training started, for each round from the second one up to the first fault.
+    round_starts: BTreeMap<u64, Totals>,
+    /// The traffic before the first fault, from which the normal cost of a checkpoint is computed.
     before_fault: Option<Totals>,
     /// Each aggregator, and the checkpoint that it resumed from.
     restores: Vec<(Epoch, Option<CheckpointId>)>,
@@ -78,6 +80,8 @@ pub(crate) struct Federated {
     /// as lost. `restores` cannot reveal this loss, because epoch counters start again after all stores are
     /// lost.
     abandoned_puts: usize,
+    /// The digest of the model after each finished round.
+    models: BTreeMap<u64, Digest>,
 }
 
 impl Workload for Federated {
@@ -100,7 +104,7 @@ impl Workload for Federated {
                 (self.heard, self.span.0) = (self.now(), Some(Instant::now()));
             }
             if self.before_fault.is_none() && run.has_injected() {
-                self.before_fault = Some(totals(run));
+                self.before_fault = Some(self.whole_rounds().unwrap_or_else(|| totals(run)));
             }
             if let Some(ending) = self.judge(run) {
                 return Ok(ending);
@@ -178,9 +182,11 @@ impl Federated {
             aggregators: 0,
             completed: None,
             span: (None, None),
+            round_starts: BTreeMap::new(),
             before_fault: None,
             restores: Vec::new(),
             abandoned_puts: 0,
+            models: BTreeMap::new(),
         }
     }
 
@@ -189,6 +195,12 @@ impl Federated {
     fn is_lost(&self, id: CheckpointId) -> bool {
         let position = |id: CheckpointId| (id.round, id.phase);
         self.restores.iter().any(|(epoch, from)| *epoch > id.epoch && from.map(position) < Some(position(id)))
+    }
+
+    /// Returns the traffic of the complete rounds after the first one, if there are any. Gossip spreads a
+    /// checkpoint partly during the next round, so only such a round has the traffic of exactly one checkpoint.
+    fn whole_rounds(&self) -> Option<Totals> {
+        self.round_starts.last_key_value()?.1.since(*self.round_starts.first_key_value()?.1)
     }
 
     fn now(&mut self) -> Duration {
@@ -223,7 +235,16 @@ impl Federated {
                 run.return_now();
                 run.ask_all();
             }
-            NodeEvent::Federated(Event::Restored { epoch, from, .. }) => {
+            NodeEvent::Federated(Event::Restored { epoch, from, digest }) => {
+                // Only a Byzantine node can mislabel a model. Without one, equal digests are a coincidence.
+                if let Some(id) = from.filter(|_| has_byzantine_nodes(run))
+                    && let Some(round) = other_round_of(&self.models, id, *digest)
+                {
+                    let reason = format!("the model of round {round} was restored as checkpoint {id}");
+                    return Ok(Some(Ending::Failed(format!(
+                        "a falsified checkpoint was accepted: {reason}"
+                    ))));
+                }
                 if from.is_none() {
                     self.abandoned_puts = run.cluster.puts.len();
                     self.restores.clear();
@@ -232,13 +253,19 @@ impl Federated {
             }
             // After each round, ask all nodes for their status, so that a worker's traffic is known even if
             // the worker is killed later. The aggregator reports its status by itself.
-            NodeEvent::Federated(Event::RoundFinished { round, .. }) => {
+            NodeEvent::Federated(Event::RoundFinished { round, digest, .. }) => {
+                self.models.insert(*round, *digest);
                 // Only a higher round resets the failover count, because each new aggregator reports the
                 // round that it resumed from as finished again.
                 if *round > self.newest_round {
                     (self.newest_round, self.aggregators) = (*round, 0);
                 }
                 run.ask_all();
+            }
+            NodeEvent::Federated(Event::FitStarted { round: round @ 2.., .. })
+                if self.before_fault.is_none() =>
+            {
+                self.round_starts.entry(*round).or_insert_with(|| totals(run));
             }
             NodeEvent::Federated(Event::Serving { .. }) => self.aggregators += 1,
             _ => {}
@@ -307,6 +334,13 @@ fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
     })
 }
 
+/// Returns the round that produced the model `digest`, if that is not the round that checkpoint `id` claims.
+fn other_round_of(models: &BTreeMap<u64, Digest>, id: CheckpointId, digest: Digest) -> Option<u64> {
+    let claimed = id.round.saturating_sub((id.phase == Phase::ConfigureFit).into());
+    let (round, _) = models.iter().find(|(_, model)| **model == digest)?;
+    (models.get(&claimed) != Some(&digest)).then_some(*round)
+}
+
 fn has_byzantine_nodes(run: &Controller) -> bool {
     run.trial.faults.iter().any(|fault| matches!(fault.kind, Kind::Byzantine { .. }))
 }
@@ -353,7 +387,7 @@ fn in_words(run: &Controller, job: &Config, ending: &Ending) -> String {
 fn acknowledged(run: &Controller) -> String {
     match run.cluster.acknowledged() {
         Some(AcknowledgedPut { held, .. }) => {
-            format!("acknowledged last: {}, digest {}", held.id, held.digest)
+            format!("last acknowledged checkpoint: {}, digest {}", held.id, held.digest)
         }
         None => "no checkpoint was acknowledged".into(),
     }
@@ -364,10 +398,11 @@ fn holdings(run: &Controller) -> String {
     if holdings.is_empty() {
         return "no survivor reported a checkpoint".into();
     }
-    let words = holdings
-        .iter()
-        .map(|(held, nodes)| format!("{} (digest {}) is on {}", held.id, held.digest, list(nodes)));
-    format!("among the survivors {}", words.collect::<Vec<_>>().join(", "))
+    let words = holdings.iter().map(|(held, nodes)| {
+        let verb = if nodes.len() == 1 { "has" } else { "have" };
+        format!("{} {verb} {} (digest {})", list(nodes), held.id, held.digest)
+    });
+    format!("surviving replicas: {}", words.collect::<Vec<_>>().join(", "))
 }
 
 /// Returns the final checkpoint, or else the newest one that was acknowledged or that a survivor has.
@@ -392,4 +427,23 @@ fn final_checkpoint(run: &Controller) -> Option<FinalCheckpoint> {
 /// Returns `bytes / unit`, or `None` if `unit` is 0.
 fn per(bytes: u64, unit: u64) -> Option<f64> {
     (unit > 0).then(|| bytes as f64 / unit as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_that_is_restored_under_another_round_is_detected() {
+        let [first, second, unseen] = [b"1", b"2", b"3"].map(|bytes| Digest::of(bytes));
+        let models = BTreeMap::from([(1, first), (2, second)]);
+        let id = |round| CheckpointId::of_round(round, Epoch { counter: 1, node: NodeId(1) });
+        assert_eq!(other_round_of(&models, id(2), second), None);
+        assert_eq!(other_round_of(&models, id(3), unseen), None, "averaged, but not yet evaluated");
+        assert_eq!(
+            other_round_of(&models, CheckpointId { phase: Phase::ConfigureFit, ..id(3) }, second),
+            None
+        );
+        assert_eq!(other_round_of(&models, id(10), second), Some(2));
+    }
 }

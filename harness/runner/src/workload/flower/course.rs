@@ -17,7 +17,7 @@ pub(crate) struct Course {
     node: Node,
     outbox: Outbox,
     rounds: u64,
-    everybody: usize,
+    worker_count: usize,
     begun: Once,
     seen: Mutex<Seen>,
 }
@@ -41,8 +41,8 @@ fn nanoseconds(since: Instant) -> u64 {
 }
 
 impl Course {
-    pub(super) fn new(node: Node, outbox: Outbox, rounds: u64, everybody: usize) -> Self {
-        Self { node, outbox, rounds, everybody, begun: Once::new(), seen: Mutex::default() }
+    pub(super) fn new(node: Node, outbox: Outbox, rounds: u64, worker_count: usize) -> Self {
+        Self { node, outbox, rounds, worker_count, begun: Once::new(), seen: Mutex::default() }
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
@@ -100,7 +100,7 @@ impl Course {
         self.begin();
         // With unmodified Flower the workers cannot be counted, because its messages bypass this node. It
         // trains on every node, so count them all.
-        let fit_workers = if seen == 0 { self.everybody } else { seen };
+        let fit_workers = if seen == 0 { self.worker_count } else { seen };
         match used {
             Use::Resumed { from, .. } => {
                 let Some(epoch) = *self.node.store.aggregator().borrow() else { return };

@@ -108,7 +108,7 @@ impl Seen {
             let served = self.history.iter().any(|operation| operation.ended == Ended::Ok);
             let nothing = || "no operation was acknowledged".to_owned();
             let failure = failure.or_else(|| (load.clients > 0 && !served).then(nothing));
-            failure.into_iter().for_each(|failure| summary.fails(failure));
+            failure.into_iter().for_each(|failure| summary.mark_failed(failure));
         }
         summary
     }

@@ -89,8 +89,12 @@ impl Checks {
                     Some(format!("the linearizability check was inconclusive for {}", key(number)))
                 }
                 Verdict::Violation { key: number, operation } => Some(format!(
-                    "the history is not linearizable: no order explains the {:?} of {} by client {} at {} ns",
-                    operation.kind,
+                    "the history is not linearizable: no order explains the {} of {} by client {} at {} ns",
+                    match operation.kind {
+                        Kind::Get => "get",
+                        Kind::Set => "set",
+                        Kind::Delete => "delete",
+                    },
                     key(number),
                     operation.client,
                     operation.start_ns
@@ -315,8 +319,8 @@ impl AnySummary for Summary {
 }
 
 impl Summary {
-    pub(super) fn fails(&mut self, message: String) {
-        self.run.fails(message);
+    pub(super) fn mark_failed(&mut self, message: String) {
+        self.run.mark_failed(message);
     }
 
     fn in_words(&self) -> String {
@@ -330,7 +334,7 @@ impl Summary {
             text += &line("balancer", &self.balancer);
             let (again, settled) = (self.votes_repeated, self.votes_settled);
             text +=
-                &line("votes", format!("{again} sent again on purpose, {settled} settled after the load"));
+                &line("votes", format!("{again} deliberate duplicates, {settled} confirmed after the load"));
         }
         text += &line("aggregators", self.run.epochs);
         text += &line("faults", self.run.faults_injected);

@@ -308,7 +308,7 @@ impl Workload for Service {
         let unexpected = run.cluster.unexpectedly_gone();
         if let (Ending::Completed, Some((node, view))) = (ending, unexpected.first()) {
             let how = view.failure.clone().unwrap_or_else(|| view.state());
-            summary.fails(format!("node {node} exited: {how}"));
+            summary.mark_failed(format!("node {node} exited: {how}"));
         }
         summary
     }

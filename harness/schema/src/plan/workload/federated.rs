@@ -295,7 +295,7 @@ fn check_policy(job: &Config) -> Result<(), Usage> {
         return Err(Usage::option("--policy", "rotate:0", wrong, "use for example rotate:10"));
     }
     if job.stateless && job.profile == Profile::Workers {
-        let wrong = "a stateless job (level 2) writes no checkpoints";
+        let wrong = "a stateless job writes no checkpoints";
         return Err(Usage::option("--stateless", "with --profile workers", wrong, "leave one of them out"));
     }
     Ok(())
