@@ -172,7 +172,7 @@ pub struct RunArgs {
     ///   omit-receive    drop everything sent to WHO
     ///   corrupt:P       flip a bit in P % of the frames that WHO sends
     ///   byzantine:P     falsify P % of WHO's replication messages
-    ///   delay:T         delay everything that WHO sends by T (ms)
+    ///   delay:T         delay everything that WHO sends, as in delay:40ms
     /// WHO
     ///   aggregator, worker, random, node:ID, all
     ///   majority        smallest majority, including the aggregator
@@ -184,8 +184,9 @@ pub struct RunArgs {
     ///   time:T          T after all nodes are ready (or the load starts)
     ///   every:T         once in each interval of T
     ///
-    /// T is in seconds unless it has a unit. Workloads without rounds
-    /// take time:T and every:T. A fault that leaves the node alive ends
+    /// A time without a unit is in seconds, but a delay is in ms.
+    /// Workloads without rounds take time:T and every:T.
+    /// A fault that leaves the node alive ends
     /// after for:T, or with the last round. Without --durability disk, a
     /// restarted node has forgotten its votes, so it rejoins as a new node
     /// with a new ID.
