@@ -223,9 +223,18 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// # Errors
     /// As [`open`](Self::open); [`StoreError::TooLarge`] above [`MAX_PARAMETER_BYTES`].
     async fn load(&self, query: Query) -> Result<Option<Checkpoint>, StoreError> {
-        match self.open(query).await? {
-            Some(checkpoint) => checkpoint.load().await.map(Some),
-            None => Ok(None),
+        let mut missing = None;
+        loop {
+            match self.open(query).await {
+                // A node that is catching up can pick a checkpoint that its peers have already discarded. If
+                // it has learned of a newer one meanwhile, read that.
+                Err(StoreError::Missing { digest })
+                    if missing.replace(digest) != Some(digest)
+                        && is_outdated(&self.known(), query, digest) => {}
+                Err(error) => return Err(error),
+                Ok(Some(checkpoint)) => return checkpoint.load().await.map(Some),
+                Ok(None) => return Ok(None),
+            }
         }
     }
 
@@ -361,3 +370,9 @@ impl<S: CheckpointStore + ?Sized> CheckpointStoreExt for S {}
 
 /// A store whose backend is chosen at run time.
 pub type AnyStore = Arc<dyn CheckpointStore>;
+
+/// Returns whether `query` asks for the newest checkpoint of a slot, and that is no longer the one with `digest`.
+fn is_outdated(known: &[Record], query: Query, digest: Digest) -> bool {
+    let Query::Newest(slot) = query else { return false };
+    known.iter().rfind(|record| record.id.slot == slot).is_some_and(|newest| newest.digest != digest)
+}

@@ -185,11 +185,10 @@ pub struct RunArgs {
     ///   every:T         once in each interval of T
     ///
     /// A time without a unit is in seconds, but a delay is in ms.
-    /// Workloads without rounds take time:T and every:T.
-    /// A fault that leaves the node alive ends
-    /// after for:T, or with the last round. Without --durability disk, a
-    /// restarted node has forgotten its votes, so it rejoins as a new node
-    /// with a new ID.
+    /// Workloads without rounds take time:T and every:T. A fault that
+    /// leaves the node alive ends after for:T, or with the last round.
+    /// Without --durability disk, a restarted node has forgotten its
+    /// votes, so it rejoins as a new node with a new ID.
     #[arg(verbatim_doc_comment)]
     #[arg(long, value_name = "FAULT", help_heading = "Faults")]
     pub fault: Vec<Fault>,

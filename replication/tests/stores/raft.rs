@@ -12,7 +12,8 @@ use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Transport, TransportError};
 use replication::{
     Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, DEFAULT_RETAINED, Digest, ElectionTimeout,
-    Epoch, Metadata, NodeId, Observer, Payload, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
+    Epoch, Metadata, NodeId, Observer, Payload, Phase, Query, Scheme, Settings, Site, Slot, StoreConfig,
+    StoreEvent,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -135,6 +136,34 @@ async fn memory_stays_bounded_over_a_thousand_rounds() {
             );
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_is_catching_up_skips_checkpoints_that_its_peers_have_discarded() {
+    let cluster = Cluster::start(5, Payload::Digest, 2).await;
+    let epoch = cluster.epoch().await;
+    cluster.put(epoch, 1, parameters(1, 1000)).await;
+    let away = *cluster.members.keys().rev().find(|node| **node != epoch.node).unwrap();
+    let store = &cluster.members[&away].store;
+    cluster.network.isolate(away);
+    // More entries than fit into one AppendEntries request, so that the node applies them in several steps.
+    for round in 2..=400 {
+        cluster.put(epoch, round, parameters(round, 1000)).await;
+    }
+    cluster.network.repair();
+    let mut misses = 0;
+    let caught_up = async {
+        loop {
+            let (opened, latest) = tokio::join!(store.open(Query::Newest(Slot::Global)), store.latest());
+            misses += u32::from(opened.is_err());
+            if latest.unwrap().is_some_and(|latest| latest.id().round == 400) {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), caught_up).await.expect("catches up");
+    assert!(misses > 0, "the node never picked a discarded checkpoint");
 }
 
 #[tokio::test(start_paused = true)]
