@@ -217,10 +217,13 @@ fn simulated_bytes_per_round_match_measurements() {
     side_by_side(measured, |((backend, payload), measured)| {
         // Match the recorded real runs, which used two backups.
         let own = if backend == "backup" { " --backups 2" } else { "" };
+        // The real nodes needed some 30 ms per round to encrypt and copy the models. Gossip exchanges more
+        // messages while the model is under way, so give the transfers about that duration here too.
+        let link = "--link rate_mbit_per_s=2000";
         let simulate = |fit_ms: f64| {
             of_a_round(|rounds| {
                 let words = format!(
-                    "--backend {backend} --payload {payload} --nodes 10 --rounds {rounds} --fit-time {fit_ms:.0}ms{own}"
+                    "--backend {backend} --payload {payload} --nodes 10 --rounds {rounds} --fit-time {fit_ms:.0}ms{own} {link}"
                 );
                 let summary = summary(&simulated(&words));
                 FIGURES.map(|figure| summary[figure].as_f64().unwrap())
@@ -340,8 +343,15 @@ fn every_store_finishes_over_slow_links_without_sending_parameters_again() {
         let words = format!(
             "--backend {backend} --nodes 4 --link rate_mbit_per_s=0.25 --parameter-bytes 4MB --rounds 1"
         );
-        let summary = summary(&simulated(&words));
-        // Each worker sends and receives the parameters once.
-        assert!(summary["learning_ws_per_round"].as_f64().unwrap() < 2.2, "{summary}");
+        let files = simulated(&words);
+        // Each of the three workers sends and receives the parameters once. Count messages, because datagrams
+        // include the retransmissions that the link's short queue causes.
+        let traffic = csv::Reader::from_reader(&files["traffic.csv"][..]).into_deserialize();
+        let sent_bytes: u64 = traffic
+            .map(Result::<BTreeMap<String, String>, _>::unwrap)
+            .filter(|row| row["plane"] == "learning" && row["unit"] == "frames" && row["span"] == "job")
+            .map(|row| row["sent_bytes"].parse::<u64>().unwrap())
+            .sum();
+        assert!((2.0..2.2).contains(&(sent_bytes as f64 / 12e6)), "{backend}: {sent_bytes} B");
     });
 }
