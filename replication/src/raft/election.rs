@@ -124,7 +124,7 @@ pub(crate) async fn run(
             deadline.reset(Instant::now());
         }
         was_eligible = eligible;
-        let next_attempt = attempts.as_ref().and_then(|attempts| attempts.next);
+        let next_attempt = attempts.as_ref().and_then(Attempts::next);
         tokio::select! {
             biased;
             contacted = contact.changed() => {
@@ -173,34 +173,43 @@ impl Drop for Withdrawal<'_> {
     }
 }
 
-/// The schedule of a voter's elections after its liveness connection to the leader closed. Voters start at
-/// different times to avoid split votes.
+/// The factor by which the stagger grows each time that all voters have had a turn. The initial stagger only
+/// allows for the network. If no candidate has won, slow disks or busy processors have probably split the vote.
+const STAGGER_BACKOFF: u32 = 4;
+
+/// The schedule of a voter's elections after its liveness connection to the leader closed. The voters take
+/// turns to avoid split votes.
 struct Attempts {
     /// The epoch whose leader seems to have crashed.
     epoch: Epoch,
-    /// Time of the next election, if there is one.
-    next: Option<Instant>,
-    /// How many more elections this voter starts after the next one.
+    /// This voter's position in the order of turns.
+    rank: u32,
+    voters: u32,
+    /// Time of the first voter's turn in the current pass.
+    pass_start: Instant,
+    /// Time between two turns in the current pass.
+    stagger: Duration,
+    /// How many more elections this voter starts.
     remaining: u32,
-    /// Time between this voter's elections.
-    interval: Duration,
 }
 
 impl Attempts {
-    /// Schedules the elections of one voter. The `voters` take turns, `stagger` apart, and `rank` is this
-    /// voter's position in that order.
     fn new(epoch: Epoch, rank: u32, voters: u32, stagger: Duration, now: Instant) -> Self {
-        Self {
-            epoch,
-            next: Some(now + stagger * rank),
-            remaining: ELECTION_ATTEMPTS - 1,
-            interval: stagger * voters,
-        }
+        Self { epoch, rank, voters, pass_start: now, stagger, remaining: ELECTION_ATTEMPTS }
+    }
+
+    /// Returns the time of this voter's next election, if there is one.
+    fn next(&self) -> Option<Instant> {
+        (self.remaining > 0).then(|| self.pass_start + self.stagger * self.rank)
     }
 
     fn advance(self) -> Self {
-        let next = self.next.filter(|_| self.remaining > 0).map(|at| at + self.interval);
-        Self { next, remaining: self.remaining.saturating_sub(1), ..self }
+        Self {
+            pass_start: self.pass_start + self.stagger * self.voters,
+            stagger: self.stagger * STAGGER_BACKOFF,
+            remaining: self.remaining.saturating_sub(1),
+            ..self
+        }
     }
 }
 
@@ -238,20 +247,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn survivors_start_elections_one_after_the_other() {
+    fn survivors_take_turns_and_back_off() {
         let (now, ms) = (Instant::now(), Duration::from_millis);
         let epoch = Epoch { counter: 3, node: NodeId(1) };
         let mut times = Vec::new();
         for rank in 0..4 {
             let mut attempts = Attempts::new(epoch, rank, 4, ms(10), now);
-            while let Some(at) = attempts.next {
+            while let Some(at) = attempts.next() {
                 times.push((at - now).as_millis());
                 attempts = attempts.advance();
             }
         }
         times.sort_unstable();
-        let all: Vec<u128> = (0..4 * u128::from(ELECTION_ATTEMPTS)).map(|attempt| attempt * 10).collect();
-        assert_eq!(times, all, "no two elections start at the same time");
+        assert_eq!(times, [0, 10, 20, 30, 40, 80, 120, 160, 200, 360, 520, 680]);
     }
 
     #[test]
