@@ -212,6 +212,13 @@ fn sampled_clients_receive_fewer_models_so_the_store_sends_more() {
 }
 
 #[test]
+fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
+    let options = "--backend gossip --nodes 10 --rounds 3 --fit-time 10s --fraction-train 0.12 --no-reuse";
+    // Gossip sends each of three checkpoints to nine nodes, and most copies come from nodes that never train.
+    assert!(figure(&finished(options), "/cost/replication_bytes") > 3 * 9 * 248_024);
+}
+
+#[test]
 fn the_cost_of_a_failure_includes_replacing_the_voter() {
     let options =
         "--backend raft-subset --nodes 7 --rounds 3 --fit-time 1s --no-reuse --fault kill@aggregator,round:3";

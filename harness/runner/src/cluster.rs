@@ -51,7 +51,8 @@ pub struct NodeView {
     /// The node's resources, and the score computed from them that rates how suitable the node is as
     /// aggregator.
     pub resources: Option<(Resources, u32)>,
-    /// The node's traffic counters at the moment when it began to work on the job.
+    /// The node's traffic counters when it began to work on the job or, if it was left out of the first round,
+    /// at its first status during the job.
     pub begin: Option<Counted>,
 }
 
@@ -352,7 +353,12 @@ impl Cluster {
     pub fn status(&mut self, node: NodeId, status: Status) {
         let last = |request| status.request_id == UNASKED || status.request_id >= request;
         let last = self.last_request.is_some_and(last);
+        let job_has_begun = self.nodes.values().any(|view| view.begin.is_some());
         if let Some(view) = self.nodes.get_mut(&node) {
+            // A node that is not sampled receives no instruction, but its store already works for the job.
+            if job_has_begun && view.life == Life::Ready && view.begin.is_none() {
+                view.begin = Some(Counted::of(&status));
+            }
             view.answered = view.answered.max(status.request_id);
             view.status = Some(status);
             if last && view.as_of == AsOf::Earlier {
@@ -413,7 +419,11 @@ impl Cluster {
                     view.resources = Some((*resources, *score));
                 }
                 NodeEvent::Node(Lifecycle::JobBegun { counted }) => {
-                    view.begin = Some(Counted::clone(counted));
+                    // This baseline is more exact than one taken from a status, unless checkpoints have been
+                    // replicated in between.
+                    if view.begin.is_none() || self.puts.is_empty() {
+                        view.begin = Some(Counted::clone(counted));
+                    }
                     // Nodes of a key-value service send no `Ready` event, so this event marks them as ready.
                     // Nodes of a federated job have already sent `Ready`.
                     if view.life == Life::Starting {

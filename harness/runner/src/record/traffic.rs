@@ -95,7 +95,7 @@ fn rows_of(node: NodeId, plane: &'static str, span: &'static str, traffic: &Traf
 }
 
 impl Counted {
-    pub(super) fn of(status: &Status) -> Self {
+    pub(crate) fn of(status: &Status) -> Self {
         Self {
             learning: status.learning.clone(),
             replication: status.replication.clone(),

@@ -214,8 +214,14 @@ impl Federated {
             (self.heard, self.attempts) = (self.now(), 0);
         }
         match event {
-            NodeEvent::Federated(Event::RoundStarted { .. })
-            | NodeEvent::Store(StoreEvent::Admission { state: AdmissionState::NoQuorum { .. } }) => {
+            NodeEvent::Federated(Event::RoundStarted { round, workers, .. }) => {
+                self.attempts += 1;
+                // The status of a worker that is left out is the baseline of its traffic.
+                if *round == 1 && u64::from(*workers) < run.trial.plan.workers() {
+                    run.ask_all();
+                }
+            }
+            NodeEvent::Store(StoreEvent::Admission { state: AdmissionState::NoQuorum { .. } }) => {
                 self.attempts += 1;
             }
             // An ongoing transfer normally counts as progress. It does not if a round or the rebuilding of a
