@@ -185,6 +185,18 @@ fn an_availability_trace_is_replayed() {
 fn errors_name_the_trace_instead_of_the_faults_generated_from_it() {
     let error = refused_in_a_line(&["simulate", "--backend", "none", "--availability", "spot"]);
     assert!(error.contains("--availability spot"), "{error}");
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, (0..2500).map(|machine| format!("0,add,m{machine}\n")).collect::<String>()).unwrap();
+    let error = refused_in_a_line(&["simulate", "--availability", file.path().to_str().unwrap()]);
+    assert!(error.contains("starts with 2500 machines") && error.contains("--nodes"), "{error}");
+}
+
+#[test]
+fn a_link_cannot_have_more_slow_nodes_than_the_run_has_nodes() {
+    let error =
+        refused_in_a_line(&["simulate", "--nodes", "3", "--link", "slow_nodes=4,slow_rate_mbit_per_s=1"]);
+    assert!(error.contains("slow_nodes=4") && error.contains("3 nodes"), "{error}");
 }
 
 #[test]

@@ -140,6 +140,11 @@ impl RunArgs {
         if let Some(trace) = &self.availability {
             let Replay { nodes, faults, joins } =
                 Replay::load(trace, self.nodes, self.availability_speed.unwrap_or(1.0))?;
+            let most = self.placement.most_nodes();
+            if self.nodes.is_none() && nodes > most {
+                let wrong = format!("it starts with {nodes} machines, but at most {most} nodes can run");
+                return Err(Usage::option("--availability", trace, wrong, "use some of them with --nodes"));
+            }
             (self.nodes, self.fault, self.member) = (Some(nodes), faults, joins);
             self.durability = self.durability.or(Some(DurabilityArg::Disk));
         }

@@ -43,8 +43,10 @@ const BUILT_IN: [(&str, &str); 3] = [
     ("cellular", include_str!("../../../../profiles/cellular.toml")),
 ];
 
-/// Maximum delay, jitter or queueing time, in milliseconds.
-const MAX_MS: f64 = 10_000.0;
+/// Maximum queueing time, in milliseconds.
+const MAX_QUEUE_MS: f64 = 10_000.0;
+/// Maximum round-trip time, in milliseconds. On slower paths, requests time out before they are answered.
+const MAX_ROUND_TRIP_MS: f64 = 8000.0;
 /// Size of netem's queue at each node: the number of delayed packets that it can hold before it drops any.
 const NETEM_QUEUE_PACKETS: u32 = 16_384;
 /// The highest rate that `--link` accepts, which is more than any single host can send.
@@ -214,7 +216,7 @@ impl Link {
             if let Some(rate) = rate
                 && !(rate > 0.001 && rate <= MAX_MBIT_PER_S)
             {
-                return Some(format!("{name} {rate} is outside of 0.001 to {MAX_MBIT_PER_S}"));
+                return Some(format!("{name} must be above 0.001 and at most {MAX_MBIT_PER_S}"));
             }
         }
         if (self.slow_nodes > 0) != self.slow_rate_mbit_per_s.is_some() {
@@ -230,12 +232,13 @@ impl Link {
             return Some("shared_air without a rate_mbit_per_s has no effect".into());
         }
         let spans = [
-            ("queue_ms", f64::from(self.queue_ms)),
-            ("delay_ms", self.delay_ms),
-            ("jitter_ms", self.jitter_ms),
+            ("queue_ms", f64::from(self.queue_ms), MAX_QUEUE_MS),
+            ("delay_ms", self.delay_ms, MAX_ROUND_TRIP_MS / 2.0),
+            ("jitter_ms", self.jitter_ms, MAX_ROUND_TRIP_MS / 2.0),
         ];
-        if let Some((name, value)) = spans.into_iter().find(|(_, value)| !(0.0..=MAX_MS).contains(value)) {
-            return Some(format!("{name} {value} is outside of 0 to {MAX_MS}"));
+        if let Some((name, _, max)) = spans.into_iter().find(|(_, value, max)| !(0.0..=*max).contains(value))
+        {
+            return Some(format!("{name} must be between 0 and {max}"));
         }
         if self.queue_ms == 0 {
             return Some("queue_ms 0 would drop everything".into());
@@ -400,11 +403,12 @@ mod tests {
             ("loss = ", "--link x.toml: line 1:"),
             ("delay_ms = 1\nloss = 1.0", "line 2: loss 1 is outside of [0, 1)"),
             ("loss = nan", "loss NaN is outside of [0, 1)"),
-            ("rate_mbit_per_s = 0", "rate_mbit_per_s 0 is outside"),
-            ("delay_ms = -1", "delay_ms -1 is outside"),
+            ("rate_mbit_per_s = 0", "rate_mbit_per_s must be above 0.001"),
+            ("delay_ms = -1", "delay_ms must be between 0 and 4000"),
+            ("delay_ms = 5000", "delay_ms must be between 0 and 4000"),
             ("shared_air = true", "has no effect"),
             ("slow_nodes = 1", "must be set together"),
-            ("slow_nodes = 1\nslow_rate_mbit_per_s = 0", "slow_rate_mbit_per_s 0 is outside"),
+            ("slow_nodes = 1\nslow_rate_mbit_per_s = 0", "slow_rate_mbit_per_s must be above 0.001"),
             (
                 "rate_mbit_per_s = 9\nslow_nodes = 1\nslow_rate_mbit_per_s = 1\nshared_air = true",
                 "cannot be combined",

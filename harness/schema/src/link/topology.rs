@@ -13,14 +13,12 @@ use replication::transport::route::{Bottleneck, Capacity, Queue, Route};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{line_of, read_input};
+use super::{MAX_ROUND_TRIP_MS, line_of, read_input};
 use crate::exit::Usage;
 
 /// Maximum number of nodes in a topology. The number is limited because routes are computed for all pairs of
 /// nodes.
 const MAX_NODES: usize = 1000;
-/// Longest round-trip time, in milliseconds.
-const MAX_ROUND_TRIP_MS: f64 = 8000.0;
 /// How often a radio sends a frame before it gives up: the short retry limit of IEEE 802.11.
 const MAX_ATTEMPTS: i32 = 7;
 /// The delay assumed for each hop of a mesh, because mesh files specify no delays.

@@ -79,6 +79,12 @@ impl Plan {
 
     fn validate_link(&self) -> Result<(), Usage> {
         self.validate_topology()?;
+        let (slow_nodes, nodes) = (self.link.slow_nodes, self.members.len());
+        if slow_nodes > nodes {
+            let wrong = format!("the run has only {nodes} nodes");
+            let value = format!("with slow_nodes={slow_nodes}");
+            return Err(Usage::option("--link", value, wrong, "lower slow_nodes, or use more --nodes"));
+        }
         if self.link.has_trace() {
             if self.placement != PlacementKind::Simulated {
                 return Err(Usage::option(
