@@ -231,6 +231,13 @@ fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
 }
 
 #[test]
+fn the_cost_of_gossip_includes_spreading_the_final_checkpoint() {
+    let options =
+        "--backend gossip --replicas 2 --nodes 10 --rounds 1 --fraction-train 0.12 --link rate_mbit_per_s=2";
+    assert!(figure(&finished(options), "/cost/replication_bytes") > 8 * 248_024);
+}
+
+#[test]
 fn the_cost_of_a_failure_includes_replacing_the_voter() {
     let options =
         "--backend raft-subset --nodes 7 --rounds 3 --fit-time 1s --no-reuse --fault kill@aggregator,round:3";

@@ -375,6 +375,12 @@ pub trait Rules: fmt::Debug {
         true
     }
 
+    /// Returns the nodes that hold a checkpoint once it has finished spreading. Unlike
+    /// [`replicas`](Self::replicas), these include nodes for which the backend makes no promise.
+    fn eventual_replicas(&self, membership: &Membership) -> Replicas {
+        self.replicas(membership)
+    }
+
     /// Returns whether the backend's fault tolerance is temporarily reduced, because it has not yet replaced
     /// a dead node.
     fn is_repairing(&self, _membership: &Membership) -> bool {

@@ -178,6 +178,10 @@ impl Rules for Gossip {
         Replicas::AnyOf(self.awaited(membership).min(membership.alive.len()))
     }
 
+    fn eventual_replicas(&self, membership: &Membership) -> Replicas {
+        Replicas::Nodes(membership.alive.clone())
+    }
+
     fn least_members(&self, initial_members: u64) -> u64 {
         let suffice = |left: &u64| {
             u64::from(replicas_among(self.replicas, initial_members as usize, *left as usize)) <= *left

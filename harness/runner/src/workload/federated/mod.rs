@@ -321,17 +321,19 @@ fn shortfall(run: &Controller) -> Option<Shortfall> {
 /// the final checkpoint or waiting for them has failed, and `None` until then. `since` is the time since the
 /// last round.
 fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
-    let lagging = run.cluster.lagging(&run.trial.plan.backend.rules().replicas(&run.cluster.membership()));
+    let (rules, membership) = (run.trial.plan.backend.rules(), run.cluster.membership());
+    let lagging = run.cluster.lagging(&rules.replicas(&membership));
     if run.cluster.alive().is_empty()
         && let Some(shortfall) = shortfall(run)
     {
         return Some(Ending::TooFewNodes(shortfall));
     }
     if lagging.is_empty() {
-        // The job is complete, but the run continues while the backend is still restoring its fault
-        // tolerance.
-        let is_repairing = run.trial.plan.backend.rules().is_repairing(&run.cluster.membership());
-        return (!is_repairing || since > run.timeouts.settle).then_some(Ending::Completed);
+        // The job is complete, but the run continues while the backend is still spreading the checkpoint or
+        // restoring its fault tolerance, because that traffic is part of its cost.
+        let is_spreading = !run.cluster.lagging(&rules.eventual_replicas(&membership)).is_empty();
+        let is_busy = is_spreading || rules.is_repairing(&membership);
+        return (!is_busy || since > run.timeouts.settle).then_some(Ending::Completed);
     }
     (since > run.timeouts.settle).then(|| {
         let (settle, states) = (show_ns(nanoseconds(run.timeouts.settle)), run.cluster.describe());
