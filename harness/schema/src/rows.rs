@@ -334,7 +334,8 @@ pub struct Traffic {
     pub plane: String,
     /// The period that the row covers. `startup` (connecting, the first election, joining) lasts until the
     /// node starts work on the job: an aggregator just before it sends its first instruction, a worker when
-    /// it receives its first one. `job` lasts from then until the node's last status, which on a clean exit
+    /// it receives its first one. For a node that is left out of the first round or starts later, it ends with
+    /// the node's first status during the job. `job` lasts from then until the node's last status, which on a clean exit
     /// follows the closing of its sockets. A node that never started work has only `startup`.
     pub span: String,
     /// What the row counts. `frames`: encoded messages, without QUIC, TLS, UDP and IP overhead. `datagrams`:
