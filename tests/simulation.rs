@@ -170,7 +170,7 @@ fn simulated_traffic_matches_real_sockets() {
     }
 }
 
-const FIGURES: [&str; 3] = ["learning_sent_bytes", "replication_sent_bytes", "elapsed_ns"];
+const FIGURES: [&str; 3] = ["learning_sent_bytes", "replication_sent_bytes", "job_ns"];
 
 /// Returns the recorded measurements of ten real nodes with rounds of half a second (results/fidelity), by
 /// store and payload mode. Each entry has three values per round: bytes on the learning plane, bytes on the
