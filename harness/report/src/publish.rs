@@ -44,11 +44,16 @@ pub fn check(out: &Path) -> anyhow::Result<()> {
     match fs::read_dir(out) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(_) => refuse("not a readable folder"),
-        Ok(mut entries) => {
-            // A report that is checked into git has no index.html, so accept a figures folder in its place.
-            let report = out.join("report.md").exists()
-                && ["index.html", "figures"].iter().any(|name| out.join(name).exists());
-            if report || entries.next().is_none() {
+        Ok(entries) => {
+            let entries: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
+            // A report that is checked into git has no index.html, so accept its figures in place of that.
+            // In a report on several experiments, they are in the experiments' folders.
+            let is_report = |folder: &Path| {
+                folder.join("report.md").exists()
+                    && ["index.html", "figures"].iter().any(|name| folder.join(name).exists())
+            };
+            let has_pages = out.join("report.md").exists() && entries.iter().any(|entry| is_report(entry));
+            if is_report(out) || has_pages || entries.is_empty() {
                 Ok(())
             } else {
                 refuse("contains files that are not a report")
@@ -72,6 +77,9 @@ mod tests {
         publish(&out, &[file("index.html", "2"), file("report.md", "2")]).unwrap();
         assert_eq!(fs::read_to_string(out.join("index.html")).unwrap(), "2");
         assert!(!out.join("figures").exists());
+        publish(&out, &[file("report.md", "3"), file("a/report.md", "3"), file("a/figures/a.svg", "3")])
+            .unwrap();
+        publish(&out, &[file("report.md", "4")]).unwrap();
         let other = dir.path().join("other");
         fs::create_dir(&other).unwrap();
         fs::write(other.join("thesis.tex"), "").unwrap();
