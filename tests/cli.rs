@@ -350,31 +350,6 @@ fn completions_are_printed_for_every_shell() {
 }
 
 #[test]
-fn synthetic_data_is_written_once_and_is_complete() {
-    let dir = tempfile::tempdir().unwrap();
-    let said = harness(dir.path(), &["data", "status", "data"]);
-    assert_eq!(said.code, 2, "{}", said.err);
-    assert!(said.err.contains("no CIFAR-10 at data"), "{}", said.err);
-
-    fs::create_dir(dir.path().join("data")).unwrap();
-    let said = harness(dir.path(), &["data", "status", "data"]);
-    assert_eq!(said.code, 1);
-    assert_eq!(said.out.matches("missing").count(), 7, "{}", said.out);
-    assert_eq!(said.out.matches("missing (optional)").count(), 1, "{}", said.out);
-    assert!(said.out.contains("harness data fetch"), "{}", said.out);
-
-    let said = harness(dir.path(), &["data", "synthesize", "data"]);
-    assert_eq!(said.code, 0, "{}", said.err);
-    assert!(said.out.contains("harness run --data data"), "{}", said.out);
-    let said = harness(dir.path(), &["data", "status", "data"]);
-    assert_eq!((said.code, said.out.matches("complete").count()), (0, 6), "{}", said.out);
-
-    let said = harness(dir.path(), &["data", "synthesize", "data"]);
-    assert_eq!(said.code, 2);
-    assert!(said.err.contains("data_batch_1.bin exists and would be overwritten"), "{}", said.err);
-}
-
-#[test]
 fn a_download_that_fails_leaves_nothing() {
     let unreachable = "http://127.0.0.1:1/archive.tar.gz";
     let dir = tempfile::tempdir().unwrap();

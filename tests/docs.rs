@@ -1,4 +1,4 @@
-//! Checks that the tests named in the documentation exist.
+//! Checks that the tests and files that the documentation refers to exist.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -66,4 +66,23 @@ fn every_test_that_the_table_of_failures_names_exists() {
     // FAILURES.md has a table of thirteen failures by five columns, and nearly every cell names a test.
     let count = check("FAILURES.md", 2);
     assert!(count >= 64, "{count} tests are named");
+}
+
+#[test]
+fn every_linked_file_exists() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let folders = ["", "docs", "python", "results", "results/report"];
+    let files = folders.iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
+    let documents =
+        files.map(|file| file.unwrap().path()).filter(|path| path.extension() == Some("md".as_ref()));
+    let mut count = 0;
+    for document in documents {
+        let text = fs::read_to_string(&document).unwrap();
+        let targets = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
+        for target in targets.filter(|target| !target.is_empty() && !target.contains("://")) {
+            assert!(document.with_file_name(target).exists(), "{} links to {target}", document.display());
+            count += 1;
+        }
+    }
+    assert!(count >= 100, "found only {count} links");
 }

@@ -224,7 +224,7 @@ fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
     let file =
         SMALL.replace("[[cases.store]]\n    backend = \"gossip\"", &format!("[factors]\n    {faults}"));
     let place = Place::new(&file.replace("repetitions = 2", "repetitions = 1"));
-    let output = place.output(&["run", "small.toml"]);
+    let output = place.output(&["run", "small.toml", "--part", "1/1"]);
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     let dir = place.folder().unwrap();
     let trials = rows(&dir.join("trials.csv"));
@@ -233,6 +233,10 @@ fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
     assert!(!row["reason"].is_empty());
     let manifest = manifest(&dir);
     assert_eq!((&manifest["outcome"], &manifest["trials_failed"]), (&"failed".into(), &1.into()));
+
+    let output = place.output(&["merge", dir.to_str().unwrap(), "--out", "merged"]);
+    assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+    assert!(text(&output).contains("1 of them failed"), "{}", text(&output));
 }
 
 #[test]
@@ -257,7 +261,11 @@ fn bad_experiments_are_refused_before_anything_starts() {
     refused(SMALL, &["run", "small.toml", "--repetitions", "400"], &["800 trials", "--yes"]);
     refused(SMALL, &["run", "small.toml", "--set", "node=4"], &["did you mean nodes?"]);
     refused(SMALL, &["run", "nothing"], &["experiment nothing:", "smoke"]);
-    refused(SMALL, &["run", "small.toml", "--resume", "."], &["--resume .:", "manifest.json"]);
+    refused(
+        SMALL,
+        &["run", "small.toml", "--resume", "."],
+        &["error: .: not an experiment's folder", "manifest.json"],
+    );
     refused(SMALL, &["run", "."], &["manifest.json"]);
 }
 

@@ -1,6 +1,6 @@
 //! End-to-end tests of the built binary.
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod advise;
 mod backends;
@@ -8,6 +8,7 @@ mod boards;
 mod browser;
 mod capture;
 mod cli;
+mod data;
 mod docs;
 mod durability;
 mod elections;

@@ -105,7 +105,7 @@ fn every_node_of_a_federated_run_exports_its_state() {
             levels.len() == others && levels.iter().all(|level| *level < 1.0)
         };
         // Wait for consistent pages: on a busy machine the aggregator may change, even during a scrape.
-        let then = await_pages(&network, 4, "two more rounds that everybody took part in", |pages| {
+        let then = await_pages(&network, 4, "two more rounds with all nodes", |pages| {
             let [now] = aggregators(pages)[..] else { return false };
             let is_well = |(place, (page, before)): (usize, (&Page, &Page))| {
                 page.sum("aggregator", &[]) == now as f64 + 1.0

@@ -249,13 +249,13 @@ fn without_root_the_placement_is_refused_and_says_why() {
     need_root();
     let dir = tempfile::tempdir().unwrap();
     // Copy the binary to where any user can execute it.
-    let everybody = |path: &Path| {
+    let make_public = |path: &Path| {
         fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     };
     let program = dir.path().join("harness");
     fs::copy(env!("CARGO_BIN_EXE_harness"), &program).unwrap();
-    everybody(dir.path());
-    everybody(&program);
+    make_public(dir.path());
+    make_public(&program);
     let said = |words: &[&str]| {
         let mut command = Command::new(&program);
         command.args(words).current_dir("/").uid(65_534).gid(65_534).stdin(Stdio::null());

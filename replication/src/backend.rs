@@ -39,7 +39,7 @@ pub struct BackendChoice {
 pub static BACKENDS: &[BackendChoice] = &[
     BackendChoice { description: &local::NONE, with: |_, _, _| Scheme::None },
     BackendChoice { description: &local::LOCAL, with: |_, _, _| Scheme::Local },
-    BackendChoice { description: &raft::EVERYONE, with: |_, _, _| Scheme::Raft },
+    BackendChoice { description: &raft::RAFT, with: |_, _, _| Scheme::Raft },
     BackendChoice {
         description: &raft::SUBSET,
         with: |given, shared, conditions| Scheme::RaftSubset(raft::Subset::with(given, shared, conditions)),
@@ -94,11 +94,11 @@ impl Scheme {
         match self {
             Self::None => (&local::NONE, &local::Alone),
             Self::Local => (&local::LOCAL, &local::Alone),
-            Self::Raft => (&raft::EVERYONE, &raft::Everyone),
+            Self::Raft => (&raft::RAFT, &raft::RaftRules),
             Self::RaftSubset(subset) => (&raft::SUBSET, subset),
             Self::Gossip(gossip) => (&gossip::GOSSIP, gossip),
             Self::Backup(backup) => (&backup::BACKUP, backup),
-            Self::Ledger => (&ledger::LEDGER, &ledger::Everyone),
+            Self::Ledger => (&ledger::LEDGER, &ledger::LedgerRules),
         }
     }
 }
@@ -284,7 +284,7 @@ impl StoreConfig {
             Scheme::RaftSubset(subset) => Box::new(self.resolve(subset.voting())),
             Scheme::Gossip(gossip) => Box::new(self.resolve(gossip)),
             Scheme::Backup(backup) => Box::new(self.resolve(backup)),
-            Scheme::Ledger => Box::new(self.resolve(ledger::Everyone)),
+            Scheme::Ledger => Box::new(self.resolve(ledger::LedgerRules)),
         })
     }
 
@@ -295,7 +295,7 @@ impl StoreConfig {
 
 /// Memory budget for the retained checkpoints of one slot, in bytes.
 const RETAINED_BYTES: u64 = 16 << 20;
-const ALL_VOTE: Voting = Voting { electorate: Electorate::Everyone };
+const ALL_VOTE: Voting = Voting { electorate: Electorate::AllNodes };
 
 impl RaftStore {
     /// Opens the Raft backend directly. Unlike [`open`], this function does not monitor the disk,
@@ -356,7 +356,7 @@ async fn start(config: StoreConfig, site: Site) -> Result<AnyStore, ConfigError>
         Scheme::Raft | Scheme::RaftSubset(_) => RaftStore::open(config, site).await?,
         Scheme::Gossip(_) => GossipStore::open(config, site).await?,
         Scheme::Backup(_) => BackupStore::open(config, site).await?,
-        Scheme::Ledger => LedgerStore::open_with(config.resolve(ledger::Everyone), site).await?,
+        Scheme::Ledger => LedgerStore::open_with(config.resolve(ledger::LedgerRules), site).await?,
     };
     if let Some(disk) = disk {
         tokio::spawn(watchdog::run(disk, Arc::downgrade(&store), observer, timeout));

@@ -5,7 +5,7 @@
 //! counted at the sender. The traffic of an idle period of the same length is subtracted. The result is the
 //! median of twenty checkpoints, in units of a checkpoint's 248,024 B.
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -91,8 +91,8 @@ struct Cluster {
 impl Cluster {
     async fn start(backend: StoreConfig) -> Self {
         let authority = Authority::new("traffic").unwrap();
-        let everyone: Vec<NodeId> = nodes().into_iter().collect();
-        let keys = authority.public_keys(&everyone).unwrap();
+        let all_nodes: Vec<NodeId> = nodes().into_iter().collect();
+        let keys = authority.public_keys(&all_nodes).unwrap();
         let bind = |node: NodeId| {
             let loopback: SocketAddr = "127.0.0.1:0".parse().unwrap();
             let identity = authority.issue(node).unwrap().with_public_keys(keys.clone());
@@ -206,24 +206,24 @@ fn per_heartbeat(cost: &Cost) -> f64 {
     per_s / (1000.0 / HEARTBEAT_MS as f64) / (NODES - 1) as f64
 }
 
-const EVERYONE: usize = NODES as usize;
+const ALL_NODES: usize = NODES as usize;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_inline() {
-    let cost = cost(raft(Scheme::Raft, Payload::Inline), Carrier::Store, EVERYONE).await;
+    let cost = cost(raft(Scheme::Raft, Payload::Inline), Carrier::Store, ALL_NODES).await;
     assert!(cost.all <= 1.07 * 9.0, "{} S", cost.all);
     assert!(per_heartbeat(&cost) <= 400.0, "{} B per heartbeat and follower", per_heartbeat(&cost));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_digest_without_reuse() {
-    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Store, EVERYONE).await;
+    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Store, ALL_NODES).await;
     assert!(cost.all <= 1.07 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raft_digest_with_reuse() {
-    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Caller, EVERYONE).await;
+    let cost = cost(raft(Scheme::Raft, Payload::Digest), Carrier::Caller, ALL_NODES).await;
     assert!(cost.all <= 0.05 * 9.0, "{} S", cost.all);
 }
 
@@ -242,7 +242,7 @@ async fn backup_to_two() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_without_reuse() {
-    let cost = cost(gossip(), Carrier::Store, EVERYONE).await;
+    let cost = cost(gossip(), Carrier::Store, ALL_NODES).await;
     assert!(cost.all <= 1.12 * 9.0, "{} S", cost.all);
     assert!(cost.busiest <= 3.0, "a node sent {} S", cost.busiest);
     assert!(cost.idle_bytes_per_s <= 8000.0, "{} B/s per node", cost.idle_bytes_per_s);
@@ -250,19 +250,19 @@ async fn gossip_without_reuse() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn gossip_with_reuse() {
-    let cost = cost(gossip(), Carrier::Caller, EVERYONE).await;
+    let cost = cost(gossip(), Carrier::Caller, ALL_NODES).await;
     assert!(cost.all <= 0.10 * 9.0, "{} S", cost.all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ledger_without_reuse() {
-    let cost = cost(ledger(), Carrier::Store, EVERYONE).await;
+    let cost = cost(ledger(), Carrier::Store, ALL_NODES).await;
     assert!(cost.all <= 1.15 * 9.0, "{} S", cost.all);
     assert!(per_heartbeat(&cost) <= 400.0, "{} B per heartbeat and follower", per_heartbeat(&cost));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ledger_with_reuse() {
-    let cost = cost(ledger(), Carrier::Caller, EVERYONE).await;
+    let cost = cost(ledger(), Carrier::Caller, ALL_NODES).await;
     assert!(cost.all <= 0.15 * 9.0, "{} S", cost.all);
 }

@@ -5,7 +5,7 @@
 //! accept every other seed.
 
 #[path = "../../fuzz/src/lib.rs"]
-#[allow(unreachable_pub, reason = "there it is a crate")]
+#[allow(unreachable_pub, reason = "this module is also the root of the fuzz crate")]
 mod decoders;
 mod mutations;
 mod seeds;

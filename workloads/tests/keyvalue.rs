@@ -1,7 +1,7 @@
 //! Tests the key-value store with real stores, servers and clients on the simulated network in virtual time.
 //! The tests inject faults chosen by a seed, and then check the history of all operations for consistency.
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod flood;
 
@@ -90,8 +90,8 @@ struct Cluster {
 
 impl Cluster {
     fn networks(seed: u64) -> (ChannelNetwork, ChannelNetwork) {
-        let everyone = nodes().into_iter().chain((0..CLIENTS).map(client_id));
-        (ChannelNetwork::new(seed, LINK, nodes()), ChannelNetwork::new(seed ^ 1, LINK, everyone))
+        let all_nodes = nodes().into_iter().chain((0..CLIENTS).map(client_id));
+        (ChannelNetwork::new(seed, LINK, nodes()), ChannelNetwork::new(seed ^ 1, LINK, all_nodes))
     }
 
     async fn start(seed: u64, backend: StoreConfig) -> Self {
@@ -469,8 +469,8 @@ fn a_redirect_loop_and_a_missing_leader_end_with_a_timeout() {
 /// Runs a load against flooding servers, optionally crashing one. Returns the history, and the mean number of
 /// frames that the servers exchanged per consensus instance.
 async fn flooded(seed: u64, crash: bool) -> (Vec<Operation>, f64) {
-    let everyone = nodes().into_iter().chain((0..CLIENTS).map(client_id));
-    let outer = ChannelNetwork::new(seed ^ 1, LINK, everyone);
+    let all_nodes = nodes().into_iter().chain((0..CLIENTS).map(client_id));
+    let outer = ChannelNetwork::new(seed ^ 1, LINK, all_nodes);
     // A short idle timeout, so that a crash is detected soon.
     let idle = Duration::from_millis(200);
     let inner = ChannelNetwork::with_limits(seed, LINK, nodes(), idle, 1 << 20);

@@ -64,7 +64,6 @@ pub(crate) struct CheckpointInfo {
     pub(crate) metric: Option<f64>,
     pub(crate) pinned: bool,
     /// The nodes that are known to store the checkpoint. Filled in only in the response to an upload.
-    #[serde(rename = "holders")]
     pub(crate) replicas: Vec<u64>,
 }
 

@@ -1,7 +1,7 @@
 //! End-to-end tests of the `checkpoint-store` executable. Each simulated host is a folder on this machine
 //! with its own processes.
 
-#![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod cluster;
 mod hosts;

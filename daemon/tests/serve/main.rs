@@ -2,7 +2,7 @@
 //! disks. Unlike in benchmark runs, no controller coordinates the hosts: a test only starts or restarts them,
 //! always with the same arguments.
 
-#![allow(clippy::unwrap_used, reason = "tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod chunks;
 mod cluster;

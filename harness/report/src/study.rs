@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 
 use schema::rows::{
-    AsOf, CaptureTotal, Checkpoint, Direction, Election, Failover, Node, Round, Source, Traffic,
+    AsOf, CaptureTotal, Checkpoint, DATAGRAM_HEADER_BYTES, Direction, Election, Failover, Node, Round,
+    Source, Traffic,
 };
+
+use crate::reference::PARAMETER_BYTES;
 
 /// The settings (factors) of a trial by name, such as `backend`, `payload` and `workers`. Most names are
 /// those of command-line options, with `_` in place of `-`.
@@ -141,6 +144,12 @@ impl Trial {
         rounds.len() as u64
     }
 
+    /// Returns whether the trial can be compared with our measurements of the prototype by Dautov and Husom
+    /// (2024): one round, with a model of the same size.
+    pub(crate) fn matches_reference(&self) -> bool {
+        self.cell.get("rounds_planned") == "1" && self.parameter_bytes() == Some(PARAMETER_BYTES)
+    }
+
     /// Returns the size of the model parameters in bytes, if the trial recorded it.
     #[must_use]
     pub fn parameter_bytes(&self) -> Option<u64> {
@@ -171,7 +180,7 @@ impl Trial {
             .traffic
             .iter()
             .filter(|row| row.unit == "datagrams" && row.span == span && row.plane == plane);
-        rows.map(|row| row.sent_bytes + HEADER_BYTES * row.sent).reduce(|sum, bytes| sum + bytes)
+        rows.map(|row| row.sent_bytes + DATAGRAM_HEADER_BYTES * row.sent).reduce(|sum, bytes| sum + bytes)
     }
 
     /// Returns whether the trial completed and has usable traffic counts. Counts from a packet capture are
@@ -188,9 +197,6 @@ impl Trial {
         self.failovers.iter().filter(|row| row.hit_aggregator)
     }
 }
-
-/// Combined size of the UDP and IPv4 headers of a datagram.
-const HEADER_BYTES: u64 = 28;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Provenance {

@@ -7,7 +7,7 @@ use schema::units::{show_bytes, show_ns};
 use super::cell::{Series, rank};
 use super::figures::{CONFIDENCE, Largest, largest};
 use super::keyvalue;
-use super::reference::{PARAMETER_BYTES, Reference};
+use super::reference::Reference;
 use super::safety::Safety;
 use super::study::{Elections, Experiment, Study, Trial};
 use super::table::Table;
@@ -124,7 +124,9 @@ fn traffic(experiment: &Experiment, reference: &Reference) -> Option<Table> {
     let place = facets.iter().position(|facet| facet.facet.contains("profile prototype")).unwrap_or(0);
     let mut prototype = "";
     if at == REFERENCE_AT
-        && facets.get(place).is_some_and(|facet| facet.series.iter().all(is_like_the_reference))
+        && facets.get(place).is_some_and(|facet| {
+            facet.series.iter().flat_map(|series| &series.trials).all(|trial| trial.matches_reference())
+        })
     {
         for version in &reference.versions {
             let runs = version.bytes.get(&REFERENCE_WORKERS).map(Vec::as_slice).unwrap_or_default();
@@ -210,14 +212,6 @@ fn processor_time(experiment: &Experiment) -> Option<Table> {
 
 fn acknowledged_per_round(trial: &Trial) -> u64 {
     Safety::of(&[trial]).acknowledged / trial.rounds_finished().max(1)
-}
-
-/// Returns whether the trials can be compared with the prototype's measurements: one round, with a model of
-/// the same size.
-fn is_like_the_reference(series: &Series<'_>) -> bool {
-    series.trials.iter().all(|trial| {
-        trial.cell.get("rounds_planned") == "1" && trial.parameter_bytes() == Some(PARAMETER_BYTES)
-    })
 }
 
 /// Describes how bytes were counted.

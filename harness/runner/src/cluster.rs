@@ -14,14 +14,14 @@ use crate::meter::Usage;
 
 /// The state of a node's process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Life {
+pub enum ProcessState {
     /// Started, but not ready.
     Starting,
     /// Has loaded its training data and its training engine, or has begun to serve clients.
     Ready,
     /// Killed, and waiting to be restarted.
-    Returning,
-    Gone {
+    Restarting,
+    Exited {
         /// Exit code or signal.
         how: String,
         /// Whether the exit was caused by an injected fault or by the end of the run.
@@ -34,7 +34,7 @@ pub enum Life {
 pub struct NodeView {
     /// Incarnation number. Starts at 1 and grows with each restart.
     pub count: u32,
-    pub life: Life,
+    pub state: ProcessState,
     /// A description of the node's last event.
     pub last: String,
     pub status: Option<Status>,
@@ -60,7 +60,7 @@ impl NodeView {
     fn beginning(count: u32) -> Self {
         Self {
             count,
-            life: Life::Starting,
+            state: ProcessState::Starting,
             last: "started".into(),
             status: None,
             seen: None,
@@ -74,7 +74,7 @@ impl NodeView {
     }
 
     fn runs(&self) -> bool {
-        matches!(self.life, Life::Starting | Life::Ready)
+        matches!(self.state, ProcessState::Starting | ProcessState::Ready)
     }
 
     /// Returns the last known resource usage.
@@ -86,11 +86,11 @@ impl NodeView {
     /// Returns the node's state in a few words.
     #[must_use]
     pub fn state(&self) -> String {
-        match &self.life {
-            Life::Starting => "starting".into(),
-            Life::Ready => "alive".into(),
-            Life::Returning => "awaiting restart".into(),
-            Life::Gone { how, .. } => how.clone(),
+        match &self.state {
+            ProcessState::Starting => "starting".into(),
+            ProcessState::Ready => "alive".into(),
+            ProcessState::Restarting => "awaiting restart".into(),
+            ProcessState::Exited { how, .. } => how.clone(),
         }
     }
 }
@@ -236,15 +236,15 @@ impl Cluster {
 
     /// Returns the nodes that are waiting to be restarted, in ascending order.
     #[must_use]
-    pub fn returning(&self) -> Vec<NodeId> {
-        let returning = self.nodes.iter().filter(|(_, view)| view.life == Life::Returning);
-        returning.map(|(node, _)| *node).collect()
+    pub fn restarting(&self) -> Vec<NodeId> {
+        let restarting = self.nodes.iter().filter(|(_, view)| view.state == ProcessState::Restarting);
+        restarting.map(|(node, _)| *node).collect()
     }
 
     /// Returns the nodes that are running or will be restarted, in ascending order.
     #[must_use]
     pub fn alive(&self) -> Vec<NodeId> {
-        let alive = self.nodes.iter().filter(|(_, view)| !matches!(view.life, Life::Gone { .. }));
+        let alive = self.nodes.iter().filter(|(_, view)| !matches!(view.state, ProcessState::Exited { .. }));
         alive.map(|(node, _)| *node).collect()
     }
 
@@ -285,14 +285,16 @@ impl Cluster {
     /// Returns the nodes that have started but are not ready.
     #[must_use]
     pub fn starting(&self) -> Vec<NodeId> {
-        let starting = self.nodes.iter().filter(|(_, view)| view.life == Life::Starting);
+        let starting = self.nodes.iter().filter(|(_, view)| view.state == ProcessState::Starting);
         starting.map(|(node, _)| *node).collect()
     }
 
     /// Returns the nodes that exited without an injected fault.
     #[must_use]
     pub fn unexpectedly_gone(&self) -> Vec<(NodeId, &NodeView)> {
-        self.nodes().filter(|(_, view)| matches!(view.life, Life::Gone { expected: false, .. })).collect()
+        self.nodes()
+            .filter(|(_, view)| matches!(view.state, ProcessState::Exited { expected: false, .. }))
+            .collect()
     }
 
     /// Returns the failure that `node` reported, if any.
@@ -356,7 +358,7 @@ impl Cluster {
         let job_has_begun = self.nodes.values().any(|view| view.begin.is_some());
         if let Some(view) = self.nodes.get_mut(&node) {
             // A node that is not sampled receives no instruction, but its store already works for the job.
-            if job_has_begun && view.life == Life::Ready && view.begin.is_none() {
+            if job_has_begun && view.state == ProcessState::Ready && view.begin.is_none() {
                 view.begin = Some(Counted::of(&status));
             }
             view.answered = view.answered.max(status.request_id);
@@ -383,16 +385,16 @@ impl Cluster {
 
     pub fn gone(&mut self, node: NodeId, how: String, expected: bool) {
         if let Some(view) = self.nodes.get_mut(&node) {
-            view.life = Life::Gone { how, expected };
+            view.state = ProcessState::Exited { how, expected };
         }
     }
 
     /// Records the exit of a node that will be restarted.
     pub fn away(&mut self, node: NodeId, how: String) {
         if let Some(view) = self.nodes.get_mut(&node) {
-            let next = NodeView { life: Life::Returning, ..NodeView::beginning(view.count + 1) };
+            let next = NodeView { state: ProcessState::Restarting, ..NodeView::beginning(view.count + 1) };
             let mut ended = std::mem::replace(view, next);
-            ended.life = Life::Gone { how, expected: true };
+            ended.state = ProcessState::Exited { how, expected: true };
             self.past.push((node, ended));
         }
     }
@@ -400,7 +402,7 @@ impl Cluster {
     /// Records that a node was restarted. Returns its incarnation number.
     pub fn returned(&mut self, node: NodeId) -> u32 {
         self.nodes.get_mut(&node).map_or(1, |view| {
-            view.life = Life::Starting;
+            view.state = ProcessState::Starting;
             view.count
         })
     }
@@ -409,8 +411,10 @@ impl Cluster {
         if let Some(view) = self.nodes.get_mut(&node) {
             view.last = in_words(event);
             match event {
-                NodeEvent::Federated(Event::Ready { synthetic, .. }) if view.life == Life::Starting => {
-                    view.life = Life::Ready;
+                NodeEvent::Federated(Event::Ready { synthetic, .. })
+                    if view.state == ProcessState::Starting =>
+                {
+                    view.state = ProcessState::Ready;
                     self.synthetic |= synthetic;
                 }
                 NodeEvent::Node(Lifecycle::Failed { reason }) => view.failure = Some(reason.clone()),
@@ -426,12 +430,12 @@ impl Cluster {
                     }
                     // Nodes of a key-value service send no `Ready` event, so this event marks them as ready.
                     // Nodes of a federated job have already sent `Ready`.
-                    if view.life == Life::Starting {
-                        view.life = Life::Ready;
+                    if view.state == ProcessState::Starting {
+                        view.state = ProcessState::Ready;
                     }
                 }
-                NodeEvent::Node(Lifecycle::Answering { .. }) if view.life == Life::Starting => {
-                    view.life = Life::Ready;
+                NodeEvent::Node(Lifecycle::Answering { .. }) if view.state == ProcessState::Starting => {
+                    view.state = ProcessState::Ready;
                 }
                 _ => {}
             }
@@ -701,7 +705,7 @@ mod tests {
         let mut cluster = Cluster::new(&[NodeId(1), NodeId(2)]);
         cluster.status(NodeId(1), status(held(5, 1)));
         cluster.away(NodeId(1), "killed".into());
-        let alive = (cluster.alive(), cluster.running(), cluster.returning());
+        let alive = (cluster.alive(), cluster.running(), cluster.restarting());
         assert_eq!(alive, (vec![NodeId(1), NodeId(2)], vec![NodeId(2)], vec![NodeId(1)]));
         assert_eq!(cluster.holdings(), [], "the checkpoint belonged to the previous incarnation");
         assert_eq!(cluster.returned(NodeId(1)), 2);

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use schema::exit::Usage;
 use sha2::{Digest as _, Sha256};
 use workloads::federated::shard::ShardId;
-use workloads::federated::{self, DataError, Source, Split, Status};
+use workloads::federated::{self, DataError, DatasetStatus, Source, Split};
 pub use workloads::federated::{ARCHIVE_SHA256 as OFFICIAL_SHA256, ARCHIVE_URL as OFFICIAL_URL};
 
 /// Folder of the batch files, inside the archive and on disk.
@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 ///
 /// # Errors
 /// If `path` contains no CIFAR-10 data.
-pub fn status(path: &Path) -> Result<Status, Usage> {
+pub fn status(path: &Path) -> Result<DatasetStatus, Usage> {
     federated::status(path).map_err(|error| Usage(format!("{error}; name a folder or archive with CIFAR-10")))
 }
 

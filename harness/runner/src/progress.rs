@@ -322,7 +322,7 @@ fn summary_text(summary: &Summary) -> String {
         ),
         ("  per idle second", show_bytes(cost.idle_bytes_per_s)),
         ("  per checkpoint", size(cost.bytes_per_checkpoint)),
-        ("  per failure", size(cost.bytes_per_failure)),
+        ("  per failure", cost.bytes_per_failure.map_or_else(|| "-".into(), show_bytes)),
         ("aggregators", summary.run.epochs.to_string()),
         ("memory (largest node)", size(summary.run.rss_peak_bytes)),
         (
@@ -396,7 +396,11 @@ mod tests {
             accuracy: Some(0.314),
             put_ns_median: Some(31_000_000),
             checkpoint_bytes: Some(248_024),
-            cost: crate::record::Cost { bytes_per_checkpoint: Some(9250), ..Default::default() },
+            cost: crate::record::Cost {
+                bytes_per_checkpoint: Some(9250),
+                bytes_per_failure: Some(0),
+                ..Default::default()
+            },
             leadership_transfers: 4,
             leadership_transfer_ns_median: Some(52_000_000),
             ..Summary::default()
@@ -408,6 +412,7 @@ mod tests {
             "31.4 %",
             "31 ms for 248.0 kB",
             "9.2 kB",
+            "per failure           0 B",
             "voters replaced",
             "failover (2, median)",
             "agreed 1.20 s,\n                        restored 1.20 s,",

@@ -8,6 +8,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::history::Operation;
 
+/// Size of the IPv4 and UDP headers of a datagram. Captures count them, and transports do not.
+pub const DATAGRAM_HEADER_BYTES: u64 = 28;
+
 /// A column of a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Column {

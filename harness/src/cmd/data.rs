@@ -12,7 +12,7 @@ use schema::exit::Exit;
 use schema::inventory;
 use schema::units::show_bytes;
 use workloads::federated::shard::ShardPlan;
-use workloads::federated::{FileStatus, Location, Status};
+use workloads::federated::{DatasetStatus, FileStatus, Location};
 
 use super::print;
 use crate::cli::DataCommand;
@@ -91,7 +91,7 @@ fn state(file: &FileStatus) -> String {
     }
 }
 
-fn table(status: &Status) -> String {
+fn table(status: &DatasetStatus) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_header(["file", "size", "state"]);
     for file in &status.files {

@@ -277,7 +277,7 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     manifest.ended(outcome, message.clone(), exit.code());
     ManifestFile::create(&dir, &manifest)?.replace(&manifest)?;
     print(format!("{message}\nresults: {}\n", dir.display()).as_bytes())?;
-    Ok(Exit::Success)
+    Ok(exit)
 }
 
 fn resume(experiment: Experiment, dir: PathBuf, command: String, quiet: bool) -> anyhow::Result<Campaign> {

@@ -46,7 +46,8 @@ mod tests {
     fn no_word_is_broken_and_no_line_is_too_long() {
         let mut table = Table::new();
         table.load_style(presets::NOTHING).set_header(["name", "for", "two aggregators"]);
-        let about = "a sentence that is longer than any terminal which somebody might have in front of them";
+        let about =
+            "a sentence that is far too long to fit on a single line of the narrow terminal used here";
         table.add_row(["replication_bytes_per_round", about, "acknowledged"]);
         let text = fit(table.clone(), Some(60));
         assert!(text.lines().all(|line| line.chars().count() <= 60 && line.trim_end() == line), "{text}");

@@ -113,7 +113,7 @@ impl Manifest {
     /// # Errors
     /// Fails if it is missing, invalid or from an incompatible version.
     pub fn read(dir: &Path) -> Result<Self, Usage> {
-        let refuse = |wrong: String, remedy: &str| Usage::option("--resume", dir.display(), wrong, remedy);
+        let refuse = |wrong: String, remedy: &str| Usage(format!("{}: {wrong}; {remedy}", dir.display()));
         let another = "name the folder of an experiment, with its manifest.json";
         let text = files::bytes(&dir.join("manifest.json")).map_err(|error| {
             refuse(format!("not an experiment's folder (manifest.json: {error})"), another)

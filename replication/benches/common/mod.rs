@@ -1,6 +1,6 @@
 //! Code shared by the cluster and socket benches.
 
-#![allow(dead_code, reason = "each bench uses a part")]
+#![allow(dead_code, reason = "each benchmark uses only some of this module")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

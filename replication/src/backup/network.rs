@@ -82,7 +82,10 @@ impl Inbox {
     /// Checks that `from` is the aggregator of `epoch` and that the epoch is in range.
     fn authentic(&self, epoch: Epoch, from: NodeId) -> Result<(), Refusal> {
         if epoch.node != from {
-            Err(self.refuse(from, format!("node {from} may not speak as node {}", epoch.node)))
+            Err(self.refuse(
+                from,
+                format!("node {from} sent a message that claims to be from node {}", epoch.node),
+            ))
         } else if epoch.counter > MAX_COUNTER {
             Err(self.refuse(from, format!("{epoch} is not a valid epoch")))
         } else {

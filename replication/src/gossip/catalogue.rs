@@ -202,8 +202,8 @@ impl Catalogue {
         with.flat_map(|entry| entry.replicas.iter().copied()).collect()
     }
 
-    /// Returns whether [announcing](Self::to_announce) at most `limit` checkpoints is enough to include the
-    /// newest checkpoint of every slot.
+    /// Returns whether an [announcement](Self::to_announce) of `limit` entries has room for the newest
+    /// checkpoint of every slot.
     pub(super) fn fits_announcement(&self, limit: usize) -> bool {
         self.slots.len() + self.retained <= limit
     }

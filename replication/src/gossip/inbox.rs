@@ -71,7 +71,7 @@ impl Inbox {
         if from == epoch.node {
             return Ok(());
         }
-        Err(self.refuse(from, &format!("it may not speak as node {}", epoch.node)))
+        Err(self.refuse(from, &format!("it sent a message that claims to be from node {}", epoch.node)))
     }
 
     fn on_rumour(&self, from: NodeId, rumour: Rumour) -> Result<Frame, Refusal> {

@@ -1,13 +1,13 @@
 //! Configuration of the ledger backend and its validation.
 
-use super::Everyone;
+use super::LedgerRules;
 use super::chain::LEAST_MEMBERS;
 use crate::config::{ConfigError, Resolved};
 
 /// The ledger's configuration, with all defaults filled in. The node with the lowest id is the first
 /// aggregator. Members always use the minimum election timeout instead of a random one: they propose in a
 /// fixed order, so they cannot split the vote.
-pub(super) type LedgerConfig = Resolved<Everyone>;
+pub(super) type LedgerConfig = Resolved<LedgerRules>;
 
 impl LedgerConfig {
     /// Checks the number of nodes and the timers.

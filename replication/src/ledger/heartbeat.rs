@@ -134,7 +134,10 @@ impl Node {
     pub(super) fn on_heartbeat(&self, from: NodeId, request: &Frame) -> Result<HeartbeatAnswer, Refusal> {
         let Heartbeat { epoch, height } = wire::decode(&request.head)?;
         if epoch.node != from {
-            return Err(Refusal(format!("node {from} may not speak as node {}", epoch.node)));
+            return Err(Refusal(format!(
+                "node {from} sent a message that claims to be from node {}",
+                epoch.node
+            )));
         }
         self.hear_of(from, height);
         let mut state = self.state();

@@ -25,9 +25,9 @@ pub const LEDGER: Description = Description {
 
 /// Quorum rules and cost model of the `ledger` backend.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Everyone;
+pub(crate) struct LedgerRules;
 
-impl Rules for Everyone {
+impl Rules for LedgerRules {
     fn check(&self, shared: &Shared, nodes: u64) -> Result<(), InvalidSetting> {
         if nodes < LEAST_MEMBERS as u64 {
             let wrong = "a ledger needs three correct nodes to outvote a Byzantine one";

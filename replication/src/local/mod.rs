@@ -434,7 +434,10 @@ impl Inbox {
     fn epoch(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
         let epoch: Epoch = wire::decode(&request.head)?;
         if from != self.0.lowest || epoch.node != from {
-            return Err(self.refuse(from, format!("node {from} may not speak as node {}", self.0.lowest)));
+            return Err(self.refuse(
+                from,
+                format!("node {from} sent a message that claims to be from node {}", self.0.lowest),
+            ));
         }
         self.0.adopt(epoch);
         Ok(Frame::default())

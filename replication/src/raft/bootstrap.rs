@@ -65,7 +65,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     // A node with a log on disk already belongs to a group.
     let new = matches!(proposer.raft.is_initialized().await, Ok(false));
     let is_lowest = nodes.first() == Some(&proposer.transport.local());
-    if !new || !(is_lowest || proposer.config.electorate == Electorate::Everyone) {
+    if !new || !(is_lowest || proposer.config.electorate == Electorate::AllNodes) {
         return;
     }
     let mut connected = proposer.transport.connected();
@@ -74,7 +74,7 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
         return;
     }
     match proposer.config.electorate {
-        Electorate::Everyone => {
+        Electorate::AllNodes => {
             if is_lowest || stands_in(&proposer).await {
                 initialize(&proposer.raft, nodes).await;
             }

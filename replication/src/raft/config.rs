@@ -26,7 +26,7 @@ pub(crate) struct Voting {
 /// Which nodes vote and store checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Electorate {
-    Everyone,
+    AllNodes,
     /// Only the nodes with the best resources vote ([`crate::suitability`]). The other nodes are not members
     /// of the Raft group, not even learners. They store nothing, and the leader tells them who leads and who
     /// votes.
@@ -57,7 +57,7 @@ impl RaftConfig {
     /// Returns the number of voters after the bootstrap.
     pub(super) fn initial_voters(&self) -> u32 {
         match self.electorate {
-            Electorate::Everyone => self.nodes.len() as u32,
+            Electorate::AllNodes => self.nodes.len() as u32,
             Electorate::MostSuitable { voters, .. } => voters,
         }
     }

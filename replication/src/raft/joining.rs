@@ -209,7 +209,7 @@ impl Proposer {
         // those that answer.
         let reports = reports(&self.transport, connected).await;
         let members = self.members();
-        let chosen = self.config.electorate != Electorate::Everyone;
+        let chosen = self.config.electorate != Electorate::AllNodes;
         let spare = reports.iter().any(|(other, report)| !report.leaving && !members.votes(*other));
         let living = reports.into_keys().chain([self.transport.local()]).collect();
         members.leaving(node, &living, chosen && spare)
@@ -231,7 +231,7 @@ impl Proposer {
     pub(super) async fn advance(&self, from: NodeId, request: Request) -> Result<Answer, Refusal> {
         // Make only one membership change at a time. If another is running, the sender will ask again.
         let Ok(_changing) = self.changing.try_lock() else { return Ok(Answer::UnderWay) };
-        let chosen = self.config.electorate != Electorate::Everyone;
+        let chosen = self.config.electorate != Electorate::AllNodes;
         let step = match request {
             Request::Join { .. } if chosen => {
                 return Err(Refusal("nodes cannot ask to vote: this group selects its own voters".into()));

@@ -121,7 +121,7 @@ fn difference(before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> (Option<No
 /// Maintains the voters while this node leads.
 pub(crate) async fn run(proposer: Arc<Proposer>) {
     let grace = match proposer.config.electorate {
-        Electorate::Everyone => None,
+        Electorate::AllNodes => None,
         // Make the grace period at least as long as the maximum election timeout. The leader hears from a
         // healthy voter only once per heartbeat, so a very short period would replace healthy voters.
         Electorate::MostSuitable { grace_ms, .. } => {
@@ -374,10 +374,10 @@ mod tests {
         let start = Instant::now();
         let leaving = GroupState { leaving: set([3, 9]), ..state(start) };
         assert_eq!(monitor().next(&leaving, start), Step::Replace(NodeId(3)));
-        let mut everyone = Monitor::new(NodeId(1), None);
+        let mut all_nodes = Monitor::new(NodeId(1), None);
         let joining = GroupState { learners: set([4]), ..state(start) };
-        everyone.next(&joining, start);
-        assert_eq!(everyone.next(&joining, start + 2 * GRACE), Step::Wait, "it catches up");
+        all_nodes.next(&joining, start);
+        assert_eq!(all_nodes.next(&joining, start + 2 * GRACE), Step::Wait, "it catches up");
     }
 
     #[test]

@@ -70,8 +70,8 @@ use self::notice::GroupView;
 use self::proposer::Proposer;
 pub use self::recover::RaftSurvivor;
 
-pub(crate) use self::settings::Everyone;
-pub use self::settings::{EVERYONE, SUBSET, Subset};
+pub(crate) use self::settings::RaftRules;
+pub use self::settings::{RAFT, SUBSET, Subset};
 use crate::acknowledged::Query;
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
@@ -95,7 +95,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// The Raft leader is the aggregator, and its term is the epoch counter. A write is acknowledged once a
 /// majority of the voters has committed its entry and stores its bytes. `n` voters tolerate `(n - 1) / 2`
-/// failures; a minority refuses writes. See [`EVERYONE`] and [`SUBSET`] for the two ways to choose voters.
+/// failures; a minority refuses writes. See [`RAFT`] and [`SUBSET`] for the two ways to choose voters.
 pub struct RaftStore {
     proposer: Arc<Proposer>,
     log: RaftLog,
@@ -121,7 +121,7 @@ impl fmt::Display for RaftStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RaftConfig { nodes, payload, .. } = &self.proposer.config;
         match self.proposer.config.electorate {
-            Electorate::Everyone => write!(f, "raft ({} voters, {payload})", self.proposer.voters()),
+            Electorate::AllNodes => write!(f, "raft ({} voters, {payload})", self.proposer.voters()),
             Electorate::MostSuitable { voters, .. } => {
                 write!(f, "raft-subset ({voters} of {} voters, {payload})", nodes.len())
             }
@@ -220,13 +220,13 @@ impl RaftStore {
         tasks.spawn(compact(raft, log.clone()));
         tasks.spawn(complete(proposer.clone(), missing_records));
         tasks.spawn(membership::run(proposer.clone()));
-        let everyone = config.electorate == Electorate::Everyone;
-        if !everyone {
+        let all_nodes = config.electorate == Electorate::AllNodes;
+        if !all_nodes {
             tasks.spawn(notice::run(proposer.clone(), changed));
         }
         if !joins {
             tasks.spawn(bootstrap::run(proposer.clone()));
-        } else if everyone {
+        } else if all_nodes {
             tasks.spawn(joining::run(proposer.clone(), replaces));
         }
         let returned = std::sync::Mutex::default();
@@ -331,7 +331,7 @@ impl RaftStore {
 
     /// Whether this node stores acknowledged checkpoints: every node if all vote, otherwise only the voters.
     fn holds_state(&self) -> bool {
-        self.proposer.config.electorate == Electorate::Everyone || self.proposer.group.votes()
+        self.proposer.config.electorate == Electorate::AllNodes || self.proposer.group.votes()
     }
 
     /// Reads a checkpoint locally if this node stores checkpoints and is recent enough, otherwise from a

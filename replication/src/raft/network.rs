@@ -324,7 +324,7 @@ impl Inbox {
     fn authentic(&self, vote: &Vote, from: NodeId) -> Result<(), Refusal> {
         let claimed = NodeId(vote.leader_id.voted_for);
         let reason = if claimed != from {
-            format!("node {from} may not speak as node {claimed}")
+            format!("node {from} sent a message that claims to be from node {claimed}")
         } else if vote.leader_id.term > validate::MAX_COUNTER {
             format!("term {} is out of range", vote.leader_id.term)
         } else {
@@ -447,10 +447,10 @@ impl Inbox {
 
     fn notice(&self, from: NodeId, request: &Frame) -> Result<Frame, Refusal> {
         let notice: Notice = wire::decode(&request.head)?;
-        let reason = if self.proposer.config.electorate == Electorate::Everyone {
+        let reason = if self.proposer.config.electorate == Electorate::AllNodes {
             "notices are sent only to nodes outside the group".into()
         } else if notice.epoch.node != from {
-            format!("node {from} may not speak as node {}", notice.epoch.node)
+            format!("node {from} sent a message that claims to be from node {}", notice.epoch.node)
         } else if notice.epoch.counter > validate::MAX_COUNTER {
             format!("term {} is out of range", notice.epoch.counter)
         } else {

@@ -45,7 +45,7 @@ impl<'a> Log<'a> {
 impl Refill for RaftConfig {
     fn protocol(&self) -> &'static str {
         match self.electorate {
-            Electorate::Everyone => "raft",
+            Electorate::AllNodes => "raft",
             Electorate::MostSuitable { .. } => "raft-subset",
         }
     }

@@ -25,7 +25,7 @@ pub(super) async fn restore(
     // The storage records this description of the group, and refuses to open later under a different one. If
     // the cluster has a name and all nodes vote, omit the node list, so that the storage stays usable when
     // the configured nodes change.
-    let group = if config.electorate == Electorate::Everyone && storage.has_cluster_name()? {
+    let group = if config.electorate == Electorate::AllNodes && storage.has_cluster_name()? {
         "a Raft group of all nodes".into()
     } else {
         let nodes: Vec<String> = config.nodes.iter().map(NodeId::to_string).collect();

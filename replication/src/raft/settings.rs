@@ -16,7 +16,7 @@ const LEAST_GRACE_NS: u64 = 10_000_000_000;
 
 /// Describes the `raft` backend, in which every node votes and stores checkpoints. It has no options of its
 /// own.
-pub const EVERYONE: Description = Description {
+pub const RAFT: Description = Description {
     name: "raft",
     about: "Full Raft: every node votes and stores checkpoints.",
     options: &[],
@@ -55,12 +55,12 @@ pub const SUBSET: Description = Description {
     ranks_nodes: true,
     replaces_voters: true,
     removes_members: false,
-    ..EVERYONE
+    ..RAFT
 };
 
 /// Quorum rules and cost model of the `raft` backend.
 #[derive(Debug)]
-pub(crate) struct Everyone;
+pub(crate) struct RaftRules;
 
 /// Settings of the `raft-subset` backend.
 ///
@@ -103,7 +103,7 @@ fn majority<'a>(of: &'a [NodeId], what: &'static str) -> Quorum<'a> {
     Quorum { of, what, needed: majority_of(of.len()), why: QuorumRule::Majority }
 }
 
-impl Rules for Everyone {
+impl Rules for RaftRules {
     fn describe(&self, shared: &Shared) -> String {
         shared.timers()
     }

@@ -292,7 +292,10 @@ impl Storage {
         if found == node && found_cluster == cluster {
             return Ok(());
         }
-        let (file, cluster) = (self.writer().file().to_owned(), cluster.to_owned());
+        // Gossip's label on disk keeps an older term. Show the one that the option has.
+        let [found_cluster, cluster] =
+            [&found_cluster, cluster].map(|label| label.replace(" holders", " replicas"));
+        let file = self.writer().file().to_owned();
         Err(StorageError::OtherOwner { file, found, found_cluster, node, cluster })
     }
 

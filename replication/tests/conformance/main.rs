@@ -1,6 +1,6 @@
 //! The conformance suite for every store: one test per property, backend, payload mode and network.
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod clusters;
 mod cuts;

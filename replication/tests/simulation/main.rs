@@ -4,7 +4,7 @@
 //! command that repeats it. Properties that a backend does not guarantee are not checked; their violations
 //! are counted and printed (`--nocapture`).
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod check;
 mod cluster;

@@ -1,6 +1,6 @@
 //! Tests that stored data survives restarts and power losses, and that damaged files are detected.
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod chunks;
 mod damage;

@@ -1,6 +1,6 @@
 //! Backend-specific tests beyond the conformance suite. They run several nodes in one process, mostly in
 //! virtual time.
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod backup;
 mod detectors;

@@ -292,7 +292,7 @@ async fn forged_votes_are_refused_and_garbage_is_harmless() {
     let head = postcard::to_stdvec(&((99_u64, Some(victim.0), false), None::<u8>, true)).unwrap();
     let refusal = transport.request(epoch.node, Class::Election, Frame::new(VOTE, head)).await;
     assert!(
-        matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("may not speak as node")),
+        matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("sent a message that claims to be from node")),
         "{refusal:?}"
     );
     let reported =
@@ -331,7 +331,7 @@ async fn a_leadership_transfer_takes_one_term_and_only_the_leader_can_start_it()
     let order = Frame::new(TRANSFER, postcard::to_stdvec(&head).unwrap());
     let refusal = cluster.members[&others[1]].transport.request(others[0], Class::Election, order).await;
     assert!(
-        matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("speak as node")),
+        matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("claims to be from node")),
         "{refusal:?}"
     );
 }

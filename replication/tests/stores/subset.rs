@@ -315,7 +315,7 @@ async fn only_the_leader_sends_notices_and_only_the_lowest_node_bootstraps() {
     let head = postcard::to_stdvec(&(forged, None::<(u64, u64)>, set([1, 2, 3]))).unwrap();
     let refusal = byzantine.request(NodeId(1), Class::Heartbeat, Frame::new(NOTICE, head)).await;
     assert!(
-        matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("may not speak as node")),
+        matches!(&refusal, Err(TransportError::Refused { reason, .. }) if reason.contains("sent a message that claims to be from node")),
         "{refusal:?}"
     );
     for (from, at) in [(2, 1), (1, 2)] {

@@ -1,6 +1,6 @@
 //! Inputs of the benches of this crate, with the same sizes and contents in every run.
 
-#![allow(dead_code, reason = "each bench uses a part")]
+#![allow(dead_code, reason = "each benchmark uses only some of this module")]
 
 use std::fs::File;
 

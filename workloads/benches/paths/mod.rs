@@ -1,6 +1,6 @@
 //! The code paths that are shared by the timing benches and the instruction-count benches.
 
-#![allow(dead_code, reason = "each bench uses a part")]
+#![allow(dead_code, reason = "each benchmark uses only some of this module")]
 
 use replication::Checkpoint;
 use replication::transport::Frame;

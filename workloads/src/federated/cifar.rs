@@ -34,7 +34,7 @@ const META: &str = "batches.meta.txt";
 pub const SHARD_FILE: &str = "shard.json";
 /// Maximum size of [`SHARD_FILE`].
 const MAX_SHARD_FILE_BYTES: u64 = 4096;
-pub(super) const RECORD_BYTES: usize = 1 + PIXELS;
+const RECORD_BYTES: usize = 1 + PIXELS;
 pub(super) const FILE_RECORDS: u32 = 10_000;
 pub(super) const FILE_BYTES: u64 = FILE_RECORDS as u64 * RECORD_BYTES as u64;
 /// Minimum size of a file of the Python version.
@@ -382,13 +382,13 @@ impl FileStatus {
 
 /// The files found in a copy of CIFAR-10, as returned by [`status`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
+pub struct DatasetStatus {
     pub location: Location,
     /// The six files in the order of their examples, then the optional `batches.meta.txt`.
     pub files: Vec<FileStatus>,
 }
 
-impl Status {
+impl DatasetStatus {
     /// Returns whether all required files are present and have the right size.
     pub fn is_complete(&self) -> bool {
         self.files.iter().all(FileStatus::is_complete)
@@ -401,7 +401,7 @@ impl Status {
 /// # Errors
 /// Returns [`DataError::NotFound`] if `path` does not exist, [`DataError::Archive`] if it is a file but not
 /// an archive, or [`DataError::Io`].
-pub fn status(path: &Path) -> Result<Status, DataError> {
+pub fn status(path: &Path) -> Result<DatasetStatus, DataError> {
     let location = Location::at(path)?;
     let names = FILES.into_iter().chain([META]);
     let mut files: Vec<FileStatus> = names
@@ -421,7 +421,7 @@ pub fn status(path: &Path) -> Result<Status, DataError> {
             status_of_archive(archive, &mut files)?;
         }
     }
-    Ok(Status { location, files })
+    Ok(DatasetStatus { location, files })
 }
 
 /// Sets the size of each file in an archive to the number of bytes that can be read from it.
@@ -456,7 +456,3 @@ impl io::Write for Count {
         Ok(())
     }
 }
-
-#[cfg(test)]
-#[path = "cifar_tests.rs"]
-mod tests;

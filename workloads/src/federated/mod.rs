@@ -40,7 +40,7 @@ mod worker;
 
 pub use average::{Average, AverageError};
 pub use checkpoint::assembled;
-pub use cifar::{FileStatus, Location, SHARD_FILE, Status, status};
+pub use cifar::{DatasetStatus, FileStatus, Location, SHARD_FILE, status};
 pub use config::{Config, EngineKind, Partition, Policy, Profile, Training};
 pub use data::{
     ARCHIVE_BYTES, ARCHIVE_MD5, ARCHIVE_SHA256, ARCHIVE_URL, DataError, Examples, PIXELS, Source, Split,

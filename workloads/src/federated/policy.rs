@@ -129,12 +129,12 @@ mod tests {
 
     #[test]
     fn every_node_gets_its_turn() {
-        let everybody: Vec<u64> = vec![1, 3, 4];
+        let all_nodes: Vec<u64> = vec![1, 3, 4];
         let policy = Policy::Rotate { every_ms: 2000 };
         let (mut local, mut turns) = (3, Vec::new());
         for _ in 0..3 {
             let rest: Vec<_> =
-                everybody.iter().filter(|node| **node != local).map(|node| (*node, fitness(1, 1))).collect();
+                all_nodes.iter().filter(|node| **node != local).map(|node| (*node, fitness(1, 1))).collect();
             let mut selector = SuccessorSelector::new(policy, NodeId(local));
             let early = selector.select(Duration::from_millis(1999), fitness(1, 1), &others(&rest));
             assert_eq!(early, None);

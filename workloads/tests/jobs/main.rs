@@ -3,7 +3,7 @@
 //! parameter. The module `levels` tests the five levels of self-recovery defined by Dautov and Husom (2024,
 //! Table 1), with nodes that restart from their disks.
 
-#![allow(clippy::unwrap_used, reason = "a failed test is what unwrap is for; helpers are not seen as tests")]
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 #[path = "../../../replication/tests/simulation/disk.rs"]
 mod disk;

@@ -61,7 +61,7 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
     let figures = drawn.into_iter().enumerate().map(|(index, (factor, facet, mut panels, trials))| {
         let says = says(&panels, factor);
         let how = how(&panels, &trials);
-        if factor == "workers" && comparable(&trials) {
+        if factor == "workers" && trials.iter().all(|trial| trial.matches_reference()) {
             panels.extend(prototype(reference));
         }
         let (body, height) = body(&panels, factor);
@@ -76,15 +76,6 @@ pub(super) fn draw(experiment: &Experiment, reference: &Reference) -> Vec<Figure
         }
     });
     figures.collect()
-}
-
-/// Returns whether the trials can be compared with our measurements of the prototype by Dautov and Husom
-/// (2024). Those measurements cover one round with a model of [`PARAMETER_BYTES`], so every trial must do the
-/// same.
-fn comparable(trials: &[&Trial]) -> bool {
-    trials.iter().all(|trial| {
-        trial.cell.get("rounds_planned") == "1" && trial.parameter_bytes() == Some(PARAMETER_BYTES)
-    })
 }
 
 fn panel(series: &Series<'_>, factor: &str) -> Panel {

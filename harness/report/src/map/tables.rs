@@ -90,7 +90,7 @@ impl Map {
 
     fn legend(&self) -> String {
         format!(
-            "{} Each cell shows the runs that finished, how much longer they took than without a store and without faults, and \
+            "{} Each cell shows the runs that finished, their slowdown relative to a fault-free run without replication, and \
              the share of all traffic that the store added. Bold is best; several bold cells are a tie. All cells are \
              simulated. † marks settings in which a shorter job on real processes agreed with its simulation within {}.",
             self.about,

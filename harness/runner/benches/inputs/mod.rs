@@ -1,6 +1,6 @@
 //! Deterministic inputs for this crate's benchmarks.
 
-#![allow(dead_code, reason = "each bench uses a part")]
+#![allow(dead_code, reason = "each benchmark uses only some of this module")]
 
 use runner::capture::tally::{IPV4, Packet};
 use runner::capture::{Direction, Tally};

@@ -25,10 +25,10 @@ pub(crate) type Serve =
 /// Buffer size of a control stream, the same as a pipe's.
 const PIPE_BYTES: usize = 64 * 1024;
 /// Timeout for reading a node's last messages, in virtual time.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
-struct Life {
+struct NodeHandle {
     /// Kills the node. `None` if it was already killed.
     kill: Option<oneshot::Sender<()>>,
     ended: Rc<RefCell<Option<String>>>,
@@ -39,13 +39,13 @@ struct Life {
 pub(crate) struct Tasks {
     simulation: Simulation,
     serve: Serve,
-    lives: BTreeMap<NodeId, Life>,
+    handles: BTreeMap<NodeId, NodeHandle>,
 }
 
 impl Tasks {
     /// Creates the simulation without starting any node.
     pub(crate) fn new(plan: &Plan, serve: Serve) -> anyhow::Result<Self> {
-        Ok(Self { simulation: Simulation::begin(plan)?, serve, lives: BTreeMap::new() })
+        Ok(Self { simulation: Simulation::begin(plan)?, serve, handles: BTreeMap::new() })
     }
 }
 
@@ -70,7 +70,7 @@ impl Placement for Tasks {
                     // The controller has closed its end of the stream. Let the node run until it exits.
                     _ = &mut passing => return serving.await,
                 };
-                let _ = timeout(LAST_WORDS, passing).await;
+                let _ = timeout(DRAIN_TIMEOUT, passing).await;
                 outcome
             };
             let outcome = tokio::select! {
@@ -86,15 +86,15 @@ impl Placement for Tasks {
             }
             *how.borrow_mut() = Some(format!("exit code {code}"));
         });
-        self.lives.insert(node, Life { kill: Some(kill), ended });
+        self.handles.insert(node, NodeHandle { kill: Some(kill), ended });
         Ok(Pipes { stdin: Box::new(stdin), stdout: Box::new(stdout) })
     }
 
     fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
-        let Some(life) = self.lives.get_mut(&node) else { return Ok(()) };
-        if let Some(kill) = life.kill.take().filter(|_| life.ended.borrow().is_none()) {
+        let Some(handle) = self.handles.get_mut(&node) else { return Ok(()) };
+        if let Some(kill) = handle.kill.take().filter(|_| handle.ended.borrow().is_none()) {
             self.simulation.crash(node);
-            *life.ended.borrow_mut() = Some("killed".into());
+            *handle.ended.borrow_mut() = Some("killed".into());
             let _ = kill.send(());
         }
         Ok(())
@@ -116,11 +116,11 @@ impl Placement for Tasks {
     }
 
     fn ended(&mut self, node: NodeId) -> Option<String> {
-        self.lives.get(&node)?.ended.borrow().clone()
+        self.handles.get(&node)?.ended.borrow().clone()
     }
 
     fn kill_all(&mut self) {
-        let nodes: Vec<NodeId> = self.lives.keys().copied().collect();
+        let nodes: Vec<NodeId> = self.handles.keys().copied().collect();
         for node in nodes {
             // Killing a simulated node never fails.
             let _ = self.kill(node);

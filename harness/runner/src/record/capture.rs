@@ -11,9 +11,6 @@ use serde::{Deserialize, Serialize};
 use crate::capture::{Direction, InterfaceCounts};
 use crate::control::{Captured, Status};
 
-/// IPv4 and UDP header bytes per datagram.
-const HEADER_BYTES: u64 = 28;
-
 /// A run's traffic counts are invalid if a capture differs from its interface's counters by more than this
 /// fraction.
 const TOLERANCE: f64 = 0.001;
@@ -174,7 +171,7 @@ fn at_ip_level(traffic: &Traffic, direction: Direction) -> (u64, u64) {
     };
     let counts = [&traffic.control, &traffic.bulk, &traffic.unconnected].map(count);
     let packets = counts.iter().map(|(packets, _)| packets).sum::<u64>();
-    (packets, counts.iter().map(|(_, bytes)| bytes).sum::<u64>() + HEADER_BYTES * packets)
+    (packets, counts.iter().map(|(_, bytes)| bytes).sum::<u64>() + rows::DATAGRAM_HEADER_BYTES * packets)
 }
 
 /// Total traffic of all nodes. Each packet is counted once, at its sender.

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use replication::NodeId;
 use replication::transport::{Class, DatagramCount, Lane, Traffic};
+use schema::rows::DATAGRAM_HEADER_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::NodeView;
 use crate::control::Counted;
 
-/// Size of the IPv4 and UDP headers of a datagram.
-const HEADER_BYTES: u64 = 28;
 /// Estimated bytes that a small message adds to its own size: the headers of its packet and its share of an
 /// acknowledgement. An estimate is needed because transports count this overhead per connection, not per
 /// message.
@@ -49,7 +48,7 @@ pub(crate) struct Totals {
 }
 
 fn wire_bytes(count: DatagramCount) -> u64 {
-    count.sent_bytes + count.sent_datagrams * HEADER_BYTES
+    count.sent_bytes + count.sent_datagrams * DATAGRAM_HEADER_BYTES
 }
 
 fn work_bytes(traffic: &Traffic) -> u64 {

@@ -226,7 +226,7 @@ pub struct Controller {
     /// Nodes whose stream has ended, with the deadline for their process to exit.
     reaping: BTreeMap<NodeId, Instant>,
     /// When killed nodes are started again.
-    returning: BTreeMap<NodeId, Instant>,
+    restarting: BTreeMap<NodeId, Instant>,
     /// Killed nodes whose store is deleted before they start again.
     to_wipe: BTreeSet<NodeId>,
     /// How each node entered the cluster, except for the initial members.
@@ -267,9 +267,9 @@ impl Controller {
         stops: mpsc::Receiver<Stop>,
     ) -> anyhow::Result<Self> {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
-        let mut everyone = trial.plan.nodes();
-        everyone.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
-        let identities = issue(&everyone).context("cannot create the nodes' credentials")?;
+        let mut all_nodes = trial.plan.nodes();
+        all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
+        let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
         // Save the trained model only if the run is not part of an experiment, because an experiment may have
         // thousands of runs.
         let is_alone = dir.is_none();
@@ -305,7 +305,7 @@ impl Controller {
             leaderless: LeaderlessSpans::default(),
             introduced: BTreeSet::new(),
             reaping: BTreeMap::new(),
-            returning: BTreeMap::new(),
+            restarting: BTreeMap::new(),
             to_wipe: BTreeSet::new(),
             affected: BTreeSet::new(),
             power_cuts: JoinSet::new(),
@@ -369,9 +369,9 @@ impl Controller {
     }
 
     /// Starts a node, for the first time or again.
-    fn launch(&mut self, node: NodeId, life: u32) -> anyhow::Result<()> {
+    fn launch(&mut self, node: NodeId, incarnation: u32) -> anyhow::Result<()> {
         let pipes = self.placement.start(node, &self.recorder.node_log(node))?;
-        self.recorder.controller_event(&ControllerEvent::NodeStarted { target: node, life })?;
+        self.recorder.controller_event(&ControllerEvent::NodeStarted { target: node, life: incarnation })?;
         self.links.add(node, pipes);
         Ok(())
     }
@@ -570,7 +570,7 @@ impl Controller {
         let expected = self.ending || self.affected.contains(&node) || self.cluster.has_departed(node);
         self.timeline.died(node);
         self.failovers.gone(node);
-        if self.returning.contains_key(&node) && !self.ending {
+        if self.restarting.contains_key(&node) && !self.ending {
             self.cluster.away(node, how.clone());
         } else {
             self.cluster.gone(node, how.clone(), expected);

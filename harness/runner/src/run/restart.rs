@@ -19,13 +19,13 @@ impl Controller {
     /// new node otherwise.
     pub(super) fn comes_back(&mut self, node: NodeId, after: Duration) {
         let remembers = self.trial.plan.disk.is_some();
-        let waiting = if remembers { &mut self.returning } else { &mut self.replacing };
+        let waiting = if remembers { &mut self.restarting } else { &mut self.replacing };
         waiting.insert(node, Instant::now() + after);
     }
 
     /// Kills `node` and keeps it down until [`start_again`](Self::start_again) is called.
     pub(crate) fn kill_for_a_while(&mut self, node: NodeId) -> anyhow::Result<()> {
-        self.returning.insert(node, Instant::now() + NEVER);
+        self.restarting.insert(node, Instant::now() + NEVER);
         self.inject(
             Fault { kind: Kind::Kill, who: Who::Node(node), when: When::Time(0), lasts_ns: None },
             &[node],
@@ -35,33 +35,33 @@ impl Controller {
     /// Makes all pending restarts due now.
     pub(crate) fn return_now(&mut self) {
         let now = Instant::now();
-        self.returning.values_mut().for_each(|at| *at = now.min(*at));
+        self.restarting.values_mut().for_each(|at| *at = now.min(*at));
     }
 
     /// Restarts a killed node as soon as its old process has exited.
     pub(crate) fn start_again(&mut self, node: NodeId) {
-        self.returning.insert(node, Instant::now());
+        self.restarting.insert(node, Instant::now());
     }
 
     /// Restarts the nodes whose downtime is over.
     pub(super) fn bring_back(&mut self) -> anyhow::Result<()> {
         let now = Instant::now();
-        let due = |node: &NodeId| self.returning.get(node).is_some_and(|at| *at <= now);
+        let due = |node: &NodeId| self.restarting.get(node).is_some_and(|at| *at <= now);
         // Restart only nodes whose old process has exited, because that process holds the sockets and the
         // lock on the store.
-        let due: Vec<NodeId> = self.cluster.returning().into_iter().filter(due).collect();
+        let due: Vec<NodeId> = self.cluster.restarting().into_iter().filter(due).collect();
         for node in due {
             if self.to_wipe.remove(&node)
                 && let Some(disk) = &self.trial.plan.disk
             {
                 self.placement.wipe(node, disk)?;
             }
-            self.returning.remove(&node);
+            self.restarting.remove(&node);
             self.affected.remove(&node);
             self.introduced.remove(&node);
             self.timeline.returned(node);
-            let life = self.cluster.returned(node);
-            self.launch(node, life)?;
+            let incarnation = self.cluster.returned(node);
+            self.launch(node, incarnation)?;
             self.progress.detail(&format!("node {node} restarted"));
         }
         Ok(())
@@ -69,7 +69,7 @@ impl Controller {
 
     /// Cancels pending restarts at the end of the run.
     pub(super) fn leave_away(&mut self) {
-        for node in self.cluster.returning() {
+        for node in self.cluster.restarting() {
             self.cluster.gone(node, NOT_RESTARTED.into(), true);
         }
     }

@@ -95,7 +95,7 @@ impl Lane {
 
 /// The training round in progress, according to the events received so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Motion {
+struct RoundInProgress {
     epoch: Epoch,
     round: u64,
     /// When the aggregator's `RoundStarted` event arrived. This can still be `None`, because a worker's event
@@ -133,7 +133,7 @@ pub(crate) struct Timeline {
     /// Recurring faults. They are injected one at a time, and only while no other fault is active.
     repeated: Vec<Repeated>,
     active: Vec<ActiveFault>,
-    motion: Option<Motion>,
+    in_progress: Option<RoundInProgress>,
     dead: BTreeSet<NodeId>,
     /// Dead nodes that are to be started again.
     away: BTreeSet<NodeId>,
@@ -176,7 +176,7 @@ impl Timeline {
             lanes,
             repeated: repeated.collect(),
             active: Vec::new(),
-            motion: None,
+            in_progress: None,
             dead: BTreeSet::new(),
             away: BTreeSet::new(),
             aggregator: None,
@@ -206,18 +206,19 @@ impl Timeline {
     fn note(&mut self, now_ns: u64, node: NodeId, event: &Event) {
         match *event {
             Event::RoundStarted { epoch, round, .. } => {
-                if let Some(motion) = self.motion_of(epoch, round) {
-                    motion.started_ns.get_or_insert(now_ns);
+                if let Some(in_progress) = self.round_in_progress(epoch, round) {
+                    in_progress.started_ns.get_or_insert(now_ns);
                 }
             }
             Event::FitStarted { epoch, round } if self.is_healthy(node) => {
-                if let Some(motion) = self.motion_of(epoch, round) {
-                    motion.training.push(node);
+                if let Some(in_progress) = self.round_in_progress(epoch, round) {
+                    in_progress.training.push(node);
                 }
             }
             Event::RoundFinished { epoch, round, round_ns, .. } => {
                 self.round_ns = Some(round_ns);
-                self.motion.take_if(|motion| (motion.epoch, motion.round) <= (epoch, round));
+                self.in_progress
+                    .take_if(|in_progress| (in_progress.epoch, in_progress.round) <= (epoch, round));
             }
             _ => {}
         }
@@ -337,7 +338,8 @@ impl Timeline {
     /// Records a node's death, whether or not a fault caused it.
     pub(crate) fn died(&mut self, node: NodeId) {
         self.dead.insert(node);
-        let led = self.motion.as_ref().map(|motion| motion.epoch).filter(|epoch| epoch.node == node);
+        let led =
+            self.in_progress.as_ref().map(|in_progress| in_progress.epoch).filter(|epoch| epoch.node == node);
         self.over = self.over.max(led);
         self.lost(node);
         for fault in &mut self.active {
@@ -419,9 +421,9 @@ impl Timeline {
     /// Removes an unavailable node from the round in progress. If the node is the round's aggregator, forgets
     /// the whole round.
     fn lost(&mut self, node: NodeId) {
-        self.motion.take_if(|motion| motion.epoch.node == node);
-        if let Some(motion) = &mut self.motion {
-            motion.training.retain(|worker| *worker != node);
+        self.in_progress.take_if(|in_progress| in_progress.epoch.node == node);
+        if let Some(in_progress) = &mut self.in_progress {
+            in_progress.training.retain(|worker| *worker != node);
         }
     }
 
@@ -433,15 +435,17 @@ impl Timeline {
 
     /// Returns the round in progress that an event belongs to, or `None` if the event is from an older round
     /// or a failed aggregator.
-    fn motion_of(&mut self, epoch: Epoch, round: u64) -> Option<&mut Motion> {
+    fn round_in_progress(&mut self, epoch: Epoch, round: u64) -> Option<&mut RoundInProgress> {
         if !self.is_healthy(epoch.node) || Some(epoch) <= self.over {
             return None;
         }
-        let current = self.motion.as_ref().map(|motion| (motion.epoch, motion.round));
+        let current = self.in_progress.as_ref().map(|in_progress| (in_progress.epoch, in_progress.round));
         if current.is_none_or(|current| current < (epoch, round)) {
-            self.motion = Some(Motion { epoch, round, started_ns: None, training: Vec::new() });
+            self.in_progress = Some(RoundInProgress { epoch, round, started_ns: None, training: Vec::new() });
         }
-        self.motion.as_mut().filter(|motion| (motion.epoch, motion.round) == (epoch, round))
+        self.in_progress
+            .as_mut()
+            .filter(|in_progress| (in_progress.epoch, in_progress.round) == (epoch, round))
     }
 
     /// Returns whether `planned`, the next fault or change in the sequence `lane`, is due. If its time is
@@ -454,17 +458,17 @@ impl Timeline {
         if let Some(drawn_ns) = self.lanes[lane].drawn_ns {
             return drawn_ns <= now_ns && self.has_target(planned);
         }
-        let Some(motion) = &self.motion else { return false };
-        let Some(started_ns) = motion.started_ns else { return false };
+        let Some(in_progress) = &self.in_progress else { return false };
+        let Some(started_ns) = in_progress.started_ns else { return false };
         match (planned.when(), self.round_ns) {
-            (When::Random(from), Some(round_ns)) if motion.round >= from => {
+            (When::Random(from), Some(round_ns)) if in_progress.round >= from => {
                 let share: f64 = self.rng.random();
                 self.lanes[lane].drawn_ns = Some(started_ns + (share * round_ns as f64) as u64);
                 self.is_due(lane, planned, now_ns)
             }
             (When::Random(_) | When::Time(_) | When::Every(_), _) => false,
-            (When::Round(from), _) => motion.round >= from && !motion.training.is_empty(),
-            (When::VotersChanged, _) => self.lanes[lane].voters_changed && !motion.training.is_empty(),
+            (When::Round(from), _) => in_progress.round >= from && !in_progress.training.is_empty(),
+            (When::VotersChanged, _) => self.lanes[lane].voters_changed && !in_progress.training.is_empty(),
         }
     }
 
@@ -474,7 +478,7 @@ impl Timeline {
     fn has_target(&self, planned: Planned) -> bool {
         let anyone = matches!(planned.who(), None | Some(Who::Node(_) | Who::Random | Who::All));
         let timed = matches!(planned.when(), When::Time(_) | When::Every(_));
-        anyone || self.motion.is_some() || timed && self.leader().is_some()
+        anyone || self.in_progress.is_some() || timed && self.leader().is_some()
     }
 
     /// Returns the aggregator that the stores report, if it is healthy.
@@ -485,8 +489,9 @@ impl Timeline {
     /// Resolves `who` to healthy nodes, in ascending order.
     fn whom(&mut self, who: Who) -> Vec<NodeId> {
         let healthy = self.healthy_nodes();
-        let aggregator = self.motion.as_ref().map(|motion| motion.epoch.node).or_else(|| self.leader());
-        let worker = self.motion.as_ref().and_then(|motion| motion.training.first().copied());
+        let aggregator =
+            self.in_progress.as_ref().map(|in_progress| in_progress.epoch.node).or_else(|| self.leader());
+        let worker = self.in_progress.as_ref().and_then(|in_progress| in_progress.training.first().copied());
         let mut nodes: Vec<NodeId> = match who {
             Who::Aggregator => aggregator.into_iter().collect(),
             // Prefer the first worker that began to train. If the fault is due before any worker has begun,

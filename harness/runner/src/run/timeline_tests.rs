@@ -218,7 +218,7 @@ fn majority_and_minority_have_the_right_size_and_include_the_aggregator() {
             assert_eq!((nodes.len(), nodes.contains(&NodeId(1))), (size, true), "{actions:?}");
             // If the aggregator is on the majority side of the partition, it keeps leading, so the next fault
             // can kill it. On the minority side it no longer counts as the aggregator.
-            let continues = faults.motion_of(epoch(1, 1), 2).is_some() || actions.len() == 2;
+            let continues = faults.round_in_progress(epoch(1, 1), 2).is_some() || actions.len() == 2;
             assert_eq!(continues, who == "majority", "{actions:?}");
         }
     }

@@ -262,7 +262,7 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
     let link: Link = toml::from_str(text).map_err(|error| {
         let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or("");
         let line = before.matches('\n').count() + 1;
-        let wrong = error.message().replace('\n', " ");
+        let wrong = error.message().replace('\n', " ").replace("expected f64", "expected a number");
         Usage::option("--link", name, format_args!("line {line}: {wrong}"), "see docs/NETWORKS.md")
     })?;
     let Some(wrong) = link.contradiction() else { return Ok(link) };

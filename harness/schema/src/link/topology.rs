@@ -78,6 +78,10 @@ impl Topology {
         let parsed = match BUILT_IN.iter().find(|(name, _)| *name == source) {
             Some((_, text)) => parse(text),
             None if path.is_dir() => read_folder(path),
+            None if !path.exists() => {
+                let names = BUILT_IN.map(|(name, _)| name).join(", ");
+                Err(format!("no such file or built-in topology ({names})"))
+            }
             None => read_input(path).and_then(|text| parse(&text)),
         };
         let (names, shape) = parsed.map_err(refuse)?;
@@ -93,7 +97,7 @@ impl Topology {
     pub fn check(&self) -> Result<(), String> {
         let nodes = self.names.len();
         if !(2..=MAX_NODES).contains(&nodes) {
-            return Err(format!("it has {nodes} nodes, but needs 2 to {MAX_NODES}"));
+            return Err(format!("it needs 2 to {MAX_NODES} nodes, but has {nodes}"));
         }
         match &self.shape {
             Shape::RoundTripsUs(rows) => {
@@ -140,6 +144,10 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
     if text.trim_start().starts_with('{') {
         return parse_mesh(text);
     }
+    // A section header such as `[1]` is valid JSON too, but not a list of objects.
+    if text.trim_start().strip_prefix('[').is_some_and(|list| list.trim_start().starts_with('{')) {
+        return Err("line 1: a mesh is a JSON object, not a list; write {\"links\": [...]}".into());
+    }
     let (mut rows, mut names) = (Vec::<(String, Row)>::new(), BTreeSet::new());
     for (number, line) in numbered_lines(text) {
         match (line.strip_prefix('[').and_then(|line| line.strip_suffix(']')), rows.last_mut()) {
@@ -150,7 +158,7 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
             (None, Some((_, row))) => add_round_trip(row, number, line)?,
             (None, None) => {
                 return Err(format!(
-                    "line {number}: expected a mesh in JSON or [NAME]; for one file per node, name their folder"
+                    "line {number}: expected a mesh in JSON, round-trip times in sections headed [NODE], or a folder with one file per node"
                 ));
             }
         }
@@ -428,7 +436,9 @@ mod tests {
             ("[a]\n1/1/1/1:b\n[b]\n", "b has no round-trip time to a"),
             ("[a]\n1/nan/1/1:b\n", "line 2: expected"),
             ("1/1/1/1:b\n", "line 1: expected a mesh"),
-            ("", "it has 0 nodes"),
+            ("[{\"source\": 1, \"target\": 2}]", "line 1: a mesh is a JSON object"),
+            ("[\n  {\"source\": 1, \"target\": 2}\n]", "line 1: a mesh is a JSON object"),
+            ("", "but has 0"),
         ] {
             let error = topology(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");

@@ -184,7 +184,7 @@ class Tracker:
 
     def __init__(self, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        self._holders: dict[str, MutableMapping[str, Any]] = {}
+        self._namespaces: dict[str, MutableMapping[str, Any]] = {}
         # The parent and attribute name of each tracked nested object.
         self._places: dict[str, tuple[str, str]] = {}
         self._first_keys: dict[str, list[str]] = {}
@@ -196,17 +196,17 @@ class Tracker:
     def add_object(self, name: str, owner: Any, ignore: Iterable[str] = ()) -> None:
         """Track the attributes of `owner`, except those named in `ignore`."""
         classes = {kind.__name__ for kind in type(owner).__mro__ if kind.__module__.startswith("flwr.")}
-        self._holders[name] = vars(owner)
+        self._namespaces[name] = vars(owner)
         for key, value in vars(owner).items():
-            if key not in ignore and (isinstance(value, STRATEGIES) or _is_plain_object(value)) and not self._is_holder(value):
+            if key not in ignore and (isinstance(value, STRATEGIES) or _is_plain_object(value)) and not self._is_namespace(value):
                 self._places[f"{name}.{key}"] = name, key
                 self.add_object(f"{name}.{key}", value, ignore)
         self._add(name, [*ignore, *(key for key, owners in _SET_ANEW.items() if owners & classes)])
 
     def add_mapping(self, name: str, mapping: MutableMapping[str, Any], ignore: Iterable[str] = ()) -> None:
         """Track `mapping`, replacing any mapping with the same name."""
-        if self._holders.get(name) is not mapping:
-            self._holders[name] = mapping
+        if self._namespaces.get(name) is not mapping:
+            self._namespaces[name] = mapping
             self._settings = {place: packed for place, packed in self._settings.items() if place[0] != name}
             self._add(name, ignore)
 
@@ -214,32 +214,32 @@ class Tracker:
         """Pack the values that have changed."""
         state: dict[str, dict[str, Json]] = {}
         packer.originals = self._originals
-        for holder, key, value in self._changed():
-            state.setdefault(holder, {})[key] = packer.pack(value, f"{name}/{holder}/{key}")
-        for holder, mapping in self._holders.items():
-            for key in self._first_keys[holder]:
+        for namespace, key, value in self._changed():
+            state.setdefault(namespace, {})[key] = packer.pack(value, f"{name}/{namespace}/{key}")
+        for namespace, mapping in self._namespaces.items():
+            for key in self._first_keys[namespace]:
                 if key not in mapping:
-                    state.setdefault(holder, {})[key] = _DELETED
+                    state.setdefault(namespace, {})[key] = _DELETED
         return state
 
-    def pack_flags(self, holder: str) -> Json:
+    def pack_flags(self, namespace: str) -> Json:
         """Pack only the changed numbers and strings of one tracked object, such as an early-stop flag."""
-        return {holder: {key: value for of, key, value in self._changed() if of == holder and type(value) in (bool, int, float, str)}}
+        return {namespace: {key: value for of, key, value in self._changed() if of == namespace and type(value) in (bool, int, float, str)}}
 
     def restore(self, state: Json, unpacker: StateUnpacker) -> None:
         """Restore the result of `pack()`, which may come from another process."""
         unpacker.arrays.clear()
-        for holder, values in state.items():
+        for namespace, values in state.items():
             for key, packed in values.items():
                 try:
-                    mapping = self._holders[holder]
+                    mapping = self._namespaces[namespace]
                     if packed == _DELETED:
                         mapping.pop(key, None)
                     else:
                         mapping[key] = _in_place(mapping.get(key), unpacker.unpack(packed, mapping.get(key)))
                 except LookupError as error:
-                    self._warn(f"{holder}.{key} was not restored: {error}")
-                self._settings.pop((holder, key), None)
+                    self._warn(f"{namespace}.{key} was not restored: {error}")
+                self._settings.pop((namespace, key), None)
 
     def _add(self, name: str, ignore: Iterable[str]) -> None:
         self._ignored.update((name, key) for key in ignore)
@@ -250,39 +250,39 @@ class Tracker:
             if not arrays:
                 self._settings[name, key] = packed
 
-    def _is_holder(self, value: Any) -> bool:
+    def _is_namespace(self, value: Any) -> bool:
         attributes = getattr(value, "__dict__", None)
-        return any(attributes is holder for holder in self._holders.values())
+        return any(attributes is namespace for namespace in self._namespaces.values())
 
     def _changed(self) -> Iterator[tuple[str, str, Any]]:
         # Stop tracking an object that was replaced. Its replacement is saved as a whole.
         for name, (parent, key) in list(self._places.items()):
-            if getattr(self._holders.get(parent, {}).get(key), "__dict__", None) is not self._holders[name]:
-                del self._holders[name], self._places[name]
-        for holder in self._holders:
-            for key, value, packed, _ in self._values(holder):
-                if self._settings.get((holder, key), ...) != packed:
+            if getattr(self._namespaces.get(parent, {}).get(key), "__dict__", None) is not self._namespaces[name]:
+                del self._namespaces[name], self._places[name]
+        for namespace in self._namespaces:
+            for key, value, packed, _ in self._values(namespace):
+                if self._settings.get((namespace, key), ...) != packed:
                     # From now on always save this value, even if it returns to its initial value: during a
                     # replay, the app may set it to something else.
-                    self._settings.pop((holder, key), None)
-                    yield holder, key, value
+                    self._settings.pop((namespace, key), None)
+                    yield namespace, key, value
 
-    def _values(self, holder: str) -> Iterator[tuple[str, Any, Json, list[Any]]]:
-        """Yield the key, value, packed form and arrays of each entry of `holder`. Warn about entries that cannot be
+    def _values(self, namespace: str) -> Iterator[tuple[str, Any, Json, list[Any]]]:
+        """Yield the key, value, packed form and arrays of each entry of `namespace`. Warn about entries that cannot be
         saved.
         """
-        for key, value in list(self._holders[holder].items()):
-            if (holder, key) in self._ignored or _is_stateless(value) or self._is_holder(value):
+        for key, value in list(self._namespaces[namespace].items()):
+            if (namespace, key) in self._ignored or _is_stateless(value) or self._is_namespace(value):
                 continue
             if isinstance(value, _GENERATORS):
-                self._warn(f"{holder}.{key} is a random generator: it is never stored, and is seeded anew after a failover")
+                self._warn(f"{namespace}.{key} is a random generator: it is never stored, and is seeded anew after a failover")
                 continue
             packer = StatePacker()
             try:
                 packed = packer.pack(value, "")
             except (TypeError, RecursionError) as error:
                 what = error if isinstance(error, TypeError) else "a cycle"
-                self._warn(f"{holder}.{key} will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it")
+                self._warn(f"{namespace}.{key} will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it")
             else:
                 yield key, value, packed, list(packer.sources.values())
 

@@ -537,7 +537,7 @@ async fn retire(old: Option<Retiring>, peer_incarnation: u64) {
 
 impl Shared {
     /// Returns the live connection to `peer` on `lane`. If a bulk connection is missing but the peer has a
-    /// control connection, has it opened and waits for it. That works only while the caller holds the guard
+    /// control connection, requests a bulk connection and waits for it. That works only while the caller holds the guard
     /// from [`need_bulk`](Self::need_bulk).
     pub(super) async fn connection(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         let live = |lane| self.pool.live(peer, lane);

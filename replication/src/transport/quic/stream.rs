@@ -130,7 +130,7 @@ async fn ask(
             let _ = halves.send.finish();
             shared.frames.sent(class, frame::encoded_len(request));
         }
-        // The peer stopped reading the request. Go on to read its response, which gives the reason.
+        // The peer stopped reading the request. Read its response anyway, because it gives the reason.
         Err(WriteError::Stopped(_)) => {}
         // Describe the inner error, because the text of `WriteError` does not say why the connection was
         // lost.

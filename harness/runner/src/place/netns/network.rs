@@ -70,13 +70,13 @@ impl Network {
             let [a, b, c, _] = member.ip.octets();
             Member { node: NodeId(0), ip: Ipv4Addr::new(a, b, c, CLIENTS_HOST) }
         });
-        let everyone: Vec<Member> = members.iter().copied().chain(outside).collect();
+        let all_nodes: Vec<Member> = members.iter().copied().chain(outside).collect();
         let join = |member: &Member, link: &Link| {
             let inside = new()?;
             let port = port(member.node);
             execute(&switch, &port_steps(&port, &inside.path(), link))?;
             execute(&inside, &node_steps(member, link))?;
-            execute_batch(&inside, &neighbours(member, &everyone, &[]))?;
+            execute_batch(&inside, &neighbours(member, &all_nodes, &[]))?;
             for (namespace, interface) in [(&switch, port.as_str()), (&inside, NODE_INTERFACE)] {
                 let off = namespace.run(|| offload::switch(interface, false));
                 off.with_context(|| format!("cannot switch off the offloads of {interface}"))?;
@@ -88,7 +88,7 @@ impl Network {
             nodes.insert(member.node, join(member, &link.at(place, members.len()))?);
         }
         let clients = outside.map(|member| join(&member, &Link::default())).transpose()?;
-        Ok(Self { _switch: switch, nodes, members: everyone, clients })
+        Ok(Self { _switch: switch, nodes, members: all_nodes, clients })
     }
 
     /// Returns the clients' namespace, if there is one.

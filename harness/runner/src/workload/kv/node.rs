@@ -103,9 +103,8 @@ async fn serve(
                         node.planes.set_peers(&nodes)?;
                         let added = nodes.iter().copied().find(|node| !peers.contains(node));
                         peers = nodes.into_iter().collect();
-                        // If this member list answers an add-node request that this node forwarded, respond
-                        // to the client that has waited longest. The controller answers the requests in
-                        // order.
+                        // The controller replies to a forwarded add-node request with the new member list.
+                        // It replies in order, so the reply is for the client that has waited longest.
                         let answered = asked_by.filter(|asked_by| *asked_by == start.node);
                         if let Some(admission) = answered.and_then(|_| waiting.pop_front()) {
                             // Ignore a send error, because the client may have disconnected.

@@ -314,7 +314,7 @@ impl AnySummary for Summary {
     }
 
     fn valid(&self) -> bool {
-        self.valid
+        self.valid && self.run.throttled_nodes == 0
     }
 }
 
@@ -446,6 +446,14 @@ mod tests {
         let summary =
             serde_json::to_value(Summary { latency: nothing.latency, ..Summary::default() }).unwrap();
         assert!(summary["latency"]["p50_ns"].is_null() && summary["latency"]["count"] == 0, "{summary}");
+    }
+
+    #[test]
+    fn a_trial_on_a_throttled_board_is_not_valid() {
+        let mut summary = Summary { valid: true, ..Summary::default() };
+        assert!(summary.valid());
+        summary.run.throttled_nodes = 1;
+        assert!(!summary.valid());
     }
 
     #[test]

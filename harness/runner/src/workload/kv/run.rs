@@ -225,7 +225,7 @@ impl Service {
         run.repair()?;
         run.return_now();
         let deadline = Instant::now() + run.timeouts.start;
-        while !(run.cluster.returning().is_empty() && run.cluster.starting().is_empty()) {
+        while !(run.cluster.restarting().is_empty() && run.cluster.starting().is_empty()) {
             if let Some(ending) = self.step(run).await? {
                 return Ok(Some(ending));
             }

@@ -1,19 +1,35 @@
 //! Tests of the CIFAR-10 file formats: a folder and an archive yield the same examples, and each kind of
 //! corruption produces the matching error.
 
-use std::fs::{self, OpenOptions};
+#![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
+
+mod pickle;
+
+use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use tempfile::TempDir;
+use workloads::federated::{DataError, Source, Split, status, write_synthetic};
 
-use super::super::data::Source;
-use super::super::pickled;
-use super::super::synthetic::write_synthetic;
-use super::*;
+// The formats, as https://www.cs.toronto.edu/~kriz/cifar.html describes them.
+const FOLDER: &str = "cifar-10-batches-bin";
+const PYTHON_FOLDER: &str = "cifar-10-batches-py";
+const FILES: [&str; 6] = [
+    "data_batch_1.bin",
+    "data_batch_2.bin",
+    "data_batch_3.bin",
+    "data_batch_4.bin",
+    "data_batch_5.bin",
+    "test_batch.bin",
+];
+const RECORD_BYTES: usize = 3073;
+const FILE_RECORDS: usize = 10_000;
+const FILE_BYTES: u64 = (FILE_RECORDS * RECORD_BYTES) as u64;
 
 /// Returns a folder with the synthetic dataset. Concurrent tests share it read-only; the last one removes it.
 fn written() -> Arc<TempDir> {
@@ -82,17 +98,17 @@ fn the_python_version_gives_the_same_examples() {
     let folder = directory.path().join(PYTHON_FOLDER);
     fs::create_dir(&folder).unwrap();
     for name in FILES {
-        let mut file = File::create(folder.join(python_name(name))).unwrap();
+        let mut file = File::create(folder.join(name.trim_end_matches(".bin"))).unwrap();
         if !["data_batch_3.bin", "test_batch.bin"].contains(&name) {
             // The test does not compare this file's images, so leave them as zeros in a sparse file.
-            file.write_all(&pickled::tests::head(&[0; FILE_RECORDS as usize])).unwrap();
+            file.write_all(&pickle::head(&[0; FILE_RECORDS])).unwrap();
             file.set_len(31_000_000).unwrap();
             continue;
         }
         let records = fs::read(written.path().join(FOLDER).join(name)).unwrap();
         let (records, _) = records.as_chunks::<RECORD_BYTES>();
         let labels: Vec<u8> = records.iter().map(|record| record[0]).collect();
-        let mut bytes = pickled::tests::head(&labels);
+        let mut bytes = pickle::head(&labels);
         records.iter().for_each(|record| bytes.extend_from_slice(&record[1..]));
         bytes.extend(b"tbU\x09filenamesq\x0c]q\x0du.");
         file.write_all(&bytes).unwrap();

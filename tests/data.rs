@@ -1,0 +1,71 @@
+//! Tests that write a whole dataset (180 MB), which takes too long in the unoptimised build of the quick tests.
+
+use std::fs;
+
+use runner::shards;
+use schema::example;
+use workloads::federated::shard::{self, Pool, ShardId, ShardPlan};
+use workloads::federated::{Partition, Source, Split, write_synthetic};
+
+use crate::cli::harness;
+
+#[test]
+fn synthetic_data_is_written_once_and_is_complete() {
+    let dir = tempfile::tempdir().unwrap();
+    let said = harness(dir.path(), &["data", "status", "data"]);
+    assert_eq!(said.code, 2, "{}", said.err);
+    assert!(said.err.contains("no CIFAR-10 at data"), "{}", said.err);
+
+    fs::create_dir(dir.path().join("data")).unwrap();
+    let said = harness(dir.path(), &["data", "status", "data"]);
+    assert_eq!(said.code, 1);
+    assert_eq!(said.out.matches("missing").count(), 7, "{}", said.out);
+    assert_eq!(said.out.matches("missing (optional)").count(), 1, "{}", said.out);
+    assert!(said.out.contains("harness data fetch"), "{}", said.out);
+
+    let said = harness(dir.path(), &["data", "synthesize", "data"]);
+    assert_eq!(said.code, 0, "{}", said.err);
+    assert!(said.out.contains("harness run --data data"), "{}", said.out);
+    let said = harness(dir.path(), &["data", "status", "data"]);
+    assert_eq!((said.code, said.out.matches("complete").count()), (0, 6), "{}", said.out);
+
+    let said = harness(dir.path(), &["data", "synthesize", "data"]);
+    assert_eq!(said.code, 2);
+    assert!(said.err.contains("data_batch_1.bin exists and would be overwritten"), "{}", said.err);
+}
+
+#[test]
+fn a_node_finds_its_own_examples_and_no_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let whole = write_synthetic(&dir.path().join("whole"), 3, false).unwrap();
+    let partition = Partition::Dirichlet { alpha: 0.5 };
+    let cut = ShardPlan { nodes: 2, partition, examples_per_node: 40, test_examples_per_node: 10, seed: 9 };
+    let hosts = [example::host("10.0.0.1")];
+    let files = shards::write(&whole, &cut, &hosts, &dir.path().join("shards")).unwrap();
+    let names: Vec<_> = files.iter().map(|file| file.file_name().unwrap()).collect();
+    assert_eq!(names, ["10.0.0.1.tar.gz", "node-2.tar.gz"]);
+    let (whole, own) = (Source::open(&whole).unwrap(), Source::open(&files[1]).unwrap());
+    let labels = whole.labels(Split::Train).unwrap();
+    assert_eq!(own.labels(Split::Train).unwrap(), labels, "all labels are needed to compute the shards");
+    let assigned = shard::assign(partition, Pool::Labels(&labels), 2, 40, 9).unwrap();
+    let read = |source: &Source, indices: &[u32]| source.read(Split::Train, indices).unwrap();
+    assert_eq!(read(&own, &assigned[1]).pixels(), read(&whole, &assigned[1]).pixels());
+    assert!(read(&own, &assigned[0]).pixels().iter().all(|byte| *byte == 0));
+    let tests = shard::assign(Partition::Iid, Pool::Len(10_000), 2, 10, 9).unwrap();
+    let read = |source: &Source| source.read(Split::Test, &tests[1]).unwrap();
+    assert_eq!(read(&own).pixels(), read(&whole).pixels());
+    let piece = ShardId { place: 2, cut };
+    assert_eq!((own.shard().unwrap(), whole.shard().unwrap()), (Some(piece), None));
+    own.check_shard(piece).unwrap();
+    for other in [ShardId { place: 1, cut }, ShardId { place: 2, cut: ShardPlan { seed: 8, ..cut } }] {
+        let refused = own.check_shard(other).unwrap_err().to_string();
+        let has = "holds the shard of node 2 of 2 (seed 9, dirichlet:0.5, 40 examples and 10 for tests each)";
+        assert!(refused.contains(has) && refused.contains(&other.to_string()), "{refused}");
+        whole.check_shard(other).unwrap();
+    }
+    let refused = shards::write(&files[1], &cut, &[], dir.path()).unwrap_err().to_string();
+    assert!(refused.contains("name the whole of CIFAR-10"), "{refused}");
+    assert!(files[1].metadata().unwrap().len() < 2_000_000);
+    let refused = shards::write(&dir.path().join("nothing"), &cut, &[], dir.path()).unwrap_err().to_string();
+    assert!(refused.starts_with("--from ") && refused.contains("no CIFAR-10"), "{refused}");
+}
