@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The gate, and in parallel the tests with libtorch.
+        # The gate, and in parallel the lints and tests with libtorch.
         steps: ["", torch]
     container:
       # The oldest supported system. It also has the libtorch version that the `torch` feature needs.
