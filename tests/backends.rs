@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use crate::federated::{Run, run};
 
-/// Runs the job with `options`. Each round lasts long enough for the cluster to elect a new aggregator and
-/// then replace a dead voter.
+/// Runs the job with `options`, a kill of the aggregator in round 2, and the fault `second`. Each round lasts
+/// long enough for the cluster to elect a new aggregator and then replace a dead voter.
 fn two_kills(options: &[&str], second: &str) -> Run {
     let job = [
         "--nodes",

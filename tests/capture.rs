@@ -1,5 +1,5 @@
-//! Tests packet captures with known traffic over a veth between two namespaces. The expected counts and sizes
-//! are computed by hand. Needs root.
+//! Tests packet captures by sending known traffic over a virtual Ethernet link between two network
+//! namespaces. The expected counts and sizes are computed by hand. Needs root.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -21,8 +21,8 @@ use schema::plan::{Member, Plan};
 
 use crate::netns::{TIMEOUT, await_some, need_root};
 
-/// Creates the namespaces of two nodes and waits for their link. Packets may be dropped until it is up and
-/// addresses are resolved.
+/// Creates the network namespaces of two nodes, and waits until the link between them works. Packets sent
+/// earlier could be dropped, because the link is not up or addresses are not resolved yet.
 fn pair() -> (Network, Vec<Member>) {
     need_root();
     let members = Plan::members_in("10.9.9.0".parse().unwrap(), 2);
@@ -110,7 +110,8 @@ fn only_ports() -> Settings {
 #[test]
 #[ignore = "needs root and iproute2"]
 fn a_flow_over_ipv4_is_counted_exactly_fragmented_or_not() {
-    // Up to 1472 bytes fit in one packet of 1500; each fragment carries 1480 bytes after a 20-byte header.
+    // A UDP payload of up to 1472 bytes fits in one IPv4 packet of 1500 bytes. A larger datagram is split
+    // into fragments, each with a 20-byte IP header and up to 1480 bytes of the datagram.
     for (size, packets, headers) in
         [(1, 1, 28), (1472, 1, 28), (1473, 2, 48), (8000, 6, 128), (65_000, 44, 888)]
     {
@@ -130,8 +131,9 @@ fn a_flow_over_ipv4_is_counted_exactly_fragmented_or_not() {
 #[test]
 #[ignore = "needs root and iproute2"]
 fn a_flow_over_ipv6_is_counted_exactly_fragmented_or_not() {
-    // Up to 1452 bytes fit in one packet of 1500. Each fragment carries 1448 bytes (in the first, 8 are the
-    // UDP header) after headers of 40 and 8 bytes.
+    // A UDP payload of up to 1452 bytes fits in one IPv6 packet of 1500 bytes. A larger datagram is split
+    // into fragments, each with 40 + 8 bytes of IP headers and up to 1448 bytes of the datagram, whose first
+    // 8 bytes are the UDP header.
     for (size, packets, headers) in
         [(1, 1, 48), (1452, 1, 48), (1453, 2, 104), (8000, 6, 296), (65_000, 45, 2168)]
     {
@@ -234,7 +236,8 @@ fn crafted_packets_are_counted_by_their_headers() {
     assert!(counts.iter().all(|count| count.port != 0), "{counts:?}");
 }
 
-/// Creates the tunnel interface `tun0` with the address 10.8.0.1 and returns its far end.
+/// Creates the tunnel interface `tun0` with the address 10.8.0.1. Returns the file from which the packets
+/// sent into the tunnel can be read.
 fn tunnel() -> io::Result<File> {
     let far = File::options().read(true).write(true).open("/dev/net/tun")?;
     // SAFETY: all zeroes is a valid ifreq, and the name written below stays NUL-terminated.
@@ -247,7 +250,8 @@ fn tunnel() -> io::Result<File> {
     if unsafe { libc::ioctl(far.as_raw_fd(), libc::TUNSETIFF as _, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());
     }
-    // An MTU below 1280 disables IPv6, which would send packets of its own.
+    // Set an MTU below 1280 to disable IPv6. Otherwise the kernel would send IPv6 packets that disturb the
+    // counts.
     for words in ["link set tun0 mtu 1200 up", "address add 10.8.0.1/24 dev tun0 label tun0:1"] {
         assert!(Command::new("ip").args(words.split(' ')).status()?.success(), "{words}");
     }

@@ -319,8 +319,8 @@ fn help_names_every_option_with_its_default() {
 #[test]
 fn short_help_fits_in_45_lines_of_80_columns() {
     for command in ["run", "simulate", "election", "serve", "leaderboard serve"] {
-        // Also test with 110 columns. At 80 columns clap would wrap a line that is too long and hide the
-        // problem.
+        // Also test in a terminal of 110 columns. In one of 80 columns, clap would wrap an overlong line, and
+        // the test would not notice it.
         for columns in ["80", "110"] {
             let output = Command::new(env!("CARGO_BIN_EXE_harness"))
                 .args(command.split(' '))

@@ -1,4 +1,4 @@
-//! Tests that write a whole dataset (180 MB), which takes too long in the unoptimised build of the quick tests.
+//! Tests that write a whole dataset (180 MB). That takes too long in the quick tests' unoptimised build.
 
 use std::fs;
 

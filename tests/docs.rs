@@ -63,7 +63,7 @@ fn every_test_that_the_table_of_levels_names_exists() {
 
 #[test]
 fn every_test_that_the_table_of_failures_names_exists() {
-    // FAILURES.md has a table of thirteen failures by five columns, and nearly every cell names a test.
+    // FAILURES.md has a table of thirteen failures by six stores, and nearly every cell names a test.
     let count = check("FAILURES.md", 2);
     assert!(count >= 64, "{count} tests are named");
 }

@@ -13,8 +13,8 @@ fn on_disk<'a>(options: &[&'a str]) -> Vec<&'a str> {
     small(&[&DISK[..], options].concat())
 }
 
-/// Returns the node ID and the `life` column of each row of nodes.csv. A node begins a new life with each
-/// restart.
+/// Returns the node ID and the `life` column of each row of nodes.csv. That column numbers the starts of a
+/// node, so it increases with each restart.
 fn lives(run: &Run) -> Vec<(u64, u64)> {
     let rows = run.rows("nodes.csv");
     rows.iter().map(|row| (row["node"].parse().unwrap(), row["life"].parse().unwrap())).collect()

@@ -61,7 +61,8 @@ impl Elections {
         crate::rows(&self.folder().join("elections.csv"))
     }
 
-    /// Asserts that every trial elected a new aggregator that all nodes follow, with its stages in order.
+    /// Asserts that every trial elected a new aggregator that all nodes follow, and that the recorded times
+    /// of each election's stages are in order.
     fn assert_done(&self, trials: usize) -> Vec<BTreeMap<String, String>> {
         assert_eq!((self.code, &self.summary["outcome"]), (0, &"completed".into()), "{}", self.stderr);
         let rows = self.rows();

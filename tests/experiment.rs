@@ -179,6 +179,13 @@ fn parts_from_several_machines_are_merged_into_one_folder() {
     assert_eq!((&sources[0]["part"], &sources[1]["part"]), (&"2/2".into(), &"1/2".into()));
     assert_eq!(sources[1]["trials"].as_array().unwrap().len(), 2);
 
+    // A failed trial in one part fails the merged experiment too.
+    let table = Path::new(&parts[1]).join("trials.csv");
+    fs::write(&table, fs::read_to_string(&table).unwrap().replacen(",completed,", ",failed,", 1)).unwrap();
+    let output = place.output(&["merge", &parts[0], &parts[1], "--out", "with-failure"]);
+    assert_eq!(output.status.code(), Some(1), "{}", text(&output));
+    assert!(text(&output).contains("1 of them failed"), "{}", text(&output));
+
     for (words, wrong) in [
         (vec!["merge", &parts[0], &parts[0]], "trial 1 is in"),
         (
@@ -224,7 +231,7 @@ fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
     let file =
         SMALL.replace("[[cases.store]]\n    backend = \"gossip\"", &format!("[factors]\n    {faults}"));
     let place = Place::new(&file.replace("repetitions = 2", "repetitions = 1"));
-    let output = place.output(&["run", "small.toml", "--part", "1/1"]);
+    let output = place.output(&["run", "small.toml"]);
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     let dir = place.folder().unwrap();
     let trials = rows(&dir.join("trials.csv"));
@@ -233,10 +240,6 @@ fn a_failed_trial_is_recorded_and_sets_the_exit_code() {
     assert!(!row["reason"].is_empty());
     let manifest = manifest(&dir);
     assert_eq!((&manifest["outcome"], &manifest["trials_failed"]), (&"failed".into(), &1.into()));
-
-    let output = place.output(&["merge", dir.to_str().unwrap(), "--out", "merged"]);
-    assert_eq!(output.status.code(), Some(1), "{}", text(&output));
-    assert!(text(&output).contains("1 of them failed"), "{}", text(&output));
 }
 
 #[test]

@@ -342,7 +342,7 @@ fn an_experiment_compares_stores_with_etcd_where_it_is_installed() {
     assert!(of("etcd").iter().all(server), "{rows:?}");
 
     let text = experiment(dir.path(), "show", "/nowhere");
-    assert!(text.contains("etcd is not on the PATH: its cells are skipped; install it"), "{text}");
+    assert!(text.contains("etcd is not on the PATH: its trials are skipped; install it"), "{text}");
     assert!(text.contains("# 2 cells, 4 trials"), "{text}");
 }
 

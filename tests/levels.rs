@@ -1,6 +1,6 @@
 //! Tests the configurations that replicate no checkpoints: `--backend none`, `--backend local` and
 //! `--stateless`. docs/RECOVERY.md calls them self-recovery levels 0 to 2. Other test files cover levels 3
-//! and 4.
+//! and 4, at which checkpoints are replicated.
 
 use rustix::process::Signal;
 

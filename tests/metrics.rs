@@ -49,7 +49,7 @@ impl Page {
     }
 }
 
-/// Scrapes all nodes until their pages satisfy `condition`.
+/// Scrapes all nodes until their metrics satisfy `condition`.
 fn await_pages(network: &str, nodes: u8, what: &str, condition: impl Fn(&[Page]) -> bool) -> Vec<Page> {
     wait_for(what, || {
         let pages: Option<Vec<Page>> = (1..=nodes).map(|number| scrape(address(network, number))).collect();
@@ -104,7 +104,8 @@ fn every_node_of_a_federated_run_exports_its_state() {
             let levels: Vec<f64> = levels.map(|sample| sample.value).collect();
             levels.len() == others && levels.iter().all(|level| *level < 1.0)
         };
-        // Wait for consistent pages: on a busy machine the aggregator may change, even during a scrape.
+        // Repeat the scrape until the nodes' metrics are consistent, because on a busy machine the aggregator
+        // may change at any time, even during a scrape.
         let then = await_pages(&network, 4, "two more rounds with all nodes", |pages| {
             let [now] = aggregators(pages)[..] else { return false };
             let is_well = |(place, (page, before)): (usize, (&Page, &Page))| {

@@ -236,8 +236,7 @@ fn a_killed_controller_leaves_no_process_no_namespace_and_no_interface() {
         let used = namespaces_in_use();
         namespaces.iter().all(|namespace| !used.contains_key(namespace)).then_some(())
     });
-    // Only a mount or a descriptor can keep a namespace without processes alive, and the run creates no
-    // mounts.
+    // A mount could keep a namespace alive after its last process has exited, so check that there is none.
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap();
     assert!(namespaces.iter().all(|namespace| !mounts.contains(namespace.as_str())), "{mounts}");
     assert_eq!(interfaces(), before, "nothing was made in this namespace");

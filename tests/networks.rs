@@ -45,8 +45,8 @@ fn a_job_resumes_within_ten_seconds_of_a_partial_partition() {
                 cut_all_but(|a, b| position(a).abs_diff(position(b)) == 1),
                 cut_all_but(|a, b| [a, b].contains(&node)),
             ];
-            // With `raft-subset`, skip the star pattern if the node at its centre is not a voter. See
-            // "Partial partitions" in docs/FAILURES.md.
+            // With `raft-subset`, skip the last fault (a star around `node`) if `node` is not a voter,
+            // because the job is known to stall then. See "Partial partitions" in docs/FAILURES.md.
             let cases = if backend == "raft-subset" && node > 3 { 2 } else { 3 };
             for fault in &faults[..cases] {
                 let job_ns = figure(&finished(&format!("{job} --fault {fault}")), "/job_ns");
@@ -58,7 +58,9 @@ fn a_job_resumes_within_ten_seconds_of_a_partial_partition() {
 
 #[test]
 fn leadership_reaches_a_well_connected_node_that_is_two_hops_away() {
-    // Node 1 keeps its quorum, but neither it nor its neighbours reach enough workers. Nodes 2 and 3 do.
+    // Each case gives the number of nodes, the workers that a round needs, and the links to cut. After the
+    // cut, node 1 still has a quorum, but only nodes 2 and 3 reach enough workers. Node 1 has no link to
+    // either, so leadership has to move there in two transfers.
     let cases = [(6, 4, "1-2+1-3+4-5+4-6+5-6"), (7, 5, "1-2+1-3+1-7+4-6+4-7+5-6+5-7")];
     side_by_side(["raft", "gossip"], |backend| {
         for (nodes, workers, links) in cases {
@@ -66,7 +68,8 @@ fn leadership_reaches_a_well_connected_node_that_is_two_hops_away() {
                 "--backend {backend} --nodes {nodes} --min-fit-clients {workers} --rounds 3 --fit-time 1s"
             );
             let undisturbed_ns = figure(&finished(&job), "/job_ns");
-            // In round 1 there is no checkpoint yet that would tell the new aggregators that the job has begun.
+            // Test round 1 as well as round 2, because in round 1 a new aggregator finds no checkpoint that
+            // would tell it that the job has begun.
             for round in [1, 2] {
                 let summary = finished(&format!("{job} --fault cut:{links},round:{round}"));
                 assert!(figure(&summary, "/job_ns") <= undisturbed_ns + 10 * SECOND_NS, "{links}: {summary}");
@@ -120,7 +123,8 @@ fn a_short_queue_on_a_slow_link_costs_retransmissions() {
         let job = "--backend none --nodes 5 --rounds 1 --parameter-bytes 1MB";
         figure(&finished(&format!("{job} --link rate_mbit_per_s=1,queue_ms={queue_ms}")), "/cost/all_bytes")
     });
-    // Real processes send about a quarter more with a queue of 50 ms than with one of 300 ms.
+    // The expected ratio comes from runs with real processes, which send about a quarter more bytes with a
+    // queue of 50 ms than with a queue of 300 ms.
     let ratio = short as f64 / long as f64;
     assert!((1.15..1.4).contains(&ratio), "{ratio}");
 }
@@ -131,7 +135,8 @@ fn only_the_first_transfer_of_a_connection_waits_for_slow_start() {
         let job = format!("--backend none --nodes 2 --rounds {rounds} --link delay_ms=100");
         figure(&finished(&job), "/job_ns")
     });
-    // In the first round, the update and the average each wait four round trips of 200 ms.
+    // The first round (`one`) must take over a second longer than the second (`two - one`). Slow start delays
+    // both the worker's first update and the first average by four round trips of 200 ms.
     assert!(one > (two - one) + SECOND_NS, "{one} and {two} ns");
 }
 
@@ -226,7 +231,8 @@ fn sampled_clients_receive_fewer_models_so_the_store_sends_more() {
 #[test]
 fn the_traffic_of_nodes_counts_before_they_are_first_sampled() {
     let options = "--backend gossip --nodes 10 --rounds 3 --fit-time 10s --fraction-train 0.12 --no-reuse";
-    // Gossip sends each of three checkpoints to nine nodes, and most copies come from nodes that never train.
+    // Gossip sends each of three checkpoints (248,024 bytes) to nine nodes. Most copies are sent by nodes
+    // that never train, so the total is reached only if their traffic is counted.
     assert!(figure(&finished(options), "/cost/replication_bytes") > 3 * 9 * 248_024);
 }
 

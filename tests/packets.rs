@@ -1,5 +1,5 @@
-//! Checks the traffic bounds per checkpoint from `replication/tests/traffic.rs` against real packets: ten
-//! nodes in network namespaces, captured at IP level. Needs root.
+//! `replication/tests/traffic.rs` sets upper bounds on the traffic per checkpoint. These tests check the same
+//! bounds against real IP packets, captured from ten nodes in network namespaces. Needs root.
 
 use crate::netns::{finished, harness_of};
 

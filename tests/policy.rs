@@ -41,9 +41,9 @@ fn a_failover_is_counted_separately_from_leadership_transfers() {
     run.assert_restored_the_newest();
     let summary = run.summary();
     assert_eq!(summary["take_overs"], 1, "{summary}");
-    // A planned leadership transfer must be faster than the earliest possible election timeout, and recovery
-    // from a crash cannot be. The 1 s timeout counts from the last heartbeat, which is up to 100 ms before
-    // the crash.
+    // A leadership transfer needs no election timeout, so it must take less time than the earliest timeout. A
+    // failover after a crash must take longer. The earliest timeout is 900 ms after the crash, because the 1
+    // s timer starts at the last heartbeat, up to 100 ms earlier.
     let earliest_timeout = 1_000_000_000 - 100_000_000;
     let (planned, crash) = (summary["hand_over_ns_median"].as_u64(), summary["take_over_ns_median"].as_u64());
     assert!(planned.is_some() && planned < Some(earliest_timeout), "{summary}");

@@ -329,8 +329,8 @@ fn the_description_of_the_results_is_up_to_date() {
     );
 }
 
-/// The README's generated tables must equal a fresh report of the results folders that the README's marker
-/// line names.
+/// The README's results tables must be up to date. The test regenerates them from the results folders listed
+/// in the README's `<!-- harness` comment, and compares the two versions.
 #[test]
 fn the_readme_shows_what_the_committed_results_say() {
     let text = fs::read_to_string(workspace().join("README.md")).unwrap();

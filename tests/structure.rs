@@ -27,7 +27,8 @@ fn named(code: &str, at_top: bool, modules: &BTreeSet<String>) -> BTreeSet<Strin
         .filter(|line| !line.trim_start().starts_with("//"))
         .collect();
     let words = |text: &str| -> Vec<String> {
-        // `crate::{a::b, c}` names a and c, `crate::a::{b, c}` names a.
+        // Keep only the first segment of each path: `crate::{a::b, c}` refers to the modules `a` and `c`, and
+        // `crate::a::{b, c}` only to `a`.
         let listed = text.strip_prefix('{').and_then(|list| list.split_once('}'));
         let parts = listed.map_or(vec![text], |(list, _)| list.split(',').collect());
         let first = |part: &&str| {

@@ -20,7 +20,8 @@ use tempfile::TempDir;
 
 use crate::netns::{await_some, await_some_for, need_root};
 
-/// How far each host's clock is ahead of the previous host's, and the first host's ahead of the controller's.
+/// Clock offset between consecutive hosts, in seconds. The clock of host n is n times this far ahead of the
+/// controller's clock.
 pub(crate) const AHEAD_S: u64 = 5000;
 /// Time limit for a run to make progress on a busy machine.
 pub(crate) const LONG: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! The memory allocator and its settings, the same for every node process however it was started.
+//! The memory allocator and its settings. They are the same for every node, whether `checkpoint-store` or
+//! `harness` started it.
 //!
 //! Nodes use mimalloc because even a small request makes dozens of allocations. With glibc's allocator, these
 //! take a fifth of the processor time in the key-value benchmark. The `MIMALLOC_*` environment variables
@@ -10,7 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mimalloc::MiMalloc;
 
-// Option numbers from `mi_option_e` in mimalloc.h, where they are stable. The crate does not export them.
+// The numbers of mimalloc's options, copied from `mi_option_e` in mimalloc.h because the Rust bindings do not
+// export them. The numbers are stable across versions.
 const ARENA_EAGER_COMMIT: c_int = 4;
 const PURGE_DELAY: c_int = 15;
 

@@ -167,8 +167,8 @@ impl Client {
         let reading = tokio::task::spawn_blocking(move || {
             source.write(BufWriter::with_capacity(PIECE_BYTES, Pipe(pieces)), &bar)
         });
-        // The body fails if reading fails, so that the daemon never mistakes a partial upload for a complete
-        // one.
+        // If the files cannot be read, abort the request body with an error, so that the daemon never
+        // mistakes a partial upload for a complete one.
         let (failed, mut failure) = mpsc::channel(1);
         let end = stream::once(reading).filter_map(move |outcome| {
             let error = outcome.unwrap_or_else(|error| Err(error.into())).err();

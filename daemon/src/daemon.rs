@@ -195,7 +195,8 @@ impl Daemon {
         let own = roster.host(node).ok_or(replication::NodeError::NoAddress(node))?;
         let bind = bind_addresses(roster, own, self.bind.as_ref());
         let mut network = QuicNetwork::new(self.file.secrets.identity(node, roster)?, [].into(), 0, 0);
-        // `Cluster::connect` adds the peers.
+        // Only this host's own address matters here, so use it for every host. `Cluster::connect` sets the
+        // peers' real addresses later.
         network.hosts = roster.hosts.iter().map(|host| (host.node, bind)).collect();
         (network.learning, network.bulk_unused_after) = (LEARNING_PLANE, Some(BULK_UNUSED_AFTER));
         let (readiness, disk_trouble) = (Readiness::default(), Arc::default());
@@ -207,8 +208,8 @@ impl Daemon {
         };
         let members =
             roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
-        // This retention setting keeps two versions of the roster. It does not affect jobs, because each job
-        // sets its own retention.
+        // Keep two records per slot. In practice this applies only to the roster (the list of hosts), because
+        // each job sets its own retention.
         let store = StoreConfig::new(self.settings.clone(), members).retaining(2);
         let starting = Node::bind(NodeConfig {
             disk: Some(Disk::File(store_file(&self.store_dir, node))),

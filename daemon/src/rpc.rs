@@ -85,7 +85,7 @@ pub(crate) async fn call_leader<F: Future<Output = Reply>>(
         }
         let changed = async {
             if epochs.wait_for(|now| *now != epoch).await.is_err() {
-                // The store is closed.
+                // The store is closed, so the leader will never change.
                 std::future::pending::<()>().await;
             }
         };

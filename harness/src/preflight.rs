@@ -66,7 +66,7 @@ pub fn check(trial: &Trial) -> Result<(), Usage> {
     }
 }
 
-/// Checks that the app exists and that its Python interpreter can run it.
+/// Checks that the Flower app exists and that its Python interpreter can run it.
 ///
 /// # Errors
 /// Names what is missing, with a remedy.

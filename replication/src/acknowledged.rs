@@ -172,8 +172,8 @@ impl Acknowledged {
         self.unreferenced(discarded)
     }
 
-    /// Acknowledges `record` on the authority of the aggregator of `epoch`, which wrote it or inherited it.
-    /// If checkpoints of earlier epochs would cause the ordering rules to refuse `record`, they are dropped
+    /// Acknowledges `record`, which the aggregator of `epoch` wrote or took over from an earlier epoch. If
+    /// checkpoints of earlier epochs would cause the ordering rules to refuse `record`, they are dropped
     /// first, because the new aggregator does not build on them. Returns the same as
     /// [`Acknowledged::insert`].
     pub(crate) fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {

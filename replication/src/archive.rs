@@ -24,7 +24,8 @@ pub(crate) const NODE_STATE: &str = "facts";
 /// A slot with its checkpoints, oldest first.
 pub(crate) type Row = (Slot, VecDeque<Record>);
 
-/// Copies `blobs` to `storage`, which must not be in use by a store. They are durable after the next flush.
+/// Copies `blobs` to `storage`, which must not be in use by a store. The copies are durable after the next
+/// flush.
 pub(crate) async fn copy_blobs(
     blobs: impl Iterator<Item = &PinnedBlob>,
     storage: &Storage,
@@ -113,8 +114,7 @@ impl Archive {
 
     /// Reads a value that [`save_state`](Self::save_state) wrote.
     ///
-    /// # Errors
-    /// [`StorageError`]: it cannot be read, or has another type.
+    /// # Errors [`StorageError`]: the value cannot be read, or has another type.
     pub(crate) fn load_state<T: DeserializeOwned>(
         &self,
         name: &'static str,

@@ -170,15 +170,16 @@ impl Settings {
     /// checkpoints, the fewer are retained, to save memory.
     #[must_use]
     pub fn retained(&self, bytes: u64, on_disk: bool) -> usize {
-        // Retaining only the newest checkpoint is safe in two cases. Under Raft with digest payloads and
-        // under the ledger, a checkpoint is on a majority before it is applied. Under gossip and backup, a
-        // node keeps the previous checkpoint anyway until the newest is safely replicated.
+        // Retaining only the newest checkpoint is safe if the previous one is never discarded too early.
+        // Under Raft with digest payloads and under the ledger, the new checkpoint is on a majority before it
+        // replaces the previous one. Under gossip and backup, a node keeps the previous checkpoint anyway
+        // until the newest is safely replicated.
         let one_is_enough = match self.scheme {
             Scheme::Raft | Scheme::RaftSubset(_) => self.shared.payload == Payload::Digest,
             Scheme::Gossip(_) | Scheme::Backup(_) | Scheme::Ledger => true,
             Scheme::None | Scheme::Local => false,
         };
-        // On disk, the previous checkpoint is kept as a fallback for `recover`.
+        // On disk, keep the previous checkpoint too, as a fallback for disaster recovery (`recover`).
         let least = if one_is_enough && !on_disk { 1 } else { 2 };
         ((RETAINED_BYTES / bytes.max(1)) as usize).clamp(least, DEFAULT_RETAINED)
     }

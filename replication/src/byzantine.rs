@@ -21,8 +21,9 @@ pub fn falsify(frame: &Frame, signer: &dyn Signer, rng: &mut ChaCha8Rng) -> Fram
 fn change(frame: &Frame, rng: &mut ChaCha8Rng) -> Frame {
     let mut head = BytesMut::from(&frame.head[..]);
     let mut body = BytesMut::from(&frame.body.concat()[..]);
-    // Flip a bit in the head most of the time. The head determines what the receiver does, but it is usually
-    // so much smaller than the body that a uniform choice would rarely hit it.
+    // Flip a bit in the frame's head (the encoded message) most of the time, not in its body. The head
+    // determines what the receiver does, but it is usually so much smaller than the body that a uniform
+    // choice would rarely hit it.
     let in_head = body.is_empty() || (!head.is_empty() && rng.random_bool(0.8));
     let part = if in_head { &mut head } else { &mut body };
     if !part.is_empty() {

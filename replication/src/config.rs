@@ -49,10 +49,9 @@ pub struct Site {
     pub compression: Compression,
     /// The chunk store, if [`admit`](crate::admit) has opened it already.
     pub blobs: Option<Blobs>,
-    /// Set this if the application sends checkpoint bytes to the replicas itself
-    /// ([`Carrier::Caller`](crate::Carrier)); it is the transport that the application uses for that. The
-    /// store watches it for progress: while data is moving, the store waits for the bytes instead of sending
-    /// a second copy.
+    /// The application's transport, if the application sends checkpoint bytes to the replicas itself
+    /// ([`Carrier::Caller`](crate::Carrier)). While data is moving on this transport, the store waits for the
+    /// bytes instead of sending a second copy.
     pub carrier: Option<Arc<dyn Transport>>,
     /// Whether to lengthen the configured election timeout on slow links, based on measured round-trip times.
     pub adaptive: bool,

@@ -65,7 +65,7 @@ thread_local! {
  static PANICKED: RefCell<Option<Arc<Notify>>> = const { RefCell::new(None) };
 }
 
-/// Runs `work` in virtual time on one thread, so that the run is a function of `seed`.
+/// Runs `work` in virtual time on one thread, so that the same `seed` always gives the same run.
 ///
 /// # Panics
 /// Panics if any task panics. This uses a panic hook instead of tokio's `UnhandledPanic::ShutdownRuntime`,

@@ -89,15 +89,15 @@ pub enum AdmissionState {
     /// This node does not form a new cluster yet. All reachable stores are empty, but an unreachable node may
     /// hold checkpoints.
     Empty { unreachable: Vec<NodeId> },
-    /// This node's store is out of date, for example restored from a backup: a peer has seen a later state of
-    /// it.
+    /// This node's store is out of date, for example because it was restored from a backup. A peer has
+    /// detected this, because it has seen a later state of the store.
     RolledBack,
     /// This node's store is lost or out of date, and cannot be rebuilt yet. Too few peers have an intact
     /// store, so a copy of their state could lack acknowledged writes.
     NoQuorum { intact: Vec<NodeId>, unreachable: Vec<NodeId> },
     /// Enough peers are intact to rebuild this node's store, but none of them is the leader. The node waits,
-    /// because an unreachable node may be the leader and still count a vote or acknowledgement from the lost
-    /// store.
+    /// because an unreachable node may be the leader, and may still rely on a vote or acknowledgement that
+    /// this node sent before it lost its store.
     NoLeader { unreachable: Vec<NodeId> },
     /// The node is rebuilding its store by copying the state of the peers in `from`.
     Refilling { from: Vec<NodeId> },

@@ -24,8 +24,8 @@ fn unavailable(reason: impl ToString) -> StoreError {
     StoreError::Unavailable { reason: reason.to_string() }
 }
 
-/// Forwards a write to the aggregator of the checkpoint's epoch, as soon as that node is connected. Has no
-/// timeout of its own.
+/// Forwards a write to the aggregator of the checkpoint's epoch, as soon as that node is connected. This
+/// function never times out.
 ///
 /// If `attach` is true and the blob is small, its bytes are included in the request. Otherwise the aggregator
 /// fetches the bytes from this node if it does not already have them. It often does have them, because
@@ -112,7 +112,8 @@ pub(crate) async fn records(
     wire::decode(&response.map_err(unavailable)?.into_body()).map_err(unavailable)
 }
 
-/// Builds the response to [`records`]. The list goes into the body, because it may be too long for the head.
+/// Builds the response to [`records`]. The list goes into the frame's body, because it may exceed the size
+/// limit of the frame's head.
 pub(crate) fn list(records: &[Record]) -> Frame {
     Frame::default().with_segment(wire::encode(&records))
 }

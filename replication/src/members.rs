@@ -79,8 +79,8 @@ impl Members {
         Self { epoch, ..self.clone() }
     }
 
-    /// Returns a configuration of `nodes` in the same epoch. Its version is greater than both this
-    /// configuration's version and `version`.
+    /// Returns a configuration of `nodes` in the same epoch. The new version number is greater than both
+    /// `self.version` and the argument `version`.
     pub(crate) fn become_of(&self, nodes: BTreeSet<NodeId>, version: u64) -> Self {
         Self { epoch: self.epoch, version: self.version.max(version) + 1, nodes }
     }
@@ -92,7 +92,8 @@ pub(crate) enum Request {
     Join {
         /// The failed node that the sender replaces.
         replaces: Option<NodeId>,
-        /// The newest checkpoint of the job's state that the sender holds.
+        /// The newest checkpoint of the global model that the sender holds. It shows the aggregator whether
+        /// the sender has caught up.
         holds: Option<CheckpointId>,
     },
     Leave,
@@ -196,8 +197,8 @@ async fn ask(transport: &dyn Transport, aggregator: Option<Epoch>, request: Requ
     Answer::Elsewhere(None)
 }
 
-/// Keeps asking the aggregator to add this node to the cluster. Calls `wanted` every `pause`, and sends the
-/// request that it returns, if any. Runs until the store closes.
+/// Keeps asking the aggregator to add this node to the cluster. After every `pause`, calls `wanted`, which
+/// returns the join request to send, or `None` if none is needed. Runs until the store closes.
 pub(crate) async fn join(
     transport: &dyn Transport,
     aggregator: watch::Receiver<Option<Epoch>>,

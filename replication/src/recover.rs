@@ -127,8 +127,7 @@ impl Survivor {
 
     /// Writes the initial state of `node` in the new cluster to the empty `storage`, and flushes it.
     ///
-    /// # Errors
-    /// [`StorageError`]: it is not empty, or cannot be written.
+    /// # Errors [`StorageError`]: `storage` is not empty, or cannot be written.
     pub async fn seed(&self, storage: &Storage, node: NodeId) -> Result<(), StorageError> {
         match self {
             Self::Raft(survivor) => survivor.seed(storage, node).await,

@@ -77,8 +77,8 @@ pub fn current_name(option: &str) -> &str {
     RENAMED_OPTIONS.iter().find(|(former, _)| *former == option).map_or(option, |(_, current)| current)
 }
 
-/// Returns the current name of a value of a [`ValueKind::Word`] option, so that old names keep working. Only one
-/// value was renamed: the failure detector `phi` is now `swim`.
+/// Returns the current name of a value of a [`ValueKind::Word`] option, so that old names keep working. Only
+/// one value was renamed: the failure detector `phi` is now `swim`.
 #[must_use]
 pub fn current_word(word: &str) -> &str {
     if word == "phi" { "swim" } else { word }
@@ -289,8 +289,9 @@ impl InvalidSetting {
         Self { option, value: value.to_string(), wrong: wrong.to_string(), remedy: remedy.to_string() }
     }
 
-    /// Checks that `count`, the value of `option`, is between 1 and `most`. The error message uses the text
-    /// `none` if `count` is 0, and mentions the cluster size `nodes` if `count` is too large.
+    /// Checks that `count`, the value of `option`, is between 1 and `most`. If `count` is 0, the argument
+    /// `none` supplies the explanation in the error. If `count` is too large, the error mentions the cluster
+    /// size, `nodes`.
     pub(crate) fn unless_possible(
         option: &'static str,
         count: u32,
@@ -314,12 +315,12 @@ impl InvalidSetting {
     }
 }
 
-/// The properties of a backend that depend on its settings: validation, quorums, failure detection and
-/// traffic estimates.
+/// The properties of a backend that depend on its settings: validation, quorums and failure detection.
 ///
 /// Obtain them with [`Settings::rules`](crate::Settings::rules).
 pub trait Rules: fmt::Debug {
-    /// Returns the effective values of the backend-specific options, encoded according to their [`ValueKind`].
+    /// Returns the effective values of the backend-specific options, encoded according to their
+    /// [`ValueKind`].
     fn options(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
@@ -375,8 +376,8 @@ pub trait Rules: fmt::Debug {
         true
     }
 
-    /// Returns the nodes that hold a checkpoint once it has finished spreading. Unlike
-    /// [`replicas`](Self::replicas), these include nodes for which the backend makes no promise.
+    /// Returns the nodes that hold a checkpoint once background replication has finished. Unlike
+    /// [`replicas`](Self::replicas), these include nodes that usually get a copy but are not guaranteed one.
     fn eventual_replicas(&self, membership: &Membership) -> Replicas {
         self.replicas(membership)
     }

@@ -227,7 +227,7 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
         loop {
             match self.open(query).await {
                 // A node that is catching up can pick a checkpoint that its peers have already discarded. If
-                // it has learned of a newer one meanwhile, read that.
+                // the node has learned of a newer checkpoint meanwhile, try again with the newer one.
                 Err(StoreError::Missing { digest })
                     if missing.replace(digest) != Some(digest)
                         && is_outdated(&self.known(), query, digest) => {}
@@ -371,7 +371,8 @@ impl<S: CheckpointStore + ?Sized> CheckpointStoreExt for S {}
 /// A store whose backend is chosen at run time.
 pub type AnyStore = Arc<dyn CheckpointStore>;
 
-/// Returns whether `query` asks for the newest checkpoint of a slot, and that is no longer the one with `digest`.
+/// Returns whether the checkpoint with `digest` is an outdated answer to `query`: the query asks for the
+/// newest checkpoint of a slot, and `known` lists a different one as the newest.
 fn is_outdated(known: &[Record], query: Query, digest: Digest) -> bool {
     let Query::Newest(slot) = query else { return false };
     known.iter().rfind(|record| record.id.slot == slot).is_some_and(|newest| newest.digest != digest)

@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use crate::checkpoint::NodeId;
 use crate::transport::Transport;
 
-/// Every timeout lasts at least this many round trips. Five leave a margin for an election, which needs
-/// three: pre-vote, vote and first heartbeat.
+/// Every timeout lasts at least this many round trips. Five round trips leave a margin for an election, which
+/// needs three: pre-vote, vote and first heartbeat.
 const ROUND_TRIPS_PER_TIMEOUT: u32 = 5;
 
 /// How many times the progress of a transfer is checked during one timeout period.
@@ -144,8 +144,8 @@ impl Timers {
     pub async fn stalled(&self, peer: Option<NodeId>, idle: Duration) {
         let step = (idle / SAMPLES_PER_TIMEOUT).max(Duration::from_millis(1));
         let mut moved_at = Instant::now();
-        // Sleep before reading the progress counter. Most transfers finish during this sleep, so they never
-        // pay for reading it.
+        // Sleep before reading the progress counter. Most transfers finish during this sleep, and so avoid
+        // the cost of reading the counter.
         sleep(step).await;
         let mut seen = self.progress(peer);
         while moved_at.elapsed() < idle || moved_at.elapsed() < self.reply_timeout(idle) {

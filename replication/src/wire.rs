@@ -31,8 +31,9 @@ pub(crate) const BLOB_AWAIT: u8 = 18;
 pub(crate) const BLOB_PIECE: u8 = 19;
 pub(crate) const BLOB_MISSING: u8 = 20;
 
-/// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks how far
-/// its own store had advanced when the receiver last heard from it, to detect a rollback.
+/// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks for the
+/// latest state of its own store that the receiver has seen, to find out whether that store was restored from
+/// an old copy.
 pub(crate) const ADMISSION_SURVEY: u8 = 24;
 /// Asks for a copy of the receiver's database tables, from which the sender rebuilds its lost store.
 pub(crate) const ADMISSION_TABLES: u8 = 25;
@@ -42,7 +43,7 @@ pub(crate) const GOSSIP_MESSAGE: u8 = 32;
 pub(crate) const GOSSIP_RUMOUR: u8 = 33;
 /// Acknowledges a checkpoint: the sender has stored its bytes and accepted its record.
 pub(crate) const GOSSIP_HAVE: u8 = 34;
-/// Asks for the metadata of a record.
+/// Asks for the metadata of a checkpoint that the sender knows only from an announcement.
 pub(crate) const GOSSIP_DESCRIBE: u8 = 36;
 /// A candidate asks the receiver to promise support for its epoch, similar to a vote request in Raft.
 pub(crate) const GOSSIP_PROMISE: u8 = 37;
@@ -63,7 +64,7 @@ pub(crate) const GOSSIP_PING_FOR: u8 = 43;
 pub(crate) const BACKUP_HEARTBEAT: u8 = 48;
 /// A checkpoint, from the aggregator to one of its backups.
 pub(crate) const BACKUP_STORE: u8 = 49;
-/// A candidate queries the state of its peers.
+/// Before a failover, the would-be aggregator asks a peer for its epoch, members and checkpoints.
 pub(crate) const BACKUP_ENQUIRE: u8 = 50;
 /// Leadership transfer, from the aggregator to its successor.
 pub(crate) const BACKUP_TRANSFER_LEADERSHIP: u8 = 51;
@@ -76,7 +77,7 @@ pub(crate) const LOCAL_EPOCH: u8 = 54;
 /// A read request to the fixed aggregator of a backend without replication.
 pub(crate) const LOCAL_READ: u8 = 55;
 
-/// Decodes the head as a `T` and encodes it again.
+/// Decodes the head of `frame` as a `T` and encodes it again, for the round-trip checks of the fuzz tests.
 ///
 /// # Errors
 /// The head is not a `T`.

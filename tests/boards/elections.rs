@@ -72,8 +72,8 @@ fn repeatedly_killed_aggregators_come_back_and_leave_no_connections() {
         let table = fs::read_to_string(results.join("elections.csv")).ok()?;
         (table.lines().count() > 4).then_some(())
     });
-    // At most two `harness agent` processes may remain per host: the agent of the node's first start, which
-    // keeps the store on disk, and the agent that runs the node now.
+    // Restarts must not accumulate `harness agent` processes (which run a node on a remote host). Two may
+    // remain per host: the first agent, which keeps the node's store on disk, and the current agent.
     await_some_for("connections to end", LONG, || {
         let agents = |host| testbed.left_behind(host).iter().filter(|left| left.contains("\0agent")).count();
         (1..=HOSTS).all(|host| agents(host) <= 2).then_some(())

@@ -10,7 +10,8 @@ use crate::testbed::Testbed;
 
 const HOSTS: u64 = 5;
 
-/// In every case one node is paused with SIGSTOP, so that it cannot clean up after itself.
+/// The run is ended in four ways. Each time, one node is paused with SIGSTOP, so that it cannot clean up
+/// after itself.
 #[test]
 #[ignore = "needs root, OpenSSH and Ansible"]
 fn nothing_is_left_behind_when_a_run_is_interrupted_killed_or_cut_off() {

@@ -1,5 +1,6 @@
-//! Runs every fuzz target on its seed inputs in `fuzz/corpus` and on mutations of those inputs. libFuzzer
-//! (`scripts/fuzz`) calls the same targets; without its instrumentation they take only seconds in CI.
+//! Runs every fuzz target on its seed inputs in `fuzz/corpus` and on mutations of those inputs.
+//! `scripts/fuzz` runs the same targets under libFuzzer. These tests do not use libFuzzer, so they take only
+//! seconds in CI.
 //!
 //! A target must reject a seed whose name starts with `refused` or that once crashed a decoder. It must
 //! accept every other seed.

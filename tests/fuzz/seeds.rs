@@ -186,8 +186,8 @@ fn checkpoint(epoch: Epoch, round: u64, slot: Slot) -> Checkpoint {
 }
 
 /// Runs a cluster through an election, writes by the aggregator and by workers, reads, a leadership transfer,
-/// the departure of a member, and the loss of the aggregator. Returns the recorded messages, and the longest
-/// storage rows from before the aggregator was lost.
+/// the departure of a member, and a crash of the aggregator. Returns the recorded messages, and the encoded
+/// contents of one node's storage before the crash: the largest that fits in a seed.
 async fn live(backend: StoreConfig) -> (Heard, Vec<u8>) {
     let heard: Arc<Mutex<Heard>> = Arc::default();
     let network = ChannelNetwork::new(7, link(), nodes());

@@ -210,8 +210,7 @@ pub(super) struct RetainArgs {
     /// Keep this many of the newest checkpoints. A new job keeps 2.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=MAX_RETAINED as i64))]
     last: Option<u8>,
-    /// Also keep this many checkpoints with the best metric (see `put --metric`). A new job keeps none by
-    /// metric.
+    /// Also keep this many checkpoints with the best metric (see `put --metric`). For a new job, this is 0.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(0..=MAX_RETAINED as i64))]
     best: Option<u8>,
     /// Whether --best prefers a lower or a higher metric.

@@ -87,8 +87,8 @@ pub(super) async fn run_beside(
 ) -> anyhow::Result<()> {
     let Running { jobs, cluster, log } = daemon;
     let of = |ClusterFile { roster, .. }: &ClusterFile| Participants {
-        // Skip hosts that are still joining. A replacement host starts to train only after the old host is
-        // removed, and then takes over the old host's data partition.
+        // Skip hosts that are still joining. A host that replaces another takes over the old host's data
+        // partition, so it must not train until the old host is removed.
         nodes: roster
             .hosts
             .iter()

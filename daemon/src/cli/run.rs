@@ -102,7 +102,7 @@ impl RunArgs {
         runner.check_command()?;
         let _owner = runner.own_dir()?;
         let mut stop = pin!(stop_signal()?);
-        // One entry per failure: the round that the command started from.
+        // `failures` has one entry per failed run of the command: the round from which that run started.
         let (mut failures, mut has_connected) = (Vec::new(), false);
         loop {
             let (claim, token) = tokio::select! {
@@ -332,8 +332,8 @@ impl Runner {
         let mut watchdog = Command::new("/bin/sh");
         watchdog.args(["-c", WATCHDOG]).stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0);
         let mut watchdog = watchdog.spawn().context("cannot start /bin/sh")?;
-        // Wait for the watchdog's first line of output, which shows that it now ignores a SIGTERM to the
-        // process group.
+        // Wait for the watchdog script's first line of output. The script prints it after it has started to
+        // ignore SIGTERM, so from then on it survives a SIGTERM to its process group.
         watchdog.stdout.take().context("the watchdog has no output")?.read_u8().await?;
         let group =
             watchdog.id().and_then(|id| Pid::from_raw(id as i32)).context("the watchdog has exited")?;

@@ -215,8 +215,9 @@ impl ServeArgs {
     /// written.
     fn prepare(&self) -> anyhow::Result<(Daemon, bool)> {
         let (file_path, store_dir) = (self.host.file_path(), self.host.store_dir());
-        // Create a new cluster only if neither the options nor an existing store suggest that a cluster file
-        // was expected. A host must not form a separate cluster by accident.
+        // Create a new cluster only if the cluster file cannot be missing by mistake, that is, if neither the
+        // options nor an existing store refer to a cluster. Otherwise this host could form a separate cluster
+        // by accident.
         let is_new = self.host.cluster.is_none()
             && !file_path.exists()
             && self.host.node.is_none_or(|node| node == 1)

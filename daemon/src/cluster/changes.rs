@@ -133,8 +133,8 @@ impl Cluster {
         for Host { node: removed, .. } in
             old.hosts.iter().filter(|host| host.joining && next.host(host.node).is_none())
         {
-            // Remove the host from the store's membership again: it may have sent another join request before
-            // it was disconnected.
+            // This host was removed while it was still joining. Remove it from the store's membership a
+            // second time, because it may have sent another join request before it was disconnected.
             node.store.remove(*removed).await?;
         }
         Ok(())
@@ -181,8 +181,8 @@ impl Cluster {
     /// stop accepting the old one.
     ///
     /// Each step reaches all hosts before the next step starts, and hosts that are one step apart can still
-    /// authenticate each other. A rotation may therefore be interrupted at any point. Two initial steps clean
-    /// up after an earlier rotation that was interrupted.
+    /// authenticate each other. A rotation may therefore be interrupted at any point. In case an earlier
+    /// rotation was interrupted, two preliminary steps first bring all hosts back to a single secret.
     async fn rotate_secret(&self) -> Result<(), Error> {
         let current = self.file.borrow().secrets;
         let (old, new) =

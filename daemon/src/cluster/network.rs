@@ -16,7 +16,8 @@ use tokio::time::timeout;
 use super::{Address, Cluster, ClusterFile, Host, Ports, Roster};
 use crate::{Error, lock};
 
-/// How often the name of a disconnected host is resolved again. An attempt to connect takes up to 2 s.
+/// How often the name of a disconnected host is resolved again. This leaves time for one attempt to connect
+/// to the previous address, which takes up to 2 s.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long [`running_peers`] waits for answers.

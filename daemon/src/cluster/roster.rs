@@ -170,8 +170,8 @@ impl Roster {
     /// Returns the ids of the non-members that may connect on the learning plane.
     ///
     /// These are trainers, recently removed hosts and the next unused host ids. A removed host connects to
-    /// learn of its removal. An unused id may belong to a new host that this roster does not list yet. Both
-    /// may only exchange rosters.
+    /// learn of its removal. An unused id may belong to a new host that this roster does not list yet.
+    /// Removed hosts and unused ids may only exchange rosters.
     pub(super) fn guests(&self) -> impl Iterator<Item = NodeId> {
         let later = (self.next_node().0..u32::MAX.into()).take(MAX_HOSTS).map(NodeId);
         self.removed.iter().copied().chain(later).chain(self.trainers.nodes())

@@ -156,9 +156,9 @@ impl Cluster {
         let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
         let jobs = self.jobs().ok();
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
-        // If only some hosts vote with this backend, find out which. `candidates` lists only the other
-        // voters. So if that list is shorter than the backend's number of voters, this host must be a voter
-        // too.
+        // With some backends only a subset of the hosts vote, so find out which. `candidates` lists the
+        // voters other than this host. If that list is shorter than the backend's number of voters, the
+        // missing voter must be this host.
         let chosen =
             jobs.as_ref().filter(|_| self.local.settings.description().replaces_voters).map(|jobs| {
                 let mut voters = jobs.store().candidates();
@@ -203,9 +203,9 @@ impl Cluster {
         Status::new(local, self.local.settings.name(), hosts, quorum)
     }
 
-    /// Transfers leadership if this leader cannot store checkpoints. A leader whose disk is full, or which
-    /// other daemons cannot reach, still sends heartbeats, so no election would replace it. Returns whether a
-    /// transfer was attempted.
+    /// Transfers leadership if this leader cannot store checkpoints, because its disk is full or other
+    /// daemons cannot send it requests. Such a leader still sends heartbeats, so no election would replace
+    /// it. Returns whether a transfer was attempted.
     async fn step_down_if_unfit(&self, status: &Status) -> bool {
         let Some(jobs) =
             self.jobs().ok().filter(|jobs| jobs.own_epoch().is_ok() && status.health == Health::Unavailable)

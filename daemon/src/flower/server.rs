@@ -17,13 +17,14 @@ use crate::cluster::Log;
 use crate::jobs::{JobName, Jobs, LeaseClaim, LeaseState};
 use crate::{BadInput, lock};
 
-/// How long a newly started host waits for absent machines before it runs the ServerApp without them. They
-/// are probably still starting too.
+/// How long a newly started host waits for the other machines to connect before it runs the ServerApp without
+/// them. The wait is long because they are probably still starting too.
 const START_UP: Duration = Duration::from_secs(30);
 /// How long a follower waits for a sign of a running ServerApp before it requests the job's lease itself.
 ///
-/// The leader requests the lease at once, so the ServerApp normally runs on the leader. Its checkpoints then
-/// need no forwarding, and only one host has to renew a lease request four times a second.
+/// The leader requests the lease at once, so the ServerApp normally runs on the leader, and its checkpoints
+/// need no forwarding. The delay also saves traffic, because a host that has requested the lease must repeat
+/// its request four times a second.
 const FOLLOWER_CLAIM_DELAY: Duration = Duration::from_secs(5);
 /// Pause after this host could not run the ServerApp, so that another host can get the lease.
 const UNFIT_PAUSE: Duration = Duration::from_secs(15);

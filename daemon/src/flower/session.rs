@@ -23,11 +23,11 @@ use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{Fence, Jobs};
 use crate::{Error, lock, rpc};
 
-/// How long a session waits for a connected node to answer before it starts the ServerApp. The timeout is
-/// extended on links with long round-trip times.
+/// Before a session starts the ServerApp, it asks each node whether its ClientApp is ready, and waits this
+/// long for the answers. The timeout is extended on links with long round-trip times.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a session waits for the previous ServerApp's host before it starts the ServerApp. The wait is
-/// short because that host has probably failed.
+/// Once the other nodes have answered, how long a session still waits for the host that ran the previous
+/// ServerApp. The wait is short because that host has probably failed.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
 /// Pause before a node that did not answer is polled again. The pause ends early if a connection opens or
 /// closes.
@@ -37,8 +37,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of ClientApp replies that are queued for the ServerApp. Their arrays stay in the chunk
 /// store, not in the queue.
 const QUEUED_REPLIES: usize = 64;
-/// Number of recent messages whose arrays a node may fetch: the current message, and the previous message,
-/// whose arrays are the base for delta compression.
+/// A node may fetch the model arrays of this many of its most recent messages. It needs two: the current
+/// message, and the previous one as the base for delta compression.
 const KEPT_MESSAGES: usize = 2;
 
 /// The state that all runs of the ServerApp on this host share.
@@ -116,8 +116,8 @@ struct Session {
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
-/// Runs the ServerApp in `process` until the session ends. If `start_up` is given, first waits until that
-/// time at most for absent machines to connect.
+/// Runs the ServerApp in `process` until the session ends. If `start_up` is given, first waits for absent
+/// machines to connect, with `start_up` as the deadline.
 pub(super) async fn run(
     host: Arc<Host>,
     process: Process,
@@ -260,8 +260,8 @@ impl Session {
         (trainers, ready)
     }
 
-    /// Waits for the nodes to answer before the ServerApp starts. Flower strategies choose how many clients
-    /// to sample from the number of nodes that are present at the start of a round.
+    /// Waits for the nodes to answer before the ServerApp starts. Otherwise the first round would have too
+    /// few clients, because a Flower strategy samples from the nodes that are present when the round starts.
     async fn gather(&self, start_up: Option<Instant>) -> Result<(), Ending> {
         let (mut presences, nodes) =
             (self.presences.subscribe(), self.host.participants.borrow().nodes.clone());
@@ -468,8 +468,9 @@ impl Outbox {
                 let _answered = answered;
                 if let Some(swarm) = swarm {
                     let mut presences = session.presences.subscribe();
-                    // Stop waiting if the node is no longer ready. The swarm transfer would wait for a
-                    // disconnected node to return, which would block the training round.
+                    // Wait until the arrays have reached the node, but give up if the node is no longer
+                    // ready. The transfer itself would wait for a disconnected node to return, which would
+                    // block the training round.
                     let is_gone = |all: &Presences| all.get(&node) != Some(&Ok(Presence::Ready));
                     tokio::select! {
                         () = swarm.reached(node) => {}

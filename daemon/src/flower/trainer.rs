@@ -140,8 +140,9 @@ async fn dial(
             Some(ConnectFailure::Certificate) => Some(
                 "the cluster has another secret now; get a new file with `checkpoint-store trainer renew`",
             ),
-            // While any host is connected, report only the certificate error above. That error matters even
-            // then, because connections opened before a secret rotation stay open.
+            // If some host is connected, the trainer works, so do not report other failures. A certificate
+            // error (above) is the exception: after a secret rotation, existing connections stay open but no
+            // new one can be made.
             _ if !transport.connected().borrow().is_empty() => None,
             Some(ConnectFailure::Protocol) => {
                 Some("the hosts run an incompatible version; install the same one here")

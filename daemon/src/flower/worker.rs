@@ -18,8 +18,9 @@ use crate::cluster::Log;
 use crate::rpc::{Reply, reply};
 use crate::{BadInput, Error, lock};
 
-/// Capacity of the ClientApp's message queue. It can be small, because a server sends a node only one message
-/// at a time. Any further messages come from earlier servers.
+/// Capacity of the ClientApp's message queue. It can be small, because a ServerApp sends a node only one
+/// message at a time. Several messages are queued only after a failover, when some are left from an earlier
+/// ServerApp.
 const QUEUED_MESSAGES: usize = 8;
 /// Pause before a ClientApp that cannot be imported is tried again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(30);

@@ -40,8 +40,9 @@ fn malformed(error: impl Display) -> Error {
     invalid(format_args!("the body is not a complete, uncompressed tar archive: {error}"))
 }
 
-/// A blocking reader for a request body. Reaching the end of the body is an error, because the tar parser
-/// stops earlier, at the end marker, if the archive is complete.
+/// A blocking reader that feeds a request body to the tar parser. If the archive is complete, the parser
+/// stops at its end marker and never reads to the end of the body. Reaching the end is therefore reported as
+/// an error.
 struct Portions<'a> {
     queue: mpsc::Receiver<Bytes>,
     current: Bytes,

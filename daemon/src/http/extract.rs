@@ -172,8 +172,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// A JSON request or response body. A request must have the JSON content type. A browser then has to send a
-/// CORS preflight first, which keeps other websites from making such requests.
+/// A JSON request or response body. Requests must have the JSON content type. This keeps websites from
+/// sending them, because a browser then needs a CORS preflight, which the daemon does not approve.
 pub(super) struct Json<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for Json<T> {

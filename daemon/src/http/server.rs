@@ -28,8 +28,8 @@ use tower::ServiceExt as _;
 /// How long a client may take to send a request's headers. An idle connection is also closed after this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for a request, including its body, in services with only small requests, such as the
-/// leaderboard. It exceeds the leaderboard's own timeout for a vote, so that a slow vote gets the
-/// leaderboard's error response.
+/// benchmark's leaderboard. It exceeds that service's own timeout, so that a client whose request is slow
+/// gets the service's more specific error.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after `accept` fails, for example because the process has run out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);

@@ -129,9 +129,9 @@ pub enum Change {
 pub struct Catalog {
     /// The job.
     pub job: JobName,
-    /// The catalog's version. The store orders records by round, so the version serves as the round of the
-    /// catalog's record. It equals the newest checkpoint's round until a change other than a put, such as a
-    /// pin or a rollback, also increases it.
+    /// The catalog's version, which increases with every change. It is used as the round number of the
+    /// catalog's record, because the store orders records by round. The version equals the newest
+    /// checkpoint's round at first, and runs ahead of it after a change such as a pin or a rollback.
     pub version: u64,
     /// The rule that selects which checkpoints the job retains.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -223,8 +223,8 @@ impl Catalog {
                         "the metric must be a finite number; leave it out otherwise".into(),
                     ));
                 } else if round == newest && has_same_bytes {
-                    // The put repeats the newest checkpoint. Write it again in the current epoch: if an
-                    // earlier leader wrote it, it may be stored on this node only.
+                    // This put is a retry of the newest checkpoint. Write that checkpoint again in the
+                    // current epoch, because an earlier leader may have failed before replicating it fully.
                     next.checkpoints[0].epoch = epoch;
                 } else if round <= newest {
                     return Err(Error::OldRound { newest });

@@ -26,7 +26,8 @@ struct Entry {
     state: watch::Sender<LeaseState>,
     progress_timeout: Option<Duration>,
     progressed: Instant,
-    /// Number of requests under this lease that are running.
+    /// Number of the lease holder's requests in progress. The progress timeout cannot expire while there are
+    /// any.
     active: usize,
     confirmed: Instant,
 }

@@ -15,8 +15,8 @@ use super::register::Register;
 use super::{JobName, Observer, Use, fetch};
 use crate::{Error, lock};
 
-/// How long the leader waits for a new lease to be committed before it answers the requesting host anyway.
-/// The wait is short because that answer also renews the host's other leases, which must not be delayed.
+/// How long the leader delays its answer to a host's lease report while it commits a newly granted lease. The
+/// wait is short because the same answer renews the host's other leases.
 const GRANT_WAIT: Duration = Duration::from_millis(250);
 /// Minimum lease timeout, in round-trip times between the leader and the lease holder.
 const MIN_LEASE_ROUND_TRIPS: u32 = 6;
@@ -219,15 +219,15 @@ impl Leader {
             Some((report, at)) => {
                 at.elapsed() < limit && report.claims.iter().any(|claim| claim.id == holder.claim)
             }
-            // The holder's host has not reported to this leader yet. Hosts report as soon as they learn of a
-            // new leader, so wait for only part of the lease timeout. If the host is disconnected, do not
-            // wait at all. A crashed daemon shows as disconnected by now, because the election's requests to
-            // it have failed.
+            // The holder's host has not reported to this new leader yet. A live host reports as soon as it
+            // learns of the leader, so allow only part of the lease timeout. Allow no time at all if the host
+            // is disconnected. That check detects a crashed daemon, because the requests that were sent to it
+            // during the election have failed.
             None => {
                 let is_connected = holder.node == self.node.id()
                     || self.node.planes.replication.connected().borrow().contains(&holder.node);
-                // Wait less if the holder is on the previous leader: unless that node transferred leadership,
-                // it has already been silent for an election timeout.
+                // Allow less time if the holder runs on the previous leader's host. Unless that host
+                // transferred leadership, it has already been silent for an election timeout.
                 let share = if self.predecessor == Some(holder.node) { 4 } else { 2 };
                 is_connected && self.since.elapsed() < limit / share
             }
@@ -274,8 +274,8 @@ impl Leader {
     /// the outcome is not known yet.
     async fn grant(self: Arc<Self>, from: NodeId, claim: Claim) -> Option<LeaseState> {
         let job = self.job(&claim.job);
-        // Give up if another write is running. Without a quorum that write blocks, and lease reports would
-        // pile up behind it.
+        // Return at once if another write to this lease is in progress. That write blocks while there is no
+        // quorum, so waiting for it would make the hosts' lease reports pile up.
         let mut writer = job.lease.try_writer()?;
         let lease = writer.read().await.ok()?;
         if let Some(state) = lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder)) {

@@ -58,8 +58,8 @@ pub const REQUEST_TAG: u8 = 0x71;
 pub const LEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before this node asks the leader again to transfer leadership to it.
 const LEAD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a host reports its lease claims to the leader. A standby learns of a free lease only through
-/// such a report, so a failover can be delayed by up to this interval.
+/// How often a host reports its lease claims to the leader. A standby host can get a free lease only in the
+/// answer to such a report, so a job's failover can be delayed by up to this interval.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a host waits for the leader to answer a report of lease claims before it sends the next report.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -347,9 +347,9 @@ impl Jobs {
             if let Some(epoch) = current.filter(|epoch| epoch.node != self.node.id()) {
                 *lock(&self.followed) = Some(epoch.node);
             }
-            // Called for its side effects. On a new leader, it starts the timeout for lease holders to
-            // report. On a former leader, it drops the leader's state, which frees the blobs that the state
-            // had pinned.
+            // `as_leader` is called for its side effects. If this node has just become the leader, the call
+            // starts the period in which lease holders must report to it. If this node is no longer the
+            // leader, the call drops its leader state and so frees the blobs that were pinned there.
             let _ = self.as_leader();
             let report = self.claims.report();
             let mut is_idle = false;

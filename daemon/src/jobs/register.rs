@@ -35,7 +35,8 @@ pub(super) struct Register<V> {
 }
 
 struct Writes<V> {
-    /// The last write, if its outcome is unknown.
+    /// The value and data of the last write, kept for a retry while it is unknown whether that write was
+    /// committed.
     unsettled: Option<(V, PinnedBlob)>,
     /// The store's acknowledgement of the current value, if this leader wrote that value.
     receipt: Option<Receipt>,

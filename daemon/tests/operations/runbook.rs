@@ -148,8 +148,8 @@ fn no_procedure_loses_an_acknowledged_checkpoint() {
     }
     hosts.start(2, "");
     hosts.logs(2, "it has a different secret");
-    // Restart old hosts 7 and 8. Together they would be a majority of the old cluster, so both must be
-    // fenced.
+    // Restart hosts 7 and 8, which were members before the disaster recovery. Together they would be a
+    // majority of the old cluster, so both must detect the recovery and exit.
     [7, 8].into_iter().for_each(|old| hosts.start(old, ""));
     for old in [7, 8] {
         hosts.logs(old, "is fenced");

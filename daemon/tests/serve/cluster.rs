@@ -44,10 +44,11 @@ pub(crate) struct Host {
     jobs: Option<Arc<Jobs>>,
     /// Whether the host's data was lost and has not yet been restored from the other hosts.
     pub(crate) lost: bool,
-    /// The states that the host has reported since it started, while it waited to be admitted to the cluster.
+    /// The admission states that the host has reported since it started. Each says why the host could not yet
+    /// take part in the cluster.
     pub(crate) reported: Vec<AdmissionState>,
     pub(crate) failure: Option<String>,
-    /// Makes the task that applies the next checkpoint panic.
+    /// If set, the host panics when it next applies a checkpoint.
     pub(crate) panics: bool,
     starts: u64,
 }

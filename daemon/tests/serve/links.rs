@@ -14,8 +14,9 @@ const QUARTER_MBIT_PER_S: u64 = 31_250;
 /// between.
 const TRAINING: Duration = Duration::from_secs(40);
 
-/// Guards against a pitfall of openraft 0.10.0-alpha.37: heartbeat replies that take longer than
-/// `heartbeat_interval` do not renew the leader's lease (`core/heartbeat/worker.rs`).
+/// Checks that longer round-trip times cause neither a failed write nor an election. They could with openraft
+/// 0.10.0-alpha.37, where heartbeat replies that take longer than `heartbeat_interval` do not renew the
+/// leader's lease (`core/heartbeat/worker.rs`).
 #[test]
 fn changing_round_trips_cost_neither_a_write_nor_the_leader() {
     for store in STORES {

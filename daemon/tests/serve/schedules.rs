@@ -31,8 +31,8 @@ const GATE_SEEDS: u64 = 100;
 const SOAK_SEEDS: u64 = 2000;
 const FAULTS: usize = 8;
 
-/// A checkpoint that a trainer tried to store. Its data starts with its index in the [`Lineage`], so that a
-/// test can tell which version it has read.
+/// A checkpoint that a training process tried to store. Its data starts with its index in the [`Lineage`], so
+/// that a test can tell which checkpoint it has read.
 #[derive(Debug)]
 struct Version {
     round: u64,
@@ -40,7 +40,7 @@ struct Version {
     acknowledged: bool,
 }
 
-/// All versions of a job, in the order in which they were made.
+/// All checkpoints that a job's trainers have tried to store, in the order in which they were made.
 #[derive(Debug, Default)]
 struct Lineage(Vec<Version>);
 
@@ -121,8 +121,8 @@ impl Trainer {
             sleep(Duration::from_millis(*[100, 1500, 4000, 8000].choose(&mut self.rng).unwrap())).await;
             let (index, round) = self.lineage.lock().unwrap().add(parent);
             let mut bytes = [&index.to_le_bytes(), self.job.to_string().as_bytes()].concat();
-            // One version in ten is large. Large versions end with the same bytes, so that they share chunks
-            // in the store.
+            // One checkpoint in ten is large. All large checkpoints end with the same bytes, so that they
+            // share chunks in the store.
             let is_large = self.rng.random_ratio(1, 10);
             bytes.extend_from_slice(&parameters(index as u64, if is_large { LEAST_BYTES / 2 } else { 100 }));
             bytes.extend_from_slice(&parameters(0, if is_large { LEAST_BYTES } else { 0 }));
@@ -394,9 +394,9 @@ fn ledger() {
     check("ledger");
 }
 
-/// Regression test for gossip nodes that follow each other in a cycle, so that none leads. In these
-/// schedules, a restarted leader adopts the previous leader's epoch, while its peers still follow the
-/// restarted leader.
+/// Regression test for a bug in the gossip backend: each node took another for the leader, so that none led.
+/// The seeds produce the trigger. A leader restarts and starts to follow its predecessor, while the other
+/// nodes still follow the restarted node.
 #[test]
 fn gossip_nodes_do_not_follow_each_other_for_ever() {
     for seed in [115, 1915, 1926] {

@@ -92,8 +92,9 @@ fn an_inline_follower_catches_up_on_more_data_than_fits_in_a_frame() {
     });
 }
 
-/// Triggers the panic in the store's observer callback. With Raft that callback runs in openraft's state
-/// machine task, and with the ledger in the task that drives the Malachite consensus library.
+/// Checks that a node fails if a task of its consensus library panics. The test panics in the store's
+/// observer callback, because that callback runs in such a task: openraft's state machine task with Raft, and
+/// the task that drives Malachite with the ledger.
 #[tokio::test(start_paused = true)]
 async fn a_panic_in_a_library_task_fails_its_node() {
     for (store, library) in [("raft", "openraft"), ("ledger", "Malachite")] {

@@ -47,8 +47,8 @@ struct Store<'a> {
     /// Describes what went wrong with this store in any trial of the experiment, such as a job that did not
     /// finish. The findings must mention it.
     failure: Option<String>,
-    /// Whether the store can replace failed voters but replaced none in these trials, so that the
-    /// measurements omit the cost of a replacement.
+    /// True if the store can replace failed voters but never did in these trials. The measurements then do
+    /// not include the cost of replacing a voter.
     omits_replacement: bool,
 }
 
@@ -66,9 +66,9 @@ fn replicates(series: &Series<'_>) -> bool {
     replication::described(&series.backend).is_some_and(|backend| backend.elects)
 }
 
-/// Returns the findings of an experiment that measured two or more stores: one named set of findings per
-/// network. If the experiment also varies other settings, the findings cover only one combination of those
-/// settings, preferably one in which the aggregator fails.
+/// Returns an experiment's findings for each network (`--link`) on which it measured two or more stores, each
+/// with a title. If the experiment also varies other settings, the findings cover only one combination of
+/// those settings, preferably one in which the aggregator fails.
 pub(super) fn of(experiment: &Experiment) -> Vec<(String, Answer)> {
     let trials: Vec<&Trial> = experiment.trials.iter().collect();
     let mut places = largest(&trials);
@@ -176,7 +176,8 @@ fn answer(
     Some(Answer { brief: [nodes, least, bytes, first, time], says, stores: table(&stores), figure })
 }
 
-/// Returns a table with one summary row per set of findings, or `None` unless there are several sets.
+/// Returns the overview table, with one row for each entry of `answers`. Returns `None` if there are fewer
+/// than two entries.
 pub(super) fn overview(answers: &[(String, Answer)]) -> Option<Table> {
     let row =
         |(name, answer): &(String, Answer)| [name.clone()].into_iter().chain(answer.brief.clone()).collect();
@@ -278,7 +279,8 @@ fn nodes_of(trial: &Trial) -> Option<u64> {
     Some(trial.cell.number("workers")? as u64 + 1)
 }
 
-/// Rephrases a setting for use in a sentence. Returns `None` for settings that the sentence already covers.
+/// Rephrases a setting for the opening sentence of a finding; for example, `kill@aggregator` becomes "an
+/// aggregator crash". Returns `None` for the number of workers or rounds, which the sentence omits.
 fn plainly(words: &str) -> Option<String> {
     match words {
         "placement simulated" => Some("simulated links".into()),
@@ -390,7 +392,8 @@ fn points(series: &Series<'_>) -> Vec<Point> {
     points.collect()
 }
 
-/// Returns `series` together with the experiment's trials that differ from it only in the number of workers.
+/// Extends `series` to all cluster sizes, by adding the experiment's trials that have the same settings but
+/// another number of workers.
 fn whole<'a>(experiment: &'a Experiment, series: &Series<'a>) -> Series<'a> {
     let but_workers = |trial: &Trial| {
         let mut cell = trial.cell.clone();

@@ -167,8 +167,8 @@ pub fn varying(trials: &[&Trial]) -> Vec<String> {
 }
 
 /// Groups `trials` into facets (separate figures) and series (lines within a figure), for plotting against
-/// the factor `x`. Another factor that varies for every backend splits the trials into facets. A factor that
-/// varies for only some backends splits those backends into several series.
+/// the factor `x`. If another factor varies for every backend, each of its values gets a separate facet. A
+/// factor that varies for only some backends gives each of those backends one series per value.
 #[must_use]
 pub fn facets<'a>(trials: &[&'a Trial], x: &str) -> Vec<Facet<'a>> {
     let others: Vec<String> = varying(trials)
@@ -216,8 +216,7 @@ fn series<'a>(trials: Vec<&'a Trial>, own: &[&String]) -> Series<'a> {
     }
 }
 
-/// Returns the words that follow the value of a `--link` key in a label, such as `Mbit/s` for
-/// `rate_mbit_per_s`.
+/// Returns the unit to print after the value of a `--link` setting, such as `Mbit/s` for `rate_mbit_per_s`.
 #[must_use]
 pub fn link_unit(setting: &str) -> &str {
     match setting {
@@ -272,7 +271,8 @@ fn sort_payload(trial: &Trial) -> String {
     if trial.cell.get("payload") == "inline" { String::new() } else { trial.cell.get("payload").to_owned() }
 }
 
-/// Returns a sort key that orders numbers numerically.
+/// Pads a numeric `value` with zeros, so that sorting as text gives numeric order. Other values are returned
+/// unchanged.
 fn sortable(value: &str) -> String {
     value.parse::<f64>().map_or_else(|_| value.to_owned(), |number| format!("{number:020.6}"))
 }

@@ -199,8 +199,8 @@ fn words(cell: &Cell, across: &[String]) -> String {
     factors.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns one value per measured quantity of `trial`. Repeated measurements within the trial are reduced to
-/// one value, because they are not independent samples.
+/// Returns one value per measured quantity of `trial`. Repeated measurements within the trial, such as its
+/// round times, are reduced to one value (such as their median), because they are not independent samples.
 fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
     let rounds = trial.rounds_finished();
     let per_round = |total: u64| total.checked_div(rounds);
@@ -212,7 +212,7 @@ fn samples_of(trial: &Trial) -> Vec<(&'static str, u64)> {
     let stage = |pick: fn(&schema::rows::Failover) -> Option<u64>| {
         median(&trial.aggregator_failovers().filter_map(pick).collect::<Vec<u64>>())
     };
-    // Key-value trials have only these summary metrics.
+    // Key-value trials record no rounds, so their metrics are read from the trial's summary.
     let figure = |name| trial.figure(name).filter(|_| trial.valid);
     // Treat 0 as missing: it is recorded for nodes that did not report a value.
     let told = |value: u64| (value > 0).then_some(value);

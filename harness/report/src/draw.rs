@@ -88,7 +88,8 @@ pub struct Scale {
 }
 
 impl Scale {
-    /// Creates a linear scale from 0 to a round number that is at least `highest`.
+    /// Creates a linear scale that maps values onto the coordinates `from` to `to`. The values range from 0
+    /// to a round number that is at least `highest`.
     #[must_use]
     pub fn from_zero(highest: f64, from: f64, to: f64) -> Self {
         let highest = if highest > 0.0 { highest } else { 1.0 };
@@ -96,7 +97,7 @@ impl Scale {
         Self { lo: 0.0, hi: (highest / step - 1e-9).ceil() * step, from, to, log: false }
     }
 
-    /// Creates a linear scale from exactly `lo` to `hi`.
+    /// Creates a linear scale that maps the values `lo` to `hi` onto the coordinates `from` to `to`.
     #[must_use]
     pub fn between(lo: f64, hi: f64, from: f64, to: f64) -> Self {
         Self { lo, hi: if hi > lo { hi } else { lo + 1.0 }, from, to, log: false }
@@ -226,7 +227,7 @@ pub fn x_axis(area: Area, scale: &Scale, name: &str) -> Markup {
 pub enum Key {
     /// A box with this CSS class.
     Box(String),
-    /// A line with a dot: classes of the line and of the dot.
+    /// A line with a dot. The fields are the CSS classes of the line and of the dot.
     Line(String, String),
 }
 

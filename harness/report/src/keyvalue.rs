@@ -48,7 +48,7 @@ pub(super) fn table(experiment: &Experiment) -> Table {
     // If faults were injected, add columns for their impact on clients: the longest gap in service and the
     // availability.
     let is_faulty = |trial: &&Trial| {
-        // Older results record the number of injected faults under the last two names.
+        // Older results call the number of injected faults `faults_struck` or `disturbances`.
         let injected = ["faults_injected", "faults_struck", "disturbances"]
             .into_iter()
             .filter_map(|name| trial.figure(name));
@@ -176,8 +176,8 @@ mod tests {
         faulty.figures.insert("longest_gap_ns".into(), "1234000000".into());
         faulty.figures.insert("availability_available_ppm".into(), "876500".into());
         let mut disturbed = faulty.clone();
-        // Also test a trial without a `fault` setting, which is the case if all trials of an experiment have
-        // the same faults. The recorded number of faults must then be used.
+        // Also test a trial that has no `fault` setting. The table must then recognise from the recorded
+        // number of faults that faults were injected.
         disturbed.cell.0.remove("fault");
         disturbed.figures.insert("disturbances".into(), "1".into());
         for trial in [faulty, disturbed] {

@@ -195,8 +195,8 @@ fn shared_option(trial: &Trial, option: &str) -> Option<String> {
     if option == "payload" {
         return Some(trial.cell.get(option).to_owned()).filter(|value| !value.is_empty());
     }
-    // Read the value from the recorded command line that repeats the trial, which also lists options left at
-    // their defaults.
+    // Read the value from `repeat`, the recorded command that reruns the trial. That command lists every
+    // option, including those left at their defaults.
     let mut words = shell::words(trial.figures.get("repeat")?)?.into_iter();
     let given = words
         .find(|word| word.strip_prefix("--").map(replication::settings::current_name) == Some(option))
@@ -205,8 +205,8 @@ fn shared_option(trial: &Trial, option: &str) -> Option<String> {
     given.or_else(|| (option == "compression").then(|| "off".to_owned()))
 }
 
-/// Returns a warning that the comparison is unfair if no value of `option` was used by all stores in
-/// `trials`.
+/// Checks that the stores in `trials` were measured with a common value of `option`. If they were not,
+/// returns a warning, because comparing them would be unfair.
 fn unlike<'a>(name: &str, trials: impl IntoIterator<Item = &'a Trial>, option: &str) -> Option<String> {
     let mut values: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
     for trial in trials {

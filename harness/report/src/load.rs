@@ -21,10 +21,10 @@ use super::cell;
 use super::study::{Elections, Experiment, Provenance, Study, Trial};
 use crate::map::{self, Map};
 
-/// Name of the experiment that groups single runs.
+/// Results of `harness run` are reported together as one experiment, which gets this name.
 pub const RUNS: &str = "runs";
-/// How many levels below a given folder to search for results folders. Two levels let `results` find
-/// `results/<experiment>/<time>-<host>`.
+/// How many levels below a given folder to search for results folders. With two levels, the user can give
+/// `results` to include every `results/<experiment>/<time>-<host>`.
 const DEPTH: u32 = 2;
 
 /// What kind of results a folder holds, as its manifest says.
@@ -50,9 +50,11 @@ struct Folder {
     manifest: Value,
 }
 
-/// Reads `dirs`. Single runs become the trials of one experiment; they must come from the same build and
-/// machine, and cannot be mixed with experiments. Folders without results, such as those of killed runs, are
-/// skipped unless there are no others.
+/// Loads the results folders in `dirs`.
+///
+/// Folders from `harness run` are combined into one experiment. They must come from the same build and
+/// machine, and cannot be mixed with folders from `harness experiment`. A folder without results, such as
+/// that of a killed run, is skipped; it is an error only if no folder has results.
 ///
 /// # Errors
 /// Returns [`Usage`] if a folder cannot be reported, alone or together with the others. Also fails on I/O
@@ -317,7 +319,8 @@ impl Folder {
         let mut trials = vec![trial];
         self.fill(&mut trials, |_| Some(0))?;
         let mut trial = trials.pop().context("a run is one trial")?;
-        // A resumed run evaluates the last finished round again, but that round belongs to the earlier run.
+        // A resumed run evaluates the last finished round again. Drop that round's row, because the round
+        // belongs to the earlier run.
         let before = self.manifest.get("rounds_before").and_then(Value::as_u64).unwrap_or(0);
         trial.rounds.retain(|row| row.round > before);
         Ok(trial)
@@ -441,8 +444,9 @@ fn refuse(dir: &Path, wrong: impl std::fmt::Display, remedy: impl std::fmt::Disp
     Usage(format!("{} {wrong}; {remedy}", dir.display())).into()
 }
 
-/// Returns the results folders up to two levels below `dir`, or `dir` itself if it is one or contains none.
-/// Single runs are skipped if there are experiments or elections, because they cannot be reported together.
+/// Returns the results folders up to two levels below `dir`. Returns only `dir` if it is itself a results
+/// folder, or if none is found. Single runs are skipped if there are experiments or elections, because they
+/// cannot be reported together.
 #[must_use]
 pub fn results_in(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
@@ -469,7 +473,8 @@ fn collect(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns the last two path components, which identify the experiment and the run wherever the folder is.
+/// Returns the last two components of `dir`, such as `<experiment>/<time>-<host>`. They identify the results
+/// independently of where they are stored.
 fn folder_name(dir: impl AsRef<Path>) -> String {
     let parts: Vec<String> =
         dir.as_ref().components().map(|part| part.as_os_str().to_string_lossy().into_owned()).collect();

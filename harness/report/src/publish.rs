@@ -46,8 +46,8 @@ pub fn check(out: &Path) -> anyhow::Result<()> {
         Err(_) => refuse("not a readable folder"),
         Ok(entries) => {
             let entries: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-            // A report that is checked into git has no index.html, so accept its figures in place of that.
-            // In a report on several experiments, they are in the experiments' folders.
+            // Recognise an earlier report by report.md plus either index.html or `figures` (reports in git
+            // have no index.html). A report on several experiments has these files in its subfolders.
             let is_report = |folder: &Path| {
                 folder.join("report.md").exists()
                     && ["index.html", "figures"].iter().any(|name| folder.join(name).exists())

@@ -46,7 +46,8 @@ pub struct Version {
     pub label: &'static str,
     /// CSS class for its colour.
     pub class: &'static str,
-    /// (learning, replication) bytes of each run, by number of workers.
+    /// For each number of workers, the bytes that each run sent on the learning plane and on the replication
+    /// plane.
     pub bytes: BTreeMap<u64, Vec<(u64, u64)>>,
 }
 

@@ -137,8 +137,8 @@ fn two_aggregators_ns(trial: &Trial) -> u64 {
     spans.values().sum()
 }
 
-/// Returns the start time of each epoch: the time of its election after a fault, or of its first recorded
-/// row.
+/// Returns the start time of each epoch. This is the earliest recorded sign of the epoch: its aggregator's
+/// election, or the start of its first checkpoint write or round.
 fn first_signs(trial: &Trial) -> BTreeMap<Epoch, u64> {
     let elected = trial
         .failovers

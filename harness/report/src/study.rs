@@ -21,7 +21,8 @@ impl Cell {
         self.0.get(factor).map_or("", String::as_str)
     }
 
-    /// Returns the store's label: the backend, and the payload if the backend replicates.
+    /// Returns the store's label, such as `raft digest`: the backend followed by the payload mode. The mode
+    /// is omitted for backends that do not replicate.
     #[must_use]
     pub fn store(&self) -> String {
         let (backend, payload) = (self.get("backend"), self.get("payload"));

@@ -47,9 +47,11 @@ fn interval(values: &[u64]) -> String {
     })
 }
 
-/// Groups `trials` into facets, each restricted to the largest value of the factor that the experiment
-/// varies. Also returns a suffix for the table title, such as `, 10 workers`, if all facets have the same
-/// largest value; otherwise the suffix is empty.
+/// Selects the trials for a table: those at the largest value of the varied setting (such as the number of
+/// workers), grouped by their other settings.
+///
+/// Also returns a suffix for the table's title that names this value, such as `, 10 workers`. The suffix is
+/// empty if the groups have different largest values.
 fn places<'a>(trials: &[&'a Trial]) -> (String, Vec<Largest<'a>>) {
     let mut found = largest(trials);
     let shared = found.first().map(|first| first.at.clone()).unwrap_or_default();

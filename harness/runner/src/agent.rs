@@ -150,8 +150,8 @@ struct Supervisor {
     capture: Option<Capture>,
     store: Option<StoreFolder>,
     watch: Watch,
-    /// The report that the node was killed at the controller's request. It is sent as the agent's last
-    /// message.
+    /// The message that tells the controller that the node was killed as requested. It is held back and sent
+    /// last, after all of the node's output.
     killed: Option<FromNode>,
     /// When the last message from the controller arrived.
     heard: Instant,

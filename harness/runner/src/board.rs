@@ -31,7 +31,7 @@ pub struct Board {
     pub mains_power: bool,
     /// Memory that is free or can be freed, in bytes.
     pub memory_available_bytes: u64,
-    /// Space that is free in [`STORES`], in bytes.
+    /// Free disk space in the folder [`STORES`], in bytes.
     pub disk_available_bytes: u64,
 }
 
@@ -162,7 +162,8 @@ impl Watch {
         Self::default()
     }
 
-    /// Records a reading. Returns whether the board is throttled or has been since the first reading.
+    /// Records a reading. Returns whether the board is throttled now or was at any time since the first
+    /// reading.
     pub fn note(&mut self, board: &Board) -> bool {
         // Ignore a reading that has no throttling flags. If it became the baseline, a later reading would
         // count throttling that happened before the run.

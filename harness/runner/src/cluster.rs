@@ -51,8 +51,9 @@ pub struct NodeView {
     /// The node's resources, and the score computed from them that rates how suitable the node is as
     /// aggregator.
     pub resources: Option<(Resources, u32)>,
-    /// The node's traffic counters when it began to work on the job or, if it was left out of the first round,
-    /// at its first status during the job.
+    /// The baseline from which the node's traffic during the job is measured: its counters when it began to
+    /// work on the job. For a node that was not selected for the first round, the baseline comes from its
+    /// first status report during the job.
     pub begin: Option<Counted>,
 }
 
@@ -164,7 +165,8 @@ pub struct Cluster {
     /// The voters as last reported, in ascending order. Empty if none were reported.
     pub voters: Vec<NodeId>,
     pub incidents: Incidents,
-    /// The id of the first status request after the end of the run.
+    /// The id of the first status request after the end of the run. Answers to it, or to a later request,
+    /// count as the nodes' final statuses.
     last_request: Option<u64>,
 }
 
@@ -357,7 +359,8 @@ impl Cluster {
         let last = self.last_request.is_some_and(last);
         let job_has_begun = self.nodes.values().any(|view| view.begin.is_some());
         if let Some(view) = self.nodes.get_mut(&node) {
-            // A node that is not sampled receives no instruction, but its store already works for the job.
+            // A node that is not selected for a round does not report `JobBegun`, although its store already
+            // replicates the job's checkpoints. So take its traffic baseline from this status.
             if job_has_begun && view.state == ProcessState::Ready && view.begin.is_none() {
                 view.begin = Some(Counted::of(&status));
             }
@@ -423,8 +426,9 @@ impl Cluster {
                     view.resources = Some((*resources, *score));
                 }
                 NodeEvent::Node(Lifecycle::JobBegun { counted }) => {
-                    // This baseline is more exact than one taken from a status, unless checkpoints have been
-                    // replicated in between.
+                    // Prefer these counters as the traffic baseline, because they are more exact than those
+                    // from a status report. But keep an earlier baseline once checkpoints have been written,
+                    // or the traffic of those checkpoints would not be counted.
                     if view.begin.is_none() || self.puts.is_empty() {
                         view.begin = Some(Counted::clone(counted));
                     }

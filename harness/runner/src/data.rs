@@ -33,9 +33,9 @@ pub fn status(path: &Path) -> Result<DatasetStatus, Usage> {
     federated::status(path).map_err(|error| Usage(format!("{error}; name a folder or archive with CIFAR-10")))
 }
 
-/// Checks that a run can use the data at `path`: every file is complete and every label is valid. If `path`
-/// holds only one node's shard of the dataset, every entry of `pieces` must name that shard. Reads only the
-/// labels.
+/// Checks that a run can use the dataset at `path`: every file is complete and every label is valid. `pieces`
+/// lists the shards that the run will read. If `path` holds only one node's shard, the run must read no
+/// other. The check reads only the labels, not the images.
 ///
 /// # Errors
 /// One line that names the first problem and a remedy.
@@ -102,7 +102,7 @@ pub fn fetch(
         .map_err(|error| Usage(format!("{}: {error}; name a folder that can be written", dir.display())))?;
     let outcome = fetch_into(download, dir, &target, progress);
     if outcome.is_err() && created {
-        // Removes the folder only if it is empty, to preserve other files.
+        // Remove the folder that was created above. This fails if it is not empty, so no files are lost.
         let _ = fs::remove_dir(dir);
     }
     outcome.map(|()| target)

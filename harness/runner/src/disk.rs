@@ -184,8 +184,9 @@ impl Folder {
     }
 }
 
-/// Opens the store folder of `trial`, by default `store` in `results`, and records it in the plan. Returns
-/// `None` if the stores are in memory, simulated, remote or managed by an external system.
+/// Opens the folder for the stores of `trial`, and records its location in the plan. The default is the
+/// subfolder `store` of the results folder `results`. Returns `None` if the stores are in memory, simulated,
+/// remote or managed by an external system such as etcd.
 ///
 /// # Errors
 /// As [`Folder::open`].

@@ -412,7 +412,7 @@ mod tests {
             "31.4 %",
             "31 ms for 248.0 kB",
             "9.2 kB",
-            "per failure           0 B",
+            "per failure          0 B",
             "voters replaced",
             "failover (2, median)",
             "agreed 1.20 s,\n                        restored 1.20 s,",

@@ -16,7 +16,8 @@ pub(crate) const SSH_FAILED: i32 = 255;
 const CANNOT_EXECUTE: i32 = 126;
 const NOT_FOUND: i32 = 127;
 
-/// Timeouts for an unresponsive host, while connecting and once connected.
+/// ssh timeouts for an unresponsive host. Connecting may take `CONNECT_TIMEOUT_S`. After that, ssh sends a
+/// keep-alive every `ALIVE_INTERVAL_S`, and disconnects if `ALIVE_COUNT` in a row go unanswered.
 const CONNECT_TIMEOUT_S: u32 = 10;
 const ALIVE_INTERVAL_S: u32 = 5;
 const ALIVE_COUNT: u32 = 3;

@@ -1,4 +1,4 @@
-//! Plans for tests.
+//! Example plans, trials and hosts for use in tests.
 
 use std::net::Ipv4Addr;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// Version of the layout of a results folder.
+/// Version of the file formats in a results folder. Reports refuse a folder with a different version.
 pub const LAYOUT: u32 = 1;
 /// File name of the trained model in a results folder.
 pub const MODEL: &str = "model.safetensors";

@@ -8,7 +8,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use workloads::keyvalue::history::Operation;
 
-/// Size of the IPv4 and UDP headers of a datagram. Captures count them, and transports do not.
+/// Size of the IPv4 and UDP headers of a datagram. A packet capture counts these bytes and a transport's
+/// counters do not, so they are added to the latter for comparison.
 pub const DATAGRAM_HEADER_BYTES: u64 = 28;
 
 /// A column of a table.
@@ -234,7 +235,8 @@ pub fn phase_rank(phase: &str) -> u8 {
 }
 
 row! {
-/// A row of events.csv: a rare event concerning a store or the choice of aggregator.
+/// A row of events.csv: an infrequent event, such as a change of voters, a disk problem or a leadership
+/// transfer.
 pub struct RareEvent {
     /// Time of the event.
     pub at_ns: u64,
@@ -269,9 +271,9 @@ pub struct Node {
     pub life: u32,
     /// How the process exited: `exit code 0` for a clean exit, `killed (SIGKILL)`, ...
     pub state: String,
-    /// When the next three columns were recorded. `end`: after the run finished. `earlier`: the node was
-    /// still a member but no longer answered, so it has this checkpoint or a newer one. `gone`: the node died
-    /// or left before the end.
+    /// How current the next three columns are. `end`: the node reported them after the run finished.
+    /// `earlier`: the node was still a member at the end but sent no final report, so it may also have had a
+    /// newer checkpoint. `gone`: the node died or left the cluster before the end.
     #[serde(default)]
     pub latest_as_of: Option<AsOf>,
     /// Round of the newest acknowledged global checkpoint whose bytes the node had.
@@ -308,11 +310,11 @@ pub struct Node {
     pub replication_received_bytes: Option<u64>,
     /// Packets declared lost on the replication plane.
     pub replication_lost_packets: Option<u64>,
-    /// Processor speed, in MB hashed with BLAKE3 per second of CPU time. The best of many 1 MiB runs on one
-    /// core is rounded to the nearest power of two, so that identical machines score the same, and multiplied
-    /// by the number of cores. A machine near the boundary between two powers may get either value; use
-    /// `--suitability` to set a fixed one. Values set with that option appear unchanged in this column and
-    /// the next four.
+    /// Processor speed, in MB hashed with BLAKE3 per second. The node hashes 1 MiB many times on one core and
+    /// takes the best speed, measured in CPU time. It rounds that to the nearest power of two, so that
+    /// identical machines score the same, and multiplies it by the number of cores. A machine near a rounding
+    /// boundary may get either value; use `--suitability` to set a fixed one. Values set with that option
+    /// appear unchanged in this column and the next four.
     pub cpu_mb_per_s: Option<u64>,
     /// Main memory.
     pub memory_bytes: Option<u64>,
@@ -335,11 +337,11 @@ pub struct Traffic {
     pub node: u64,
     /// `learning` (training traffic) or `replication` (the store's traffic).
     pub plane: String,
-    /// The period that the row covers. `startup` (connecting, the first election, joining) lasts until the
-    /// node starts work on the job: an aggregator just before it sends its first instruction, a worker when
-    /// it receives its first one. For a node that is left out of the first round or starts later, it ends with
-    /// the node's first status during the job. `job` lasts from then until the node's last status, which on a clean exit
-    /// follows the closing of its sockets. A node that never started work has only `startup`.
+    /// The period that the row covers: `startup` (connecting, the first election, joining) or `job`. `job`
+    /// begins when the node sends or receives its first training instruction. For a node that misses the
+    /// first round, it begins with the node's first status report during the job. It ends with the node's
+    /// last status report, which on a clean exit is sent after the sockets are closed. A node that never
+    /// started work has only `startup`.
     pub span: String,
     /// What the row counts. `frames`: encoded messages, without QUIC, TLS, UDP and IP overhead. `datagrams`:
     /// UDP payload, including QUIC and TLS overhead but not the UDP and IP headers (28 bytes per datagram).
@@ -374,7 +376,8 @@ pub struct Clock {
     pub at_ns: u64,
     /// The node's CLOCK_MONOTONIC minus the controller's.
     pub offset_ns: i64,
-    /// Error bound of the offset: half the round trip of the measurement, plus 100 ns per ms of its age.
+    /// Error bound of the offset: half the round-trip time of the measurement, plus 100 ns of clock drift for
+    /// every millisecond since the measurement.
     pub uncertainty_ns: u64,
 }
 }
@@ -471,9 +474,9 @@ pub struct Capture {
     /// `capture` (on the node's own interface) or `loopback`. Loopback packets can be as large as 64 KB, so
     /// loopback counts understate the header overhead of a real network.
     pub source: Source,
-    /// Whether each captured packet was one packet on the wire. This holds if the offloads that merge packets
-    /// (TSO, GSO, GRO) were off and no packet has exceeded the MTU since the capture started. Always false on
-    /// loopback.
+    /// Whether the capture saw the packets as they were on the wire, without the kernel merging any. True if
+    /// segmentation offloads (TSO, GSO, GRO) were off and no captured packet has exceeded the MTU. Always
+    /// false on loopback.
     pub exact: bool,
 }
 }
@@ -555,8 +558,8 @@ pub struct Election {
     /// CLOCK_MONOTONIC right before the signal was sent.
     #[serde(alias = "struck_at_ns")]
     pub injected_at_ns: u64,
-    /// Age of the aggregator's last heartbeat at that time, on the survivor that suspected first; empty if
-    /// the backend does not report it.
+    /// How long before the fault the aggregator's last heartbeat reached the survivor that was first to
+    /// suspect it; empty if the backend does not report this.
     pub heartbeat_age_ns: Option<u64>,
     /// The earliest time after the fault at which the election timeouts allow an election to start (see
     /// METHODOLOGY.md).

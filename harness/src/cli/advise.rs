@@ -47,11 +47,11 @@ pub struct AdviseArgs {
     pub survive: u64,
     /// Instead of killing nodes, replay this record of when machines joined and failed.
     ///
-    /// Give spot instead of a file for a built-in example, in which a cloud provider reclaims spot instances
+    /// --availability spot replays a built-in example, in which a cloud provider reclaims spot instances
     /// every few minutes. See docs/NETWORKS.md for the file format.
     #[arg(long, value_name = "FILE")]
     pub availability: Option<String>,
-    /// Replay the --availability trace this many times as fast as it was recorded.
+    /// Speed up the replay of the --availability trace by this factor.
     #[arg(long, value_name = "FACTOR", requires = "availability")]
     pub availability_speed: Option<f64>,
     /// Rounds to simulate [default: 3, or 10 with --availability].

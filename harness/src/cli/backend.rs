@@ -43,7 +43,7 @@ fn as_help(sentence: &'static str) -> &'static str {
     sentence.trim_end_matches('.')
 }
 
-/// Returns a parser that accepts the names of the `wanted` backends.
+/// Returns a parser for `--backend` that accepts only the backends for which `wanted` returns true.
 pub(super) fn backends(wanted: fn(&Description) -> bool) -> impl TypedValueParser<Value = BackendArg> {
     let choices = BACKENDS.iter().filter(|choice| wanted(choice.description));
     let names = choices.map(|BackendChoice { description, .. }| {
@@ -93,7 +93,7 @@ pub struct BackendArgs {
     #[arg(long, value_parser = backends(|_| true), default_value = "raft", help_heading = "Replication")]
     pub backend: BackendArg,
     /// Use the store only to elect the aggregator. No checkpoints are written, so a new aggregator starts the
-    /// job from the beginning. Dautov and Husom (2024) call this self-recovery level 2; see docs/RECOVERY.md.
+    /// job from the beginning. docs/RECOVERY.md compares this mode (level 2) with other degrees of recovery.
     #[arg(long, help_heading = "Replication")]
     pub stateless: bool,
     /// Whether checkpoint bytes travel inside the replicated log or separately [default: digest; with the
@@ -103,8 +103,8 @@ pub struct BackendArgs {
     /// How the nodes distribute a large model's parameters and average its updates [default: swarm; star if
     /// all nodes share one radio channel, as with Wi-Fi].
     ///
-    /// Three cases always use star: models below 512 kB, log entries with --payload inline, and training
-    /// traffic with --resend.
+    /// Whatever this option says, star is used for models below 512 kB, for checkpoints if --payload inline
+    /// is given, and for training traffic if --resend is given.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub exchange: Option<ExchangeArg>,
     /// Whether to compress checkpoints for transfer [default: auto with `harness serve`, otherwise off].
@@ -145,11 +145,11 @@ pub struct BackendArgs {
     /// (--election-timeout).
     #[arg(long, help_heading = "Replication")]
     pub fast_failover: bool,
-    /// Which node should be the aggregator while no node fails.
+    /// Policy for choosing the aggregator while no node fails.
     ///
-    /// With first, the elected node stays the aggregator. With latency, the node with the lowest mean
-    /// round-trip time to its peers takes over. With suitability, the node with the best hardware takes over
-    /// (CPU speed, memory, bandwidth and mains power). With rotate:SECONDS, the nodes take turns.
+    /// "first" keeps the elected node. "latency" transfers leadership to the node with the lowest mean
+    /// round-trip time to its peers, and "suitability" to the node with the best hardware (CPU speed, memory,
+    /// bandwidth and mains power). "rotate:SECONDS" lets the nodes take turns.
     ///
     /// Leadership is transferred between rounds; a failure still triggers an election. With raft-subset, only
     /// voters can become the aggregator.
@@ -245,8 +245,8 @@ impl BackendArgs {
             (shared.election_timeout_lo_ns, shared.election_timeout_hi_ns) =
                 (nanoseconds(low), nanoseconds(high));
             let heartbeat_ns = Shared::of(backend, &Conditions { nodes: 0, ..conditions }).heartbeat_ns;
-            // Lengthen the heartbeat interval for a slow link, but keep it below half of the minimum election
-            // timeout. Otherwise validation would reject an election timeout that the user gave.
+            // A slow link lengthens the default heartbeat interval. Cap the interval below half of the
+            // minimum election timeout that the user gave, because validation rejects a longer interval.
             let longest_ns =
                 (shared.election_timeout_lo_ns / 2).saturating_sub(nanoseconds(Duration::from_millis(1)));
             shared.heartbeat_ns = heartbeat_ns.min(longest_ns).max(backend.heartbeat_ns);
@@ -257,8 +257,8 @@ impl BackendArgs {
         shared.payload = match self.payload {
             Some(PayloadArg::Inline) => Payload::Inline,
             Some(PayloadArg::Digest) => Payload::Digest,
-            // By default, all replicating stores send checkpoints by digest, so that comparisons between them
-            // are fair.
+            // Give all replicating stores the same default, `--payload digest`, so that comparisons between
+            // them are fair.
             None if backend.elects && checkpoint_bytes.is_some() => Payload::Digest,
             None => backend.payload,
         };

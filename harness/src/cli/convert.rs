@@ -1,4 +1,5 @@
-//! Converts options to a validated plan. [`Trial::options`] is the inverse.
+//! Converts the options of `harness run` to a validated [`Trial`], the full description of one run.
+//! [`Trial::options`] converts in the other direction.
 
 use std::fmt::Display;
 use std::net::Ipv4Addr;
@@ -28,7 +29,8 @@ impl RunArgs {
     pub fn to_trial(&self, random_seed: u64) -> Result<Trial, Usage> {
         let trial = self.unchecked(random_seed)?;
         trial.validate().map_err(|Usage(message)| match &self.availability {
-            // The user did not write these options: `with_hosts` generated them.
+            // Name the trace in the error, because `with_hosts` generated the offending `--fault` or
+            // `--member` option from it. The user never typed that option.
             Some(trace) if message.starts_with("--fault") || message.starts_with("--member") => {
                 Usage(format!("--availability {trace} is replayed as {message}"))
             }
@@ -37,7 +39,7 @@ impl RunArgs {
         Ok(trial)
     }
 
-    /// Builds the trial, but leaves the final call of [`Trial::validate`] to the caller.
+    /// Builds the trial from the options without calling [`Trial::validate`] on it.
     pub(super) fn unchecked(&self, random_seed: u64) -> Result<Trial, Usage> {
         let placement = self.placement;
         plan::validate_nodes(self.nodes(), placement)?;
@@ -96,7 +98,8 @@ impl RunArgs {
     /// Resolves relative paths against `folder`, so that the options work from any directory.
     #[must_use]
     pub fn seen_from(mut self, folder: &Path) -> Self {
-        // On remote hosts these paths refer to the hosts' own file systems.
+        // With a remote placement, leave the paths of the dataset, the initial model and the Flower app
+        // unchanged, because they refer to files on the remote hosts.
         let here = !self.placement.is_remote();
         let local = [self.data.as_mut(), self.initial.as_mut(), self.workload.flower.app.as_mut()];
         let [data, initial, app] = local.map(|file| file.filter(|_| here));
@@ -117,8 +120,8 @@ impl RunArgs {
         self
     }
 
-    /// Returns the number of nodes. Call [`with_hosts`](Self::with_hosts) first to default to the number of
-    /// hosts.
+    /// Returns `--nodes` or its default. With remote hosts, call [`with_hosts`](Self::with_hosts) first,
+    /// because it sets the default to the number of hosts.
     #[must_use]
     pub fn nodes(&self) -> u64 {
         self.nodes.unwrap_or(DEFAULT_NODES)
@@ -192,7 +195,8 @@ impl RunArgs {
         self.hosts.read(source).map(Some)
     }
 
-    /// Returns the resource overrides from the options and the inventory. Options take precedence.
+    /// Returns the hardware values (such as CPU speed) that replace the measured ones when nodes are ranked
+    /// as aggregators. They come from `--suitability` or, for nodes that it omits, from the inventory.
     fn suitability(&self, inventory: Option<&Inventory>) -> Vec<Override> {
         let mut all = self.store.suitability.clone();
         for given in inventory.map(Inventory::resources).unwrap_or_default() {

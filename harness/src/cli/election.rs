@@ -96,8 +96,7 @@ impl ElectionArgs {
         Ok(trial)
     }
 
-    /// Returns the `harness run` options that start the same store on the same nodes as these election
-    /// options.
+    /// Translates these options into the `harness run` options for the same store and nodes.
     fn run_args(&self) -> Result<RunArgs, Usage> {
         let defaults = RunArgs::augment_args(clap::Command::new("run")).try_get_matches_from(["run"]);
         let defaults = defaults.and_then(|defaults| RunArgs::from_arg_matches(&defaults));
@@ -116,7 +115,8 @@ impl ElectionArgs {
             out: self.out.clone(),
             json: self.json,
             quiet: self.quiet,
-            // Use the smallest parameter size, because an election benchmark writes only small entries.
+            // An election benchmark has no model and writes only small entries, so give the smallest allowed
+            // model size.
             parameter_bytes: Some(Size(4)),
             ..defaults
         })

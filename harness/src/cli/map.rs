@@ -14,8 +14,8 @@ pub struct MapArgs {
     /// Print the TOML definition of the built-in comparison (its job, stores and scenarios), and exit.
     #[arg(long, exclusive = true)]
     pub print: bool,
-    /// Run only this scenario, such as LAN. The output of --print lists the scenarios as settings.
-    /// Repeatable.
+    /// Run only this scenario, such as LAN. For the names, see the "settings" entries in the output of
+    /// --print. Repeatable.
     #[arg(long, value_name = "SETTING")]
     pub only: Vec<String>,
     /// Simulations of each store in each scenario, each with a different seed [default: 20].
@@ -27,7 +27,8 @@ pub struct MapArgs {
     /// Change an option of `harness run` in every run, such as rounds=30. Repeatable.
     #[arg(long, value_name = "OPTION=VALUE", value_parser = assignment)]
     pub set: Vec<(String, String)>,
-    /// Skip the runs on real processes, which check the simulator's accuracy and need root.
+    /// Run only simulations. By default, some scenarios also run on real processes to check the simulator's
+    /// accuracy, which needs root.
     #[arg(long)]
     pub simulate_only: bool,
     /// Resume the interrupted comparison in this results folder by running its missing runs.

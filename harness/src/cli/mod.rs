@@ -122,7 +122,7 @@ pub enum Command {
     /// `harness serve` node. Load the exported file with PyTorch or NumPy, or continue training from it with
     /// `harness run --initial FILE`.
     Export(ExportArgs),
-    /// Start a node on this host and relay between it and the controller over ssh.
+    /// Start a node on this host and relay messages between it and the controller over ssh.
     #[command(hide = true)]
     Agent,
     /// Run as a node, controlled over stdin and stdout. Started by `run`.
@@ -156,8 +156,8 @@ pub enum Command {
     ///
     /// Both folders must hold runs or experiments, or both must hold elections. For each combination of
     /// settings that occurs in both, prints the medians, their ratio with a bootstrap confidence interval,
-    /// and whether the difference is significant (rank-sum test, with a 5 % chance of any false positive).
-    /// Differences with too few samples to decide are marked.
+    /// and whether the difference is significant (rank-sum test, with at most a 5 % chance of a false
+    /// positive across all comparisons). If there are too few samples to decide, the output says so.
     Compare(CompareArgs),
     /// Write a machine-readable index of recorded results, for archiving.
     ///
@@ -205,9 +205,9 @@ pub enum Command {
     /// Show the live status of the nodes in a running cluster.
     ///
     /// Shows each node's role, epoch, round, checkpoint age, bytes sent per second and latencies, and how
-    /// close the node is to suspecting that a peer has failed. The run must have been started with --metrics.
-    /// On a terminal the view refreshes until Ctrl-C; otherwise it is printed once. Unreachable nodes are
-    /// listed with the error. Exits with code 1 if no node responds.
+    /// strongly the node suspects that a peer has failed. The run must have been started with --metrics. On a
+    /// terminal the view refreshes until Ctrl-C; otherwise it is printed once. Unreachable nodes are listed
+    /// with the error. Exits with code 1 if no node responds.
     Watch(WatchArgs),
     /// Print a completion script for a shell.
     ///
@@ -358,8 +358,8 @@ pub struct DoctorArgs {
     /// The hosts to check.
     #[command(flatten)]
     pub hosts: HostArgs,
-    /// Also check that the dataset is at this path on every host. Whether each host has the right part of the
-    /// dataset is checked only when a run starts.
+    /// Also check that the dataset is at this path on every host. If the dataset was split with `harness data
+    /// shards`, a wrong shard is detected only when a run starts.
     #[arg(long, value_name = "DIR|ARCHIVE")]
     pub data: Option<PathBuf>,
     /// Check that the hosts support this training engine.
@@ -385,8 +385,8 @@ pub struct ReportArgs {
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
     /// Also insert the findings and summary tables into this file, between the lines `<!-- harness report
-    /// -->` and `<!-- end of harness report -->`. If the first line is `<!-- harness answers -->`, insert
-    /// only the findings.
+    /// -->` and `<!-- end of harness report -->`. To insert only the findings, use `<!-- harness answers -->`
+    /// as the opening marker.
     #[arg(long, value_name = "FILE")]
     pub splice: Option<PathBuf>,
 }
@@ -498,10 +498,10 @@ pub enum DataCommand {
 /// What is written to the store in each round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum ProfileArg {
-    /// The averaged parameters, once per round.
+    /// Write the averaged parameters once per round.
     Once,
-    /// The global parameters three times per round, as in Dautov and Husom (2024): before training, after
-    /// averaging and before evaluation.
+    /// Write the global parameters three times per round, as in Dautov and Husom (2024): before training,
+    /// after averaging and before evaluation.
     Paper,
     /// Like `paper`, but with one write per tensor, and each worker also writes the global parameters that it
     /// received. This matches the prototype that Dautov and Husom published.

@@ -7,8 +7,8 @@ use schema::plan::{Durability, Plan, Trial};
 use super::convert::check_network;
 use super::{Cli, RunArgs};
 
-/// Options that may differ from the resumed run's. `--fault` is among them because the original run's faults
-/// are not injected again, so the user may give new ones.
+/// Options that the user may change when resuming a run with `--resume`. `--fault` is allowed because a
+/// resumed run does not repeat the original run's faults.
 const BESIDE_RESUME: &[&str] = &["resume", "fault", "store", "cluster", "out", "json", "quiet"];
 /// Options that may override the plan loaded with `--plan`.
 const BESIDE_PLAN: &[&str] = &["plan", "seed", "network", "store", "cluster", "out", "json", "quiet"];

@@ -64,8 +64,7 @@ pub struct RunArgs {
     /// effect with --payload inline.
     #[arg(long, help_heading = "Replication")]
     pub no_reuse: bool,
-    /// Whether a node's store survives a restart [default: memory; disk with --backend local or if a fault of
-    /// kind wipe is given].
+    /// Whether a node's store survives a restart [default: memory; disk with --backend local or a wipe fault].
     #[arg(long, value_enum, help_heading = "Replication")]
     pub durability: Option<DurabilityArg>,
     /// Folder for the stores with --durability disk, one node-N.redb per node. Nodes resume from stores that
@@ -166,7 +165,7 @@ pub struct RunArgs {
     ///   stop            SIGSTOP, then SIGCONT when the fault ends
     ///   power-off       run the inventory's harness_power_off command
     ///   partition       drop all datagrams between WHO and the others
-    ///   cut:A-B+C-D     cut these links only; written without @WHO
+    ///   cut:A-B+C-D     cut the links A-B and C-D; written without @WHO
     ///   loss:P          drop P % of the datagrams to and from WHO
     ///   omit-send       drop everything that WHO sends
     ///   omit-receive    drop everything sent to WHO
@@ -180,13 +179,14 @@ pub struct RunArgs {
     /// WHEN
     ///   round:N         when a worker starts training in round N or later
     ///   random:N        at a random time in round N (N >= 2)
-    ///   voters-changed  after the previous fault, once a voter was replaced
+    ///   voters-changed  once raft-subset has replaced a failed voter
     ///   time:T          T after all nodes are ready (or the load starts)
     ///   every:T         once in each interval of T
     ///
     /// A time without a unit is in seconds, but a delay is in ms.
-    /// Workloads without rounds take time:T and every:T. A fault that
-    /// leaves the node alive ends after for:T, or with the last round.
+    /// Workloads without rounds accept only time:T and every:T.
+    /// A fault that leaves the node alive, such as a partition, lasts
+    /// for the time given with for:T, or else until the last round.
     /// Without --durability disk, a restarted node has forgotten its
     /// votes, so it rejoins as a new node with a new ID.
     #[arg(verbatim_doc_comment)]
@@ -194,12 +194,12 @@ pub struct RunArgs {
     pub fault: Vec<Fault>,
     /// Replay a trace of when machines joined and failed, instead of giving --fault and --member.
     ///
-    /// Give spot instead of a file for a built-in example, in which a cloud provider reclaims spot instances
-    /// every few minutes. By default the trace decides the number of nodes; with --nodes, only that many
+    /// --availability spot replays a built-in example, in which a cloud provider reclaims spot instances
+    /// every few minutes. By default the trace decides the number of nodes; with --nodes N, at most N
     /// machines take part at a time. See docs/NETWORKS.md for the file format.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["fault", "member"], help_heading = "Faults")]
     pub availability: Option<String>,
-    /// Replay the --availability trace this many times as fast as it was recorded [default: 1].
+    /// Speed up the replay of the --availability trace by this factor [default: 1].
     #[arg(long, value_name = "FACTOR", requires = "availability", help_heading = "Faults")]
     pub availability_speed: Option<f64>,
 
@@ -208,7 +208,8 @@ pub struct RunArgs {
     ///
     /// WHEN is as for --fault. WHO is aggregator, worker, random or node:ID. A joining node gets the next
     /// unused ID and its own training data. An aggregator transfers leadership before it leaves. Requires a
-    /// backend with elections. With gossip and backup, enough nodes must remain to replicate a checkpoint.
+    /// backend with elections. With the backends gossip and backup, enough nodes must remain to replicate a
+    /// checkpoint.
     #[arg(long, value_name = "join@WHEN|leave@WHO,WHEN", help_heading = "Membership")]
     pub member: Vec<Change>,
 
@@ -219,8 +220,8 @@ pub struct RunArgs {
     pub metrics: Option<MetricsAt>,
 
     /// Resume a stopped or killed run from its last acknowledged checkpoint. The run must have used
-    /// --durability disk. Its options are reused; you can add only --out, --json, --quiet, --fault and
-    /// --store (for stores from `harness recover`).
+    /// --durability disk. The original run's options are reused; you can add only --out, --json, --quiet,
+    /// --fault and --store (for stores from `harness recover`).
     #[arg(long, value_name = "RESULTS_DIR", help_heading = "Job")]
     pub resume: Option<PathBuf>,
 

@@ -187,8 +187,8 @@ impl fmt::Display for Part {
 }
 
 impl Part {
-    /// Returns whether this part runs repetition number `repetition`. Repetitions are dealt to the parts in
-    /// turn, so part 1/3 runs repetitions 1, 4, 7 and so on.
+    /// Returns whether this part runs repetition number `repetition`. Repetitions are assigned to the parts
+    /// round-robin, so part 1/3 runs repetitions 1, 4, 7 and so on.
     #[must_use]
     pub fn has(self, repetition: u64) -> bool {
         repetition % self.of == self.number % self.of

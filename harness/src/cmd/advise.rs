@@ -19,12 +19,12 @@ use crate::cli::AdviseArgs;
 use crate::map::{self, Options, Progress, Run};
 
 const SETTING: &str = "your job";
-/// Time budget for all simulations, unless `--seeds` is given. All stores are simulated with one seed after
-/// another, until the next seed would probably exceed this budget.
+/// Time budget for all simulations, unless `--seeds` is given. Each pass simulates every store with one seed.
+/// No further pass starts if it would probably exceed this budget.
 const TIME_BUDGET: Duration = Duration::from_secs(15);
 const MAX_SEEDS: u64 = 5;
-/// Maximum training time that is simulated per round. If a round trains for longer, the remaining time, and
-/// the traffic that an idle store sends in that time, are added to the result afterwards.
+/// Maximum training time that is simulated per round, which keeps the simulations fast. Any further training
+/// time is added to the result afterwards, together with the store's idle traffic for that time.
 const MAX_FIT_TIME: Duration = Duration::from_secs(300);
 const COLUMNS: u16 = 80;
 
@@ -128,8 +128,8 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     let speed = args.availability_speed.map(|speed| speed.to_string());
     let replay = [("availability", args.availability.clone()), ("availability-speed", speed)];
     let check = |options: &Options| Run::new(SETTING, "", Purpose::Map, 1, options).map(|run| run.trial.plan);
-    // Give every store the default heartbeat interval of gossip, which is the longest, so that the stores'
-    // idle traffic is comparable.
+    // Build the plan for gossip, whose default heartbeat interval is the longest. Below, every store is given
+    // that interval, so that the stores' idle traffic is comparable.
     let plan = check(&with(with(job.clone(), replay.clone()), [("backend", text(&"gossip"))])).map_err(
         |Usage(error)| {
             Usage(error.replace("--parameter-bytes", "--parameters").replace("--fit-time", "--round-every"))
@@ -152,9 +152,8 @@ fn candidates(args: &AdviseArgs) -> Result<(Vec<Candidate>, Vec<String>), Usage>
     );
     let mut faulty = with(job.clone(), replay);
     if args.availability.is_none() {
-        // Kill the aggregator and `--survive` - 1 other nodes together. Faults are injected in the order
-        // given, so the kills that are due at time 0 wait for the aggregator's kill and then follow
-        // immediately.
+        // Kill `--survive` nodes at once, starting with the aggregator. Each fault waits for the previous
+        // one, so the `time:0` kills happen immediately after the aggregator's, not at the start of the run.
         let others = (1..args.survive).map(|_| "kill@random,time:0".to_owned());
         faulty.insert(
             "fault".into(),

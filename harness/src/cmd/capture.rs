@@ -17,15 +17,15 @@ use super::print;
 use super::run::block_on;
 use crate::cli::CaptureArgs;
 
-/// Maximum number of one-second packet counts that wait to be displayed. When this queue is full, the capture
-/// thread blocks, and packets accumulate in its socket.
+/// Capacity of the queue that passes each second's packet counts from the capture thread to the display. When
+/// this queue is full, the capture thread blocks, and packets accumulate in its socket.
 const WAITING_INTERVALS: usize = 64;
 
 pub(super) fn run(args: &CaptureArgs) -> anyhow::Result<Exit> {
     let settings = Settings { others: false, ..Settings::everything(&args.interface, &args.ports) };
     let (sender, intervals) = mpsc::channel(WAITING_INTERVALS);
     let capture = Capture::start(&settings, move |interval| {
-        // The receiver is dropped only when the program exits.
+        // Ignore a send error: it only means that the program is exiting and has dropped the receiver.
         let _ = sender.blocking_send(interval);
     });
     let capture = capture.map_err(|error| refusal(args, error))?;

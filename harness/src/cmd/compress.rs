@@ -1,4 +1,4 @@
-//! `harness compress`: replaces the tables of finished results with their gzip form.
+//! `harness compress`: compresses the CSV tables of finished results with gzip.
 
 use std::fs;
 use std::path::{Path, PathBuf};

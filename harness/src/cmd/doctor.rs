@@ -17,7 +17,7 @@ pub(super) fn run(args: &DoctorArgs) -> anyhow::Result<Exit> {
     let hosts = &inventory.hosts;
     let wanted = Wanted {
         ports: vec![args.learning_port, args.replication_port],
-        // Check no TCP ports. Which ones are needed depends on a run's options, so each run checks its own.
+        // The TCP ports that a run needs depend on its options, so they are checked when the run starts.
         tcp_ports: Vec::new(),
         data: args.data.clone(),
         cut: None,

@@ -1,4 +1,4 @@
-//! `harness election`.
+//! `harness election`: makes the aggregator fail repeatedly and measures each election.
 
 use schema::exit::Exit;
 

@@ -93,8 +93,9 @@ impl ExperimentShowArgs {
         })
     }
 
-    /// Applies `--set` and `--repetitions` to `definition`. If the definition sets no placement, uses network
-    /// namespaces for federated jobs where this process may create them, and plain processes otherwise.
+    /// Applies `--set` and `--repetitions` to `definition`. If the definition sets no `--placement`, a
+    /// federated job runs in network namespaces, provided that this process may create them. Otherwise the
+    /// nodes run as plain processes.
     fn resolved(&self, mut definition: Definition) -> Result<Definition, Usage> {
         for set in &self.set {
             let (option, value) = set.split_once('=').ok_or_else(|| {
@@ -111,7 +112,7 @@ impl ExperimentShowArgs {
         for peer in Peer::value_variants().iter().filter(|peer| !(elsewhere || peer.is_installed())) {
             if definition.leave_out("peer", peer.name()) {
                 let note =
-                    format!("{} is not on the PATH: its cells are skipped; {}", peer.name(), peer.remedy());
+                    format!("{} is not on the PATH: its trials are skipped; {}", peer.name(), peer.remedy());
                 print_error(&anyhow::anyhow!(note));
             }
         }
@@ -262,7 +263,7 @@ fn merge(args: &ExperimentMergeArgs) -> anyhow::Result<Exit> {
     let experiment = Experiment::resolve(first.definition.clone(), &first.folder)?;
     let command = shell::line(&std::env::args().collect::<Vec<_>>());
     let mut manifest = Manifest { parts: parts.sources(), ..Manifest::starting(&experiment, command) };
-    // Record the program and machine that ran the trials, not the ones that merged them.
+    // Record the program and machine that ran the first part, not those that are doing the merge.
     (manifest.program, manifest.machine) = (first.program.clone(), first.machine.clone());
     let (dir, mut tables) = make_tables(&experiment, &args.out)?;
     parts.copy_to(&mut tables)?;

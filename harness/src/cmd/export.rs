@@ -55,7 +55,8 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Copies the newest checkpoint of a store to a new file or folder, which appears only when it is complete.
+/// Copies the newest checkpoint of a store to a new file or folder. The copy gets its final name only when it
+/// is complete.
 async fn raw(args: &ExportArgs) -> anyhow::Result<Exit> {
     let (stores, target) = (stores(Path::new(&args.from)), &args.file);
     if stores.is_empty() {
@@ -191,9 +192,9 @@ async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
 
 /// Returns the jobs of a store in the old format, or `None` if the store has no job list in that format.
 ///
-/// The old format numbered its slots instead of naming them, and reused a slot for later jobs. Slot `Part(0)`
-/// holds a JSON list with each job's slot number and the number of rounds that earlier jobs wrote to that
-/// slot. Subtracting those rounds gives the job's own round number.
+/// In the old format, slots had numbers instead of names, and a later job could reuse a slot and continue its
+/// round numbers. Slot `Part(0)` holds a JSON list that gives each job's slot and the number of rounds that
+/// earlier jobs wrote there. A job's round is the slot's round minus that number.
 async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slot, u64)>> {
     #[derive(Deserialize)]
     struct Place {

@@ -21,9 +21,9 @@ pub(super) const DEFAULT_LOG: &str =
 pub(super) fn run() -> anyhow::Result<Exit> {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(io::stderr).init();
-    // Ask the kernel to kill this node when its parent exits. The parent already requested this before exec,
-    // but the kernel clears that request if the executable has file capabilities. A parent that exited before
-    // this call leaves no orphan either, because the node stops when its standard input closes.
+    // Ask the kernel to kill this node when its parent exits. The request must be repeated here, because exec
+    // clears it if the executable has file capabilities. If the parent has already exited, the node still
+    // stops, because its standard input is closed.
     set_parent_process_death_signal(Some(Signal::KILL)).context("cannot set the parent-death signal")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(IO_THREADS)

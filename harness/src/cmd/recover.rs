@@ -58,7 +58,8 @@ fn refusal(args: &RecoverArgs, wrong: impl std::fmt::Display, remedy: &str) -> U
     Usage::option("--from", args.from.display(), wrong, remedy)
 }
 
-/// Returns the folder of the stores, and the node if `--from` names a single store.
+/// Returns the folder that holds the old stores. If `--from` names one node's store, also returns that node's
+/// ID.
 fn source(args: &RecoverArgs) -> Result<(PathBuf, Option<NodeId>), Usage> {
     let from = &args.from;
     if from.is_dir() {

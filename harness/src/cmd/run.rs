@@ -86,7 +86,7 @@ pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> an
     runtime.block_on(future)
 }
 
-/// Returns a random seed below 2^53, so that every JSON reader preserves it exactly.
+/// Returns a random seed. It is below 2^53, so that JSON readers that parse numbers as `f64` do not round it.
 pub(super) fn random_seed() -> u64 {
     RandomState::new().hash_one("seed") >> 11
 }
@@ -121,7 +121,7 @@ pub(super) fn stop_signals() -> anyhow::Result<mpsc::Receiver<Stop>> {
     Ok(stops)
 }
 
-/// Returns the exit code after a signal.
+/// Returns the exit code for a run that was stopped by the signal `stop`.
 pub(super) fn exit_of(stop: Stop) -> Exit {
     match stop {
         Stop::Interrupt => Outcome::Interrupted.exit(),

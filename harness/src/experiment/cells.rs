@@ -103,7 +103,7 @@ pub fn words(cell: &Options, known: &[Known]) -> Vec<String> {
 }
 
 /// Returns the trials in run order. Each repetition runs every cell once, in a seeded random order, so that
-/// drift on the machine affects all cells equally.
+/// gradual changes in the machine's speed affect all cells equally.
 #[must_use]
 pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec<Turn> {
     let mut turns = Vec::new();
@@ -122,8 +122,8 @@ pub fn order(definition: &Definition, cells: &[Options], known: &[Known]) -> Vec
 }
 
 /// Returns the seed for one repetition of a cell. Cells that differ only in their store or network get the
-/// same seed, so that backends are compared on the same data and faults. The seed is below 2^53, so that
-/// every JSON reader preserves it exactly.
+/// same seed, so that backends are compared on the same data and faults. The seed is below 2^53, so that JSON
+/// readers that parse numbers as `f64` do not round it.
 fn seed(experiment: u64, repetition: u64, cell: &Options, known: &[Known]) -> u64 {
     let left_out = |option: &str| known.iter().any(|known| known.name == option && known.of_store_or_network);
     let mut parts = vec!["seed".to_owned(), experiment.to_string(), repetition.to_string()];

@@ -91,7 +91,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// The values as written on a command line.
+    /// Returns the option's values as they are written on a command line.
     #[must_use]
     pub fn values(&self) -> Vec<String> {
         match self {
@@ -280,7 +280,7 @@ fn check_level(option: &str, level: &Level, known: &[Known]) -> Result<(), Usage
     Err(Usage(format!("{option} = {level}: {remedy}")))
 }
 
-/// Returns an error for an unknown name that suggests the closest valid one.
+/// Returns the error for an unknown `name`. The message suggests the most similar name in `valid`.
 fn unknown<'a>(name: &str, what: &str, valid: impl Iterator<Item = &'a str>) -> Usage {
     let distance = |valid: &&str| strsim::damerau_levenshtein(name, valid);
     let nearest = valid.min_by_key(distance).unwrap_or_default();

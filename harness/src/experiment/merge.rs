@@ -23,7 +23,7 @@ impl Parts {
     /// Reads `dirs` and checks that they come from the same experiment and the same build.
     ///
     /// # Errors
-    /// Names the folder that does not match, and why.
+    /// Fails if a folder does not match the others. The error names the folder and the mismatch.
     pub fn read(dirs: &[PathBuf]) -> anyhow::Result<Self> {
         let mut parts = Self { manifests: Vec::new(), trials: BTreeMap::new() };
         for dir in dirs {

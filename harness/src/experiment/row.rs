@@ -18,14 +18,16 @@ const END: [&str; 7] = ["repetition", "seed", "started_utc", "outcome", "valid",
 /// elsewhere.
 const ELSEWHERE: [&str; 6] = ["exit_code", "message", "results", "rounds", "rounds_before", "workload"];
 
-/// Returns the workload-specific columns, each with the option that it shows.
+/// Returns the columns of trials.csv that hold the settings of `trial`'s workload, as pairs of column name
+/// and command-line option.
 #[must_use]
 pub fn factors(trial: &Trial) -> Vec<(&'static str, &'static str)> {
     let factors = trial.plan.workload.settings().factors(trial);
     factors.into_iter().map(|factor| (factor.column, factor.option)).collect()
 }
 
-/// Returns the column names for an experiment with trials like `trial` that varies the options in `varied`.
+/// Returns the header of an experiment's trials.csv. `trial` is any trial of the experiment, and determines
+/// the workload's columns. Each option in `varied` also gets a column.
 #[must_use]
 pub fn columns(trial: &Trial, varied: &[&str]) -> Vec<String> {
     let factors = factors(trial);

@@ -208,7 +208,7 @@ impl Tables {
     }
 }
 
-/// The rows of trials.csv in `dir`, by trial.
+/// Reads trials.csv in `dir`, and returns each row with its trial number.
 ///
 /// # Errors
 /// If it cannot be read.
@@ -229,7 +229,7 @@ fn refuse(dir: &Path, wrong: &str, remedy: &str) -> Usage {
     Usage::option("--resume", dir.display(), wrong, remedy)
 }
 
-/// Removes the rows of trials that are not in `done`, and a truncated last row.
+/// Rewrites the table `name` so that it keeps only the complete rows of the trials in `done`.
 fn keep_rows(dir: &Path, name: &str, done: &BTreeSet<u64>) -> anyhow::Result<()> {
     let path = dir.join(name);
     let text = match files::table(&path) {
@@ -283,8 +283,8 @@ mod tests {
         tables.commit(trial, &[trial.to_string(), outcome.into()], outcome == "completed").unwrap();
     }
 
-    /// Reopens the tables, retrying while they are locked: a child that another test has just forked holds
-    /// the lock until it calls exec.
+    /// Reopens the tables, retrying while they are locked. If another test forks at the wrong moment, its
+    /// child inherits the locked file and holds the lock until it calls exec.
     fn reopened(dir: &Path) -> Tables {
         loop {
             match Tables::open(dir, columns()) {

@@ -1,5 +1,6 @@
-//! The TOML definition of a map, the table of `harness map` that compares every store in every setting. The
-//! job, the settings and the stores are each given as options of `harness run`. Does no I/O.
+//! The TOML file that defines what `harness map` compares. The command runs one job with every store in every
+//! setting (a network and its faults), and the resulting table is called the map. The job, the settings and
+//! the stores are each given as options of `harness run`. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -96,7 +97,8 @@ impl Definition {
         })
     }
 
-    /// Sets an option for every run. `true` and `false` set and clear a flag.
+    /// Overrides an option of `harness run` in every run. For a flag, the value `true` turns it on and
+    /// `false` turns it off.
     pub fn set(&mut self, name: &str, value: &str) {
         let typed = value.parse().map_or_else(|_| Value::String(value.into()), Value::Boolean);
         self.overrides.insert(name.into(), typed);
@@ -133,7 +135,7 @@ impl Definition {
     }
 
     /// Returns all runs of the map: first the simulations, then the runs on real processes. The simulations
-    /// are ordered by seed, so that an interrupted map has results for every store and setting with the first
+    /// are ordered by seed, so that an interrupted map still covers every store and setting, only with fewer
     /// seeds.
     ///
     /// # Errors
@@ -197,7 +199,7 @@ impl Definition {
             .map(|(name, value)| (current_name(name).to_owned(), values(value)))
             .collect();
         for range in options.get_mut("election-timeout").into_iter().flatten() {
-            // An invalid range is left for the validation of the run to report.
+            // Leave an invalid election timeout unchanged here. It is reported when the run is validated.
             if let (Some(factor), Ok((low, high))) = (setting.timeout_factor, parse_duration_range(range)) {
                 let [low, high] = [low, high].map(|time| time.saturating_mul(factor).as_millis());
                 *range = format!("{low}-{high}ms");

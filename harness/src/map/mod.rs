@@ -1,7 +1,8 @@
-//! Runs stores side by side on the same seeds, for `harness map` and `harness advise`.
+//! Runs the same job with several stores and the same seeds, so that the stores can be compared by `harness
+//! map` and `harness advise`.
 //!
 //! Each run is a separate child process. Simulations could not run in parallel within one process, because
-//! they use process-wide counters. Only a few figures of each run's summary are kept, as a [`Sample`].
+//! they use process-wide counters. Only a few values from each run's summary are kept, as a [`Sample`].
 
 mod definition;
 

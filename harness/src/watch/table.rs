@@ -11,7 +11,8 @@ use schema::units::{show_bytes, show_ns};
 use super::ask::Answer;
 use super::targets::Target;
 
-/// Message classes and their column headings, in column order.
+/// The message classes whose traffic gets a column, in column order: each class's name in a node's status,
+/// and its column heading.
 const CLASSES: [(&str, &str); 8] = [
     ("election", "election/s"),
     ("heartbeat", "heartbeat/s"),
@@ -29,8 +30,8 @@ const LAST: [&str; 2] = ["suspicion", "last operations"];
 const SPARE: [usize; 2] = [2, 5];
 /// Spaces around the content of a column.
 const PADDING: usize = 2;
-/// A node reports how strongly it suspects each peer of having failed, in thousandths. From this level on,
-/// the table marks the peer as suspected.
+/// A node's failure detector gives each peer a suspicion score. The table marks a peer as suspected of having
+/// failed if its score is at least this value (1.0, in thousandths).
 const SUSPECTED_MILLI: u64 = 1000;
 
 /// One row of the table: a polled node and the results of the last two polls, from which rates are computed.
@@ -58,7 +59,8 @@ impl Row {
         self.now.as_ref()?.as_ref().ok().map(|(status, _)| status)
     }
 
-    /// Returns the bytes sent per second by class, once the node has responded twice.
+    /// Returns the bytes that the node sent per second in each message class, or `None` until the node has
+    /// responded to two polls.
     fn rates(&self) -> Option<BTreeMap<String, u64>> {
         let ((now, now_at), (before, before_at)) =
             (self.now.as_ref()?.as_ref().ok()?, self.before.as_ref()?.as_ref().ok()?);

@@ -15,8 +15,8 @@ pub(crate) const CHECKPOINT_BYTES: usize = 248_024;
 /// Limit on the body that a bench decodes, in bytes.
 pub(crate) const MAX_BODY_BYTES: u64 = 16 * 1024 * 1024;
 
-/// Size of the buffers in which quinn delivers a stream. This is the payload of a full datagram of 1,452
-/// bytes.
+/// Size of the buffers in which the QUIC library, quinn, delivers a stream. Each holds the stream data of one
+/// full datagram of 1,452 bytes.
 const PIECE_BYTES: usize = 1_414;
 
 /// Returns `CHECKPOINT_BYTES` pseudorandom bytes, to be used as the content of a checkpoint.

@@ -39,9 +39,9 @@ const WITNESSED: &str = "admission_witnessed";
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Stamp {
     cluster: ClusterId,
-    /// The progress counter of the sender's store. After a start, the sender omits it until the receiver has
-    /// reported which mark it last saw from the sender. Otherwise the new mark could overwrite the evidence
-    /// that the sender's store was rolled back.
+    /// The progress counter of the sender's store. A node that has just started omits the counter until the
+    /// receiver has reported the last value that it saw from that node. Otherwise a new value could replace
+    /// the old one, which is needed to detect that the store was rolled back.
     mark: Option<Mark>,
 }
 
@@ -302,8 +302,8 @@ impl Inbox {
         Arc::downgrade(&inbox)
     }
 
-    /// Waits until the backend has started, and returns its request handler. Returns `None` instead once this
-    /// node reports that its admission is delayed, so that peers do not wait for it indefinitely.
+    /// Waits until the backend has started, and returns its request handler. Gives up and returns `None` as
+    /// soon as this node's admission is blocked, so that peers do not wait for it indefinitely.
     async fn backend(&self) -> Option<&Arc<dyn Handler>> {
         let decided = || self.backend.get().is_some() || self.gate.state().waiting.is_some();
         self.gate.changes.until(|| decided().then(|| self.backend.get())).await

@@ -360,7 +360,7 @@ impl Applicant {
     async fn check_with_late_peers(self) {
         let supervisor = &self.gate.supervisor;
         let mut connected = self.gate.transport.connected();
-        // Query the peers once more and ignore their answers. The request now carries this node's cluster id,
+        // Query the peers once more, only to inform them. The request now carries this node's cluster id,
         // which tells them that this node is admitted.
         let confirmed = self.gate.state().confirmed.iter().copied().collect();
         self.ask(confirmed).await;

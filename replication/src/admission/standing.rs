@@ -235,8 +235,8 @@ impl Survey<'_> {
         })
     }
 
-    /// Returns cluster `id` as its reachable members report it. A node stays in `invited` only if all these
-    /// members still list it there.
+    /// Merges what the reachable members of cluster `id` report about it. A node counts as `invited` (not yet
+    /// seen as a member) only if all of them list it as such.
     fn cluster(&self, id: ClusterId) -> Cluster {
         let mut views = self.clusters().filter(|cluster| cluster.id == id);
         let mut invited = views.next().map(|view| view.invited.clone()).unwrap_or_default();

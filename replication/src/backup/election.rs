@@ -162,8 +162,8 @@ impl Election {
     /// than the one before it, by the difference between the maximum and minimum election timeout.
     fn deadline(&self, connected: &[NodeId]) -> Instant {
         let width = Duration::from_millis(self.election_timeout.to_ms - self.election_timeout.from_ms);
-        // After a reported crash, successors wait one turn apart instead. Do not scale that delay, because
-        // the length of a turn already accounts for round-trip times.
+        // After a reported crash, successors are separated by a short delay (`turn`) instead. Do not scale
+        // that delay, because it already accounts for round-trip times.
         let (width, scale) = self.crash_turns.map_or((width, self.scale), |(turn, _)| (turn, 1.0));
         self.last_contact + (self.timeout + width * self.rank(connected)).mul_f64(scale)
     }
@@ -195,8 +195,9 @@ impl Election {
     }
 
     /// Restarts the election timer with a new random timeout, after a message from the aggregator or a
-    /// failover attempt. For the first few restarts after a reported crash, the timeout is one short turn
-    /// instead, so that delayed messages from the crashed aggregator do not postpone the failover.
+    /// failover attempt. For the first few calls after a reported crash, it uses the short delay in
+    /// `crash_turns` instead, so that delayed messages from the crashed aggregator do not postpone the
+    /// failover.
     pub(super) fn restart_timer(&mut self, now: Instant) {
         let ElectionTimeout { from_ms, to_ms } = self.election_timeout;
         self.last_contact = now;

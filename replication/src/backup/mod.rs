@@ -260,8 +260,8 @@ impl CheckpointStore for BackupStore {
     }
 
     fn provide(&self, blob: Blob) {
-        // Keep the bytes in memory without storing them. They are stored only if the aggregator picks this
-        // node as a backup for the checkpoint.
+        // Only keep the bytes in memory for now. They are added to the chunk store only if the aggregator
+        // picks this node as a backup for the checkpoint.
         self.node.provided.send_replace(Some(blob));
     }
 

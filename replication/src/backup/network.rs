@@ -27,7 +27,8 @@ const MAX_COUNTER: u64 = u64::MAX / 2;
 /// Where a backup gets the bytes of a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Source {
-    /// Small checkpoints are attached to the request. The backup fetches larger ones from the aggregator.
+    /// The bytes are attached to the request if the checkpoint is small. Otherwise the backup fetches them
+    /// from the aggregator.
     Here,
     /// The application or a swarm transfer is already sending the bytes, so the backup waits for them.
     Carried,

@@ -140,9 +140,9 @@ impl Node {
         Ok(())
     }
 
-    /// Stores a checkpoint's record as a backup for the aggregator of `epoch`, and returns once it is
-    /// durable. The bytes must already be on this node. If `fills` is set, the checkpoint is already
-    /// acknowledged, and is accepted even if this node holds a newer one.
+    /// On a backup node, stores the checkpoint record that the aggregator of `epoch` sent, and returns once
+    /// the record is durable. The bytes must already be on this node. If `fills` is set, the checkpoint is
+    /// already acknowledged, and is accepted even if this node holds a newer one.
     pub(super) async fn store(&self, record: Record, epoch: Epoch, fills: bool) -> Result<(), StoreError> {
         self.insert(record, epoch, fills)?;
         Ok(self.archive.flush().await?)

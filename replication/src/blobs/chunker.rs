@@ -158,7 +158,8 @@ mod tests {
             [262_144, 229_808, 192_121, 82_124, 146_515, 87_288]
         );
         let after = chunks(&[b"inserted", &file[..]].concat());
-        // The first cut is forced by the size limit, so the second chunk changes too.
+        // Skip the first two chunks. The first ends at the size limit instead of at a boundary chosen by
+        // content, so the insertion also shifts the start of the second.
         assert_eq!(before[2..], after[2..]);
     }
 

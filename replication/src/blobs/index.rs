@@ -261,7 +261,7 @@ impl Index {
     }
 
     /// Called when all bytes of the blob `digest` have arrived. If a checkpoint refers to the blob, saves it
-    /// and releases the older blob that was kept as the slot's fallback.
+    /// and releases the slot's previous blob, which was kept only so that its chunks could be reused.
     pub(super) fn completed(&mut self, digest: Digest, now: Instant) {
         let Some(id) = self.referred.get(&digest).copied() else { return };
         self.save(digest);
@@ -288,7 +288,7 @@ impl Index {
         }
     }
 
-    /// Restarts the grace period of a staged blob.
+    /// Marks a staged blob as used now, so that it is kept for another [`GRACE`].
     pub(super) fn touch(&mut self, digest: Digest, now: Instant) {
         self.staged
             .iter_mut()
@@ -380,8 +380,8 @@ impl Index {
         self.blobs.get(&digest).is_some_and(|entry| entry.is_complete() && entry.manifest.is_some())
     }
 
-    /// Returns the blob against which the chunks of `digest` can be sent as deltas: the newest other complete
-    /// blob of `slot`.
+    /// Returns the newest complete blob of `slot` other than `digest`. To save traffic, the chunks of
+    /// `digest` can be sent as differences from that blob.
     pub(super) fn base(&self, slot: Slot, digest: Digest) -> Option<Digest> {
         let others = self.referred.iter().filter(|(other, id)| id.slot == slot && **other != digest);
         let newest = others.filter(|(other, _)| self.is_chunked(**other)).max_by_key(|(_, id)| **id);
@@ -477,8 +477,8 @@ impl Index {
         due
     }
 
-    /// Returns the first stored chunk whose digest is greater than `after`. The scrub uses this to visit all
-    /// chunks in turn.
+    /// Returns the first stored chunk whose digest is greater than `after`. The periodic check for damage
+    /// (the scrub) uses this to visit all chunks in turn.
     pub(super) fn chunk_after(&self, after: Option<Digest>) -> Option<Chunk> {
         let later = self.chunks.range(after.unwrap_or(Digest([0; 32]))..);
         let mut stored = later.filter(|(digest, stored)| Some(**digest) != after && stored.offset.is_some());

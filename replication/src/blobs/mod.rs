@@ -410,8 +410,8 @@ impl Blobs {
         self.0.changes.notify();
     }
 
-    /// Returns the blob against which the chunks of `digest` can be sent as deltas: the newest other blob of
-    /// `slot`.
+    /// Returns the newest blob of `slot` other than `digest`. To save traffic, the chunks of `digest` can be
+    /// sent as differences from that blob.
     pub(crate) fn base(&self, slot: Slot, digest: Digest) -> Option<PinnedBlob> {
         let base = self.index().base(slot, digest)?;
         self.get(base)

@@ -156,8 +156,9 @@ impl PinnedBlob {
         self.0.manifest.as_ref()
     }
 
-    /// Returns the encoded manifest, or the blob's own bytes if it has no manifest. A peer builds a
-    /// [`Root`](super::Root) from the result.
+    /// Returns the data that the blob's digest is computed from: the encoded manifest, or the blob's own
+    /// bytes if it has no manifest. A transfer sends this first, and the peer parses it into a
+    /// [`Root`](super::Root).
     pub(crate) fn root(&self) -> Bytes {
         self.manifest()
             .map_or_else(|| self.bytes_in_memory().unwrap_or_default(), |manifest| manifest.encoded().clone())
@@ -189,8 +190,8 @@ impl PinnedBlob {
         }
     }
 
-    /// Keeps the blob after this handle is dropped, because `write` needs it. `None` stands for a write that
-    /// is expected but not known yet. The blob is durable after the next flush.
+    /// Keeps the blob after this handle is dropped, because the unacknowledged `write` needs it. Pass `None`
+    /// if a write is expected but its id is not known yet. The blob is durable after the next flush.
     pub(crate) fn stage(&self, write: Option<CheckpointId>) {
         let purpose = write.map_or(Purpose::Provided, Purpose::Write);
         self.0.blobs.update(|index, now| index.stage(self.digest(), purpose, now));

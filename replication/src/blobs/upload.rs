@@ -61,7 +61,8 @@ struct State {
     /// stay in the buffer only if the store has no disk.
     buffer: Vec<u8>,
     cut: usize,
-    /// How many of the bytes from `cut` on are complete small files, which will share a chunk.
+    /// Total size of the complete small files that wait in `buffer`, from offset `cut` on, to be packed into
+    /// one chunk.
     packed: usize,
     size: u64,
     /// The chunks cut so far. If the store has a disk, the upload holds a reference to each, so that they are

@@ -181,7 +181,8 @@ impl Catalogue {
     }
 
     /// Forgets which other nodes have acknowledged the checkpoints that this node (`local`) wrote as a
-    /// worker. Those nodes have to acknowledge the checkpoints again.
+    /// worker. Called after a membership change, because the old acknowledgements may not be a quorum of the
+    /// new members.
     pub(super) fn forget_acknowledged(&mut self, local: NodeId) {
         let own = |slot: &Slot| matches!(slot, Slot::Worker { node, .. } if *node == local);
         let slots = self.slots.iter_mut().filter(|(slot, _)| own(slot));
@@ -202,8 +203,8 @@ impl Catalogue {
         with.flat_map(|entry| entry.replicas.iter().copied()).collect()
     }
 
-    /// Returns whether an [announcement](Self::to_announce) of `limit` entries has room for the newest
-    /// checkpoint of every slot.
+    /// Returns whether `limit` entries are enough for [`Self::to_announce`] to list the newest checkpoint of
+    /// every slot.
     pub(super) fn fits_announcement(&self, limit: usize) -> bool {
         self.slots.len() + self.retained <= limit
     }
@@ -307,7 +308,7 @@ mod tests {
             catalogue.learn(announced(counter, 2, &[counter as u8]), None);
         }
         assert!(catalogue.refers_to(here.digest));
-        // It is evicted once a newer checkpoint is stored.
+        // The stored checkpoint is evicted only once a newer one is stored too.
         let next = announced(9, 2, b"next");
         catalogue.learn(next, None);
         assert!(catalogue.describe(next.id, Metadata::new()));

@@ -37,12 +37,13 @@ use crate::wire;
 /// maximum number of remembered pairs.
 const RIVALS_REMEMBERED: usize = 64;
 
-/// Basis of the limits on concurrent background tasks, most of which send one small message. Messages beyond
-/// the limits are dropped, which is safe because gossip delivers their content later.
+/// Limits the background tasks, most of which send one small message. No probe starts while about this many
+/// tasks are running, and other messages are dropped at about twice as many. Dropping them is safe, because
+/// gossip delivers their content later.
 const MAX_MESSAGES: usize = 256;
 
-/// Each peer raises the limits on background tasks by this number, so that a node of a large cluster can
-/// probe all its peers at once.
+/// Number of background tasks allowed per peer on top of [`MAX_MESSAGES`], so that a node of a large cluster
+/// can probe all its peers at once.
 const PROBES_PER_PEER: usize = 4;
 
 /// How long to wait for the reply to a message that carries no checkpoint bytes.
@@ -88,7 +89,7 @@ pub(super) struct State {
     pub(super) peers: BTreeMap<NodeId, Peer>,
     pub(super) suspicions: Suspicions,
     pub(super) suspicions_changed_at: Option<Instant>,
-    /// Whether this node still has to broadcast a suspicion or refutation, and when it last broadcast one.
+    /// Whether this node still has to broadcast a suspicion or refutation.
     pub(super) must_broadcast: bool,
     pub(super) broadcast_at: Option<Instant>,
     /// When a direct probe last failed.
@@ -148,9 +149,9 @@ pub(super) struct Core {
 impl State {
     /// Returns the checkpoints of `slot` that may have been acknowledged, newest first.
     ///
-    /// An aggregator that a majority elected skips checkpoints of earlier epochs that it does not hold. It
-    /// fetched the newest acknowledged checkpoint during its election, so any later one was never
-    /// acknowledged, and its bytes may exist nowhere.
+    /// If this node is an aggregator that a majority elected, checkpoints of earlier epochs count only if it
+    /// holds them. The node fetched the newest acknowledged checkpoint during its election. So a later
+    /// checkpoint that it lacks was never acknowledged, and may no longer exist on any node.
     pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
         let inherited = self.election.is_linear()
             && self.election.is_aggregator()
@@ -369,9 +370,9 @@ impl Core {
             let held = state.catalogue.arrived(digest, self.local);
             for announced in &held {
                 self.blobs.refer(announced.id, digest);
-                // Evict older checkpoints, with two exceptions. If this node has promised a later epoch, that
-                // candidate may still fetch the older ones. If this node is the writer, it evicts them only
-                // once enough replicas have the new checkpoint.
+                // Evict older checkpoints, with two exceptions. If this node has promised a later epoch to a
+                // candidate, it keeps them because the candidate may still fetch them. If this node is the
+                // writer, it evicts them only once enough replicas have the new checkpoint.
                 let is_fenced = state.election.fences(announced.id.epoch).is_some();
                 if announced.writer() != self.local && !is_fenced {
                     self.replace_older(&mut state, announced.id);
@@ -415,8 +416,9 @@ impl Core {
                 tracing::warn!(%error, %id, "not kept");
                 return;
             }
-            // Acknowledge only if this node has promised no later epoch. A promise made after this check does
-            // no harm, because it tells the candidate that this node holds the checkpoint.
+            // Acknowledge only if this node has promised no later epoch. If this node makes such a promise
+            // after the check, the write is still safe, because the promise lists this checkpoint for the
+            // candidate to fetch.
             if core.state().election.fences(id.epoch).is_none() {
                 let members = core.state().members.place();
                 let have = Frame::new(wire::GOSSIP_HAVE, wire::encode(&Have { id, digest, members }));
@@ -520,9 +522,9 @@ impl Core {
         true
     }
 
-    /// Handles the current epoch that a peer reports. If another node leads that epoch, this node adopts it
-    /// if it is newer. An epoch that names this node is only recorded, because a node becomes the aggregator
-    /// only by winning an election.
+    /// Handles the current epoch that a peer reports. This node adopts the epoch if it is newer and another
+    /// node leads it. If the epoch names this node as the aggregator, it is recorded but not adopted, because
+    /// a node becomes the aggregator only by winning an election.
     pub(super) fn on_peer_epoch(self: &Arc<Self>, epoch: Epoch) {
         if epoch.node != self.local {
             self.follow(epoch);

@@ -98,7 +98,7 @@ pub(super) struct Suspicions {
     timeout: Duration,
     entries: BTreeMap<NodeId, Entry>,
     fingerprint: [u8; 4],
-    /// The last call of [`Self::is_awake`].
+    /// When [`Self::is_awake`] was last called. A long gap between calls shows that this process was paused.
     checked_at: Instant,
     /// When this process last resumed from a pause.
     resumed_at: Option<Instant>,
@@ -132,16 +132,16 @@ impl Suspicions {
 
     /// Returns how long a suspected node has to refute the suspicion before it is declared dead.
     ///
-    /// Probing has already used part of the detection timeout, so the mean time for that is subtracted. One
-    /// full timeout is added for each time the node was wrongly declared dead.
+    /// This is the detection timeout minus the mean time that probing takes to raise the suspicion. One full
+    /// detection timeout is added for each time the node was wrongly declared dead.
     fn time_to_refute(&self, entry: &Entry) -> Duration {
         let probing = self.interval * 3 / 4 + self.timeout * 2 / PROBES_PER_TIMEOUT;
         self.timeout.saturating_sub(probing) + self.timeout * entry.mistakes
     }
 
-    /// Returns whether this node may suspect its peers. It may not for one detection timeout after its own
-    /// process was paused, because the peers' silence during the pause is no evidence of failure. Pauses are
-    /// detected from the gaps between calls, so call this at least once per probe interval.
+    /// Returns whether this node may suspect its peers. After this process was paused, the result is false
+    /// for one detection timeout, because the peers' silence during the pause is no evidence of failure.
+    /// Pauses are detected from the gaps between calls, so call this at least once per probe interval.
     pub(super) fn is_awake(&mut self, now: Instant) -> bool {
         if now.duration_since(self.checked_at) > (self.timeout / 2).max(self.interval * 2) {
             self.resumed_at = Some(now);
@@ -218,7 +218,7 @@ impl Suspicions {
         self.entries.get(&node).is_some_and(Entry::is_suspected)
     }
 
-    /// When the node of `entry` becomes doubted, and when dead.
+    /// Returns when the suspected node of `entry` becomes [`Health::Doubted`], and when it is declared dead.
     fn deadlines(&self, entry: &Entry) -> [Instant; 2] {
         let time = self.time_to_refute(entry);
         [entry.since + time / 2, entry.since + time]

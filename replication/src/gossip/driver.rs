@@ -99,7 +99,8 @@ pub(super) struct Driver {
     pub(super) handle: ChitchatHandle,
     pub(super) bridge: Bridge,
     pub(super) addresses: Addresses,
-    /// For each announced checkpoint, the number in its gossip state key (`r0`, `r1`, ...).
+    /// Each announced checkpoint is published under a numbered key in the gossip state (`r0`, `r1`, ...).
+    /// This maps the checkpoint to that number.
     pub(super) places: BTreeMap<CheckpointId, usize>,
     /// Peers to exchange state with.
     pub(super) exchanges: mpsc::Receiver<NodeId>,
@@ -112,7 +113,8 @@ impl Driver {
         connected.mark_changed();
         let mut next = Instant::now();
         let mut next_refresh = next + REFRESH;
-        // `due` is set while received state has yet to be read.
+        // `was_read` is when the peers' gossip states were last read. `due` is when to read them next, and is
+        // set only if a gossip message has arrived since then.
         let (mut was_read, mut due) = (next, None::<Instant>);
         loop {
             tokio::select! {
@@ -184,7 +186,8 @@ impl Driver {
         }
     }
 
-    /// Updates this node's gossip state with its epoch, its resignation and the checkpoints that it holds.
+    /// Updates this node's gossip state with its current epoch, whether it has resigned as aggregator, and
+    /// the checkpoints that it holds.
     async fn write(&mut self) {
         let (epoch, resigned, announced) = {
             let state = self.core.state();
@@ -233,8 +236,8 @@ impl Driver {
             self.core.state().peers.iter().map(|(node, peer)| (*node, peer.version)).collect();
         let read = |chitchat: &mut chitchat::Chitchat| {
             let named = |id| self.addresses.named(id);
-            // A restarted node has one state per start. chitchat sorts them by restart counter, so the newest
-            // is inserted last and overwrites the others.
+            // chitchat keeps a separate state for each time that a node has started. It sorts these states by
+            // restart counter, so the newest is inserted last and overwrites the others.
             let mut news: BTreeMap<NodeId, PeerGossip> = BTreeMap::new();
             for (id, state) in chitchat.node_states() {
                 let Some((node, life)) = named(id).filter(|(node, _)| *node != self.core.local) else {

@@ -25,9 +25,9 @@ use crate::checkpoint::{Epoch, NodeId};
 /// Largest epoch counter accepted from a peer, so that incrementing a counter cannot overflow.
 pub(super) const MAX_COUNTER: u64 = u64::MAX / 2;
 
-/// Length of two waits, in heartbeat intervals. After startup, a node waits at most this long for its peers'
-/// suitability scores, which determine who becomes a candidate first. It also waits this long for another
-/// candidate to win before it becomes a candidate itself.
+/// How many heartbeat intervals a node waits for another candidate to win before it becomes a candidate
+/// itself. After startup, a node also waits at most this long for its peers' suitability scores, which
+/// determine who becomes a candidate first.
 const START_INTERVALS: u32 = 4;
 
 /// How many heartbeat intervals the target of a leadership transfer keeps retrying its election. Retries are
@@ -56,7 +56,7 @@ pub(super) enum Decision {
 /// The result of [`Election::follow`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Followed {
-    /// The epoch is the current one now.
+    /// The epoch was newer, and has replaced `previous` as the current epoch.
     New {
         previous: Option<Epoch>,
     },
@@ -181,8 +181,8 @@ impl Election {
     }
 
     /// Returns whether a node that has promised `later` must refuse writes of `epoch`. If writes need a
-    /// majority, only the counters are compared. Each counter then has at most one aggregator,
-    /// so a promise to another node with the same counter went to a candidate that lost.
+    /// majority, only the epochs' counters are compared, not their node ids. At most one candidate can then
+    /// win a counter, so a promise to its losing rival must not block the winner's writes.
     fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
         if self.linear { later.counter > epoch.counter } else { later > epoch }
     }
@@ -223,10 +223,12 @@ impl Election {
             // This node is the aggregator. If a peer has promised a later epoch, writes in the current epoch
             // can no longer succeed, so a new election is needed even if that candidate did not win.
             Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
-            // Another node is the aggregator. If writes need a majority, so does replacing it.
+            // Another node is the aggregator. If writes need a majority, replacing that node also requires a
+            // live majority.
             Some(epoch) => {
                 // If peers still follow an epoch that this node led before its restart, this node must start
-                // the election. The peers see this node alive, so they never would.
+                // the election. The peers would never start one, because they see that their aggregator is
+                // alive.
                 let ended =
                     !live.contains(&epoch.node) || self.followed_in > Some(epoch) || self.has_resigned();
                 ended && (!self.linear || live.len() > self.nodes / 2)
@@ -260,7 +262,8 @@ impl Election {
             let rank = ranked(live, fitness).iter().position(|node| *node == self.local).unwrap_or(0) as u32;
             let own = self.current.is_some_and(|epoch| epoch.node == self.local);
             // Candidates take turns: a node waits two intervals for each node that ranks higher. If this node
-            // is the aggregator, it instead waits long enough for a would-be successor to win.
+            // is the aggregator, it needs a new epoch only because a peer has promised one to another
+            // candidate. It then waits long enough for that candidate to win.
             let from = |earliest: Instant| self.back_off_until.map_or(earliest, |until| until.max(earliest));
             let turn = if own {
                 from(now + self.interval * START_INTERVALS)
@@ -299,8 +302,8 @@ impl Election {
     }
 
     /// Returns whether this candidate has won, given that `answered` peers replied and `promises` of them
-    /// promised. It needs a majority of all members if writes do, otherwise a majority of the nodes that
-    /// replied. The candidate counts itself.
+    /// promised. If writes need a majority, the candidate needs a majority of all members. Otherwise a
+    /// majority of the nodes that replied is enough. The candidate counts itself.
     pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
         let of = if self.linear { self.nodes } else { answered + 1 };
         promises + 1 > of / 2

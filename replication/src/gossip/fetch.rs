@@ -140,7 +140,8 @@ impl Uploads {
         true
     }
 
-    /// Records that the last chunk has been served.
+    /// Records that the last chunk of an upload has been sent, so that the upload no longer counts towards
+    /// [`MAX_UPLOADS`].
     pub(super) fn finished(&mut self, upload: (NodeId, Digest)) {
         self.running.remove(&upload);
     }

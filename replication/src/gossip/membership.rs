@@ -360,11 +360,10 @@ impl Core {
     /// Returns the join request that this node should send, or `None` if it has already joined or is leaving.
     pub(super) fn join_request(&self, replaces: Option<NodeId>) -> Option<Request> {
         let state = self.state();
-        let gone = replaces.filter(|gone| state.members.contains(*gone));
-        let outside = !state.members.contains(self.local) || gone.is_some();
+        let must_replace = replaces.is_some_and(|gone| state.members.contains(gone));
+        let outside = !state.members.contains(self.local) || must_replace;
         let holds = state.catalogue.held_global().map(|entry| entry.announced.id);
-        (outside && !self.leaving.load(Ordering::Relaxed))
-            .then_some(Request::Join { replaces: gone.or(replaces), holds })
+        (outside && !self.leaving.load(Ordering::Relaxed)).then_some(Request::Join { replaces, holds })
     }
 }
 

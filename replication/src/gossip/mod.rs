@@ -111,8 +111,9 @@ impl GossipStore {
         let (local, mut config) = (transport.local(), config);
         config.validate(local)?;
         if joins {
-            // Remove the joining node, so that the configuration lists only the initial members. Whether
-            // `replicas` counts as a majority depends on their number, and all nodes must agree on that.
+            // Remove the joining node, so that the configuration lists only the initial members. All nodes
+            // must count the same initial members, because that count decides whether `replicas` is a
+            // majority.
             config.nodes.remove(&local);
         }
         let addresses = network::Addresses::new(&config.nodes);

@@ -1,13 +1,13 @@
 //! Probes peers, to detect failures and to find out whether gossip state has to be exchanged.
 //!
 //! An idle node pings one peer per interval, so its traffic does not depend on the size of the cluster. It
-//! alternates between a random peer and the live node with the next higher id. The second choice ensures that
-//! every node is probed regularly, which bounds the time until a crash is noticed. If the target does not
-//! answer, the node asks other peers to ping it (an indirect probe). If they fail too, it suspects the target
-//! and notifies all peers; see [`super::detector`].
+//! alternates between a random peer and the live node with the next higher id. Probing the next id ensures
+//! that every node is probed regularly, which bounds the time until a crash is noticed. If the target does
+//! not answer, the node asks other peers to ping it (an indirect probe). If they fail too, it suspects the
+//! target and notifies all peers; see [`super::detector`].
 //!
-//! Because of indirect probes, an aggregator counts as alive even if only a few nodes can reach it, too few
-//! for it to write. So an aggregator resigns while it cannot reach a majority directly, like Raft's
+//! Because of indirect probes, an aggregator counts as alive even if it reaches too few nodes directly to
+//! complete a write. So an aggregator resigns while it cannot reach a majority directly, like Raft's
 //! check-quorum. Likewise, a candidate first checks that it can reach a majority, like Raft's pre-vote.
 
 use std::collections::BTreeSet;
@@ -92,8 +92,9 @@ pub(super) async fn check_quorum(core: Arc<Core>) {
 }
 
 impl State {
-    /// Chooses up to `count` peers to probe. They are random, except that `with_successor` includes the live
-    /// peer with the next higher id. A peer that is considered dead is chosen only if it is still connected.
+    /// Chooses up to `count` peers to probe. They are chosen at random, but if `with_successor` is set, one
+    /// of them is the live peer with the next higher id. A peer that is considered dead is chosen only if it
+    /// is still connected.
     fn probe_targets(&mut self, local: NodeId, count: usize, with_successor: bool) -> BTreeSet<NodeId> {
         let peers = self.peers.iter().filter(|(_, peer)| peer.connected || peer.lives());
         let peers: Vec<NodeId> = peers.map(|(node, _)| *node).collect();

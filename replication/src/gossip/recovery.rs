@@ -48,8 +48,8 @@ impl Recovered {
         // This label is compared with the one on disk, so its wording must not change.
         let cluster = format!("gossip among nodes {} with {} holders", nodes.join(", "), config.replicas);
         // A store that was rebuilt from its peers has lost its restart counter, but the peers remember the
-        // old values. To stay above them, the new counter starts with the number of rebuilds (`incarnation`)
-        // in its upper 32 bits.
+        // old values. The new counter must exceed those values, so its upper 32 bits hold the number of
+        // rebuilds (`incarnation`).
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
         let mut catalogue = Catalogue::new(config.retained);

@@ -132,7 +132,7 @@ impl Chain {
         Epoch { counter: self.epoch.map_or(0, |epoch| epoch.counter).saturating_add(1), node }
     }
 
-    /// Returns the content of an empty next block in `epoch`.
+    /// Returns the content for the next block, in `epoch`, with no checkpoints and no membership change.
     pub(super) fn continued(&self, epoch: Epoch) -> Content {
         Content { previous: self.last, epoch, puts: Vec::new(), members: None }
     }

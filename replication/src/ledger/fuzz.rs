@@ -7,7 +7,7 @@ use crate::checkpoint::Digest;
 use crate::transport::{Frame, Refusal};
 use crate::wire::{self, again, stable};
 
-/// Decodes the body as a `T` and encodes it again.
+/// Decodes the body of `frame` as a `T` and encodes it again, for the round-trip checks of the fuzz tests.
 fn body<T: serde::Serialize + serde::de::DeserializeOwned>(frame: Frame) -> Result<Frame, Refusal> {
     let body: T = wire::decode(&frame.body.concat())?;
     Ok(Frame { body: vec![wire::encode(&body)], ..frame })

@@ -14,7 +14,7 @@ use super::message::Certified;
 use crate::checkpoint::Digest;
 use crate::wire;
 
-/// Blocks between two snapshots.
+/// A snapshot is taken whenever the chain's height is a multiple of this number.
 const SNAPSHOT_BLOCKS: u64 = 64;
 
 /// Size limit of a response to a member that is catching up, in bytes. The last block may exceed the limit,

@@ -13,8 +13,9 @@ use crate::checkpoint::{Epoch, NodeId, Slot};
 use crate::error::StoreError;
 use crate::members::{self, Answer, Members, Request, Step, step};
 
-/// Returns how many members must be alive for a change to a ledger of `members` nodes. This is normally a
-/// quorum. For a ledger below the minimum size it is [`LEAST_MEMBERS`], so that the change is refused.
+/// Returns how many members must be alive to allow a membership change that leaves `members` nodes. This is
+/// normally a quorum. If `members` is below [`LEAST_MEMBERS`], returns that minimum, which cannot be met, so
+/// the change is refused.
 fn needed(members: usize) -> u32 {
     if members < LEAST_MEMBERS { LEAST_MEMBERS as u32 } else { quorum_of(members) as u32 }
 }

@@ -349,7 +349,8 @@ impl Node {
         let stage = |record: &Record| {
             self.transfers.blobs().get(record.digest).map(|blob| blob.stage(Some(record.id)))
         };
-        // Stage every blob that is here, even if an earlier one is missing.
+        // Count instead of stopping at the first missing blob, so that every blob on this node gets
+        // protected.
         content.puts.iter().filter_map(stage).count() == content.puts.len()
     }
 
@@ -377,8 +378,8 @@ impl Node {
         }
     }
 
-    /// Sends `message` to every other member. Retries for up to two election timeouts, even after this node
-    /// has decided, because a peer may be briefly unreachable.
+    /// Sends `message` to every other member. A peer may be briefly unreachable, so this retries for up to
+    /// two election timeouts, even if the block is decided meanwhile.
     pub(super) fn tell_all(self: &Arc<Self>, message: &Message) {
         let class = if message.round() == Round::ZERO { Class::Digest } else { Class::Election };
         let frame = Frame::new(CONSENSUS, Vec::new()).with_segment(wire::encode(message));

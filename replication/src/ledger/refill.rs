@@ -64,8 +64,9 @@ impl Refill for LedgerConfig {
 }
 
 /// Builds the write-ahead log of node `local` for the block at `height`, from the messages that the donors
-/// have logged. Malachite does not replay a node's own votes but derives them again from their causes. So
-/// this function also adds the validation results and timeouts that led to the prevotes of `local`.
+/// have logged. The consensus library Malachite does not read a node's own votes from the log. It casts them
+/// again when it replays the inputs that caused them. So this function also adds the validation results and
+/// timeouts that led to the prevotes of `local`.
 fn log(local: NodeId, donors: &Donors, height: u64) -> Result<Vec<Entry>, Refusal> {
     let rows: BTreeSet<_> = donors.values().flat_map(|donor| donor.rows(LOG)).map(|(_, row)| row).collect();
     let mut messages = Vec::new();

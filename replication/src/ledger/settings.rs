@@ -23,7 +23,7 @@ pub const LEDGER: Description = Description {
     stores_signatures: true,
 };
 
-/// Quorum rules and cost model of the `ledger` backend.
+/// Quorum rules of the `ledger` backend.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LedgerRules;
 

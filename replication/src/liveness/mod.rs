@@ -42,7 +42,7 @@ pub trait Liveness: fmt::Debug + Send + Sync + 'static {
 /// Number of elections that a node starts after a liveness connection closes, before it falls back to its
 /// normal election timeout.
 pub(crate) const ELECTION_ATTEMPTS: u32 = 3;
-/// Minimum delay between the times at which two candidates start their elections.
+/// Lower bound of the delay that [`stagger`] puts between the elections of two candidates.
 const MIN_STAGGER: Duration = Duration::from_millis(10);
 /// The delay between the elections of two candidates, in round trips, chosen so that the first candidate can
 /// win before the second starts. A candidate needs one round trip to query its peers, one for the election

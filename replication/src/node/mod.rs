@@ -52,7 +52,8 @@ pub struct NodeConfig {
     pub replaces: Option<NodeId>,
     /// This node's hardware resources, for backends that rank nodes.
     pub resources: Resources,
-    /// Whether the caller sends checkpoint bytes over the learning plane itself; see [`Site::carrier`].
+    /// Whether the application itself delivers checkpoint bytes to the other nodes, over the learning plane,
+    /// so that the store need not send them; see [`Site::carrier`].
     pub carries_checkpoints: bool,
     /// Receives the events of admission and of the store.
     pub observer: Arc<dyn Observer>,

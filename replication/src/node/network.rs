@@ -18,9 +18,9 @@ use crate::transport::{IdleTimeouts, Transport};
 /// Minimum time without any packet from a peer before a connection on the replication plane is closed. The
 /// time can be long, because stores detect failures with their own heartbeats.
 const STORES_SILENCE: Duration = Duration::from_secs(7);
-/// Used instead of [`STORES_SILENCE`] if the workload does not need fast failure detection. The longer
-/// timeout needs fewer keep-alive packets. That suits training jobs whose rounds take minutes and whose links
-/// may be metered.
+/// Replaces [`STORES_SILENCE`] on the replication plane if the workload does not need fast failure detection.
+/// The longer timeout needs fewer keep-alive packets, which suits training jobs whose rounds take minutes and
+/// whose links may be metered.
 const STORES_SILENCE_BESIDE_JOBS: Duration = Duration::from_secs(20);
 /// Lower bound of all idle timeouts, so that a busy machine is not mistaken for a dead one.
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
@@ -56,8 +56,8 @@ pub struct QuicNetwork {
     pub guests: BTreeSet<NodeId>,
     /// The workload's requirements for the learning plane.
     pub learning: LearningPlane,
-    /// How long an unused bulk connection stays open in a large cluster; see
-    /// [`QuicConfig::bulk_unused_after`].
+    /// How long a connection for large messages (a bulk connection) stays open while it is unused. Applies
+    /// only in large clusters; see [`QuicConfig::bulk_unused_after`].
     pub bulk_unused_after: Option<Duration>,
     /// Faults to inject; none by default.
     pub faults: Faults,

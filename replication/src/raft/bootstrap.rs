@@ -91,9 +91,10 @@ pub(crate) async fn run(proposer: Arc<Proposer>) {
     }
 }
 
-/// Waits until this node may bootstrap the group in place of the node with the lowest id. That is the case
-/// when a majority knows of no group, and every node with a lower id that answers has had its turn. Such a node
-/// may be unable to reach a majority itself. Returns false if a group already exists.
+/// Waits until this node may bootstrap the group in place of the node with the lowest id. Returns false if a
+/// group already exists. A majority must first report that it knows of no group. This node also waits one
+/// extra period for each reachable node with a lower id, so that those nodes can try first. It does not wait
+/// for them forever, because they may be unable to reach a majority.
 async fn stands_in(proposer: &Proposer) -> bool {
     let (local, nodes) = (proposer.transport.local(), &proposer.config.nodes);
     let mut turns = 0;

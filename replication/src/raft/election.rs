@@ -5,9 +5,9 @@
 //! instead. openraft still handles votes, terms and log comparison.
 //!
 //! When the liveness connection reports that the leader has crashed, a voter does not wait for the election
-//! timeout. It releases its lease, so that it can vote again, and starts an election after a short delay that
-//! differs per voter. A candidate wins only if a majority has released its leases, so one broken liveness
-//! connection cannot depose a healthy leader.
+//! timeout. It releases its lease (the period in which it refuses to vote because it recently heard from the
+//! leader), and starts an election after a short delay that differs per voter. A candidate wins only if a
+//! majority has released its leases, so one broken liveness connection cannot depose a healthy leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,7 +136,7 @@ pub(crate) async fn run(
                 if attempts.is_some() && lease.release().await.is_err() { return }
             }
             changed = metrics.changed() => if changed.is_err() { return },
-            // `group` owns the sender, so this never fails.
+            // Ignore the result: the channel cannot close, because `group` owns its sender.
             _ = notices.changed() => {}
             ended = liveness.ended() => {
                 let silence_ns = Some(deadline.silence_ns());
@@ -173,8 +173,9 @@ impl Drop for Withdrawal<'_> {
     }
 }
 
-/// The factor by which the stagger grows each time that all voters have had a turn. The initial stagger only
-/// allows for the network. If no candidate has won, slow disks or busy processors have probably split the vote.
+/// After a leader crash, the voters start elections one after another, separated by a delay (the stagger). If
+/// all have tried and none has won, the delay is multiplied by this factor. The initial delay covers only
+/// network latency, so it can be too short to prevent split votes when disks or processors are slow.
 const STAGGER_BACKOFF: u32 = 4;
 
 /// The schedule of a voter's elections after its liveness connection to the leader closed. The voters take
@@ -185,7 +186,7 @@ struct Attempts {
     /// This voter's position in the order of turns.
     rank: u32,
     voters: u32,
-    /// Time of the first voter's turn in the current pass.
+    /// When the current pass starts. In one pass, each voter has one turn to start an election.
     pass_start: Instant,
     /// Time between two turns in the current pass.
     stagger: Duration,

@@ -73,7 +73,7 @@ struct Members {
     /// One configuration, or two during a joint change.
     configurations: Vec<BTreeSet<u64>>,
     learners: BTreeSet<u64>,
-    /// Index of its log entry.
+    /// Index of the log entry that holds this membership.
     since: Option<u64>,
     committed: bool,
 }
@@ -85,7 +85,7 @@ enum Step {
     Wait,
     AddLearner,
     Change(ChangeMembers<u64, EmptyNode>),
-    /// Have a spare node replace the leaving voter, instead of just removing the voter; see `membership`.
+    /// Have a non-voter replace the leaving voter, instead of just removing the voter; see `membership`.
     Replace,
     /// Refuse to remove the node, because the remaining live voters would not be a majority.
     TooFew {
@@ -300,7 +300,8 @@ impl Proposer {
         let next = voters_after(voters.clone(), &change);
         let mut _writes_wait = None;
         if !next.is_superset(&voters) {
-            // Check once before blocking writes, so that writes do not wait for a voter that is far behind.
+            // This check is repeated below with writes blocked. Running it first without the lock avoids
+            // blocking writes while a voter is far behind.
             if !self.majority_holds_everything(&next).await {
                 return tracing::info!("the remaining voters lack checkpoints");
             }

@@ -231,7 +231,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         if let Some(storage) = self.storage() {
             let mut batch = Batch::default();
             batch.put(STATE, VOTE, Storage::encode(vote));
-            // A vote does not depend on any entry, so it may overtake queued entries if the disk is full.
+            // Write the vote ahead of any log entries that are held up by a full disk. This is safe because a
+            // vote does not depend on any entry.
             storage.write_priority(batch);
             storage.flush_priority_retrying().await?;
         }

@@ -185,8 +185,8 @@ impl Machine {
         let (admission, released) = state.acknowledged.insert(record.clone());
         if admission == Admission::New {
             state.inline = inline;
-            // Add the bytes to the chunk store. Large blobs are already there, because the log has pinned
-            // them.
+            // Add the bytes to the chunk store. On a node with a disk they are already there, because they
+            // were stored when the entry was appended to the log.
             let _pinned = parameters.and_then(|blob| self.blobs.insert(&blob));
             self.acknowledge(record);
         }
@@ -232,9 +232,9 @@ impl Machine {
     }
 }
 
-/// Returns whether `blob` can be sent inside a Raft message. The receiver infers from the size alone whether
-/// a manifest (list of chunks) precedes the bytes: it expects one only for blobs larger than a chunk. A blob
-/// that does not fit this rule must be sent separately.
+/// Returns whether `blob` can be sent inside a Raft message. The blob must have a manifest (list of chunks)
+/// if and only if it is larger than one chunk, because the receiver decides by the size alone whether to
+/// expect a manifest. Other blobs must be sent separately.
 pub(super) fn fits_inline(blob: &Blob) -> bool {
     blob.manifest().is_some() == (blob.bytes().len() > MAX_CHUNK_BYTES)
 }

@@ -123,9 +123,10 @@ impl Peer {
         }
     }
 
-    /// Completes when sending entry `index` prevents compaction: the log is too large, and the entry is due
-    /// to be purged. openraft does not purge entries while it is sending them. So the caller aborts the
-    /// request, after which openraft purges the entries and sends a snapshot instead.
+    /// Waits until the log is too large and entry `index` is due to be purged. openraft does not purge
+    /// entries while it is sending them, so a slow follower could block compaction. When this function
+    /// returns, the caller therefore aborts its request, and openraft purges the entries and sends a snapshot
+    /// instead.
     async fn blocks_compaction(&self, index: u64) {
         let Peers { log, machine, heartbeat_interval, .. } = &self.peers;
         while log.size().1 <= MAX_PINNED_LOG_BYTES || machine.snapshot_index() <= Some(index + ENTRIES_KEPT) {
@@ -314,7 +315,7 @@ pub(crate) struct Inbox {
     pub(crate) observer: Arc<dyn Observer>,
     pub(crate) lease: Arc<Lease>,
     /// Used to stop the node if its log has diverged from the leader's. Set only if the node has storage,
-    /// because divergence results from restoring an old copy of a store on disk.
+    /// because logs can diverge only after a store on disk was restored from an old copy.
     pub(crate) supervisor: Option<Supervisor>,
 }
 

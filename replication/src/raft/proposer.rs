@@ -49,9 +49,9 @@ pub(crate) struct Proposer {
     pub(super) leaving_voters: Mutex<BTreeSet<NodeId>>,
     /// Whether this node is leaving or has left.
     pub(super) leaving: AtomicBool,
-    /// Keeps voters from being removed during a write, which could otherwise be acknowledged based on
-    /// replicas that no longer vote. A write holds the read lock from the moment a majority has its bytes
-    /// until it is committed. Removing a voter takes the write lock.
+    /// Keeps voters from being removed during a write. Without it, a write could be acknowledged although
+    /// some of the nodes that hold its bytes are no longer voters. A write holds the read lock from the
+    /// moment a majority has its bytes until it is committed. Removing a voter takes the write lock.
     pub(super) voters_stay: tokio::sync::RwLock<()>,
 }
 
@@ -196,7 +196,8 @@ impl Proposer {
         loop {
             let known = self.machine.read(|acknowledged| Known::of(checkpoint.record(), acknowledged));
             let (voters, mut metrics) = (self.group.voters(), self.raft.server_metrics());
-            // Start over if the voters change: the old set may not include a majority of the new one.
+            // Start over if the voters change, because a majority of the old voters may not be a majority of
+            // the new ones.
             let voters_changed = async {
                 while metrics.changed().await.is_ok() {
                     if self.group.voters() != voters {

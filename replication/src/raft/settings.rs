@@ -58,7 +58,7 @@ pub const SUBSET: Description = Description {
     ..RAFT
 };
 
-/// Quorum rules and cost model of the `raft` backend.
+/// Quorum rules of the `raft` backend.
 #[derive(Debug)]
 pub(crate) struct RaftRules;
 

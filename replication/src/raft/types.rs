@@ -60,8 +60,8 @@ impl fmt::Display for Command {
 pub(crate) enum Answer {
     /// A blank or membership entry.
     Nothing,
-    /// The entry holds a checkpoint. Contains whether the checkpoint was accepted, given those already in its
-    /// slot.
+    /// The entry holds a checkpoint. The field says whether the checkpoint was accepted, is a repeat, or was
+    /// refused because its slot already has one that is at least as new.
     Admitted(Admission),
     /// The checkpoint was rejected, because its epoch differs from the term in which the entry was proposed.
     Fenced,

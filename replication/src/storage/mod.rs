@@ -271,8 +271,8 @@ impl Storage {
     /// Checks that the file belongs to `node` of the cluster named `cluster`. If the file has no cluster name
     /// yet, records this one.
     ///
-    /// This complements [`claim`](Self::claim). Backends pass only a description of their configuration to
-    /// `claim`, so it cannot tell two clusters of the same kind apart.
+    /// [`claim`](Self::claim) alone cannot tell two clusters of the same kind apart, because backends pass it
+    /// a description of their configuration instead of the cluster's name.
     ///
     /// # Errors
     /// [`StorageError::OtherOwner`] if the file was bound to another node or name.
@@ -292,7 +292,8 @@ impl Storage {
         if found == node && found_cluster == cluster {
             return Ok(());
         }
-        // Gossip's label on disk keeps an older term. Show the one that the option has.
+        // On disk, the description of a gossip cluster says "holders", an older term for "replicas". Use the
+        // current term in the error message, so that it matches the name of the option.
         let [found_cluster, cluster] =
             [&found_cluster, cluster].map(|label| label.replace(" holders", " replicas"));
         let file = self.writer().file().to_owned();

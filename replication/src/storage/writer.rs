@@ -29,8 +29,9 @@ const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 /// If more than this many bytes are queued, they are committed even though no flush was requested.
 const AUTO_COMMIT_BYTES: usize = 4 * 1024 * 1024;
 
-/// Roughly the most bytes that one sync of the chunk file writes. While the chunk file is busy, this amount
-/// is added to the reported backlog, so that the watchdog allows enough time for the sync.
+/// Approximate upper bound on the bytes that one sync of the chunk file writes. The watchdog, which detects
+/// stalled disks, allows more time for a larger backlog. This amount is therefore added to the backlog while
+/// the chunk file is busy, so that a long sync is not mistaken for a stall.
 const SYNCED_CHUNK_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Estimated overhead of a queued row, in bytes. It is added to the size of the row's key and value.
@@ -299,7 +300,7 @@ impl Writer {
         loop {
             let drained = self.drained.notified();
             tokio::pin!(drained);
-            // Registered before the check, so that no notification is missed.
+            // Register for the notification before checking the queue, so that no notification is missed.
             drained.as_mut().enable();
             {
                 let queue = self.queue();

@@ -27,8 +27,8 @@ use crate::wire;
 
 const CLASSES: Classes = Classes { control: Class::LearningControl, bulk: Class::LearningBulk };
 
-/// How long a fetch waits for the next chunk of a checkpoint that is still arriving. Fetches wait for such a
-/// checkpoint in order to reuse its chunks. Other traffic does not extend the wait.
+/// Before a fetch, the courier waits for any checkpoint that this node is still receiving, in order to reuse
+/// its chunks. It stops waiting if no chunk of that checkpoint arrives for this long.
 const CHECKPOINT_SILENCE: Duration = Duration::from_secs(30);
 
 /// Identifies a blob, so that a peer can [fetch](Courier::fetch) it.
@@ -54,8 +54,8 @@ impl From<&PinnedBlob> for BlobRef {
 pub struct Courier {
     transfers: Arc<Transfers>,
     /// The transfer state of the node's store, and the slot whose checkpoints share chunks with the
-    /// application's blobs. A fetch waits for an arriving checkpoint of that slot. `None` on a host without a
-    /// store.
+    /// application's blobs. Together they let a fetch wait for a checkpoint that is still arriving, and reuse
+    /// its chunks. `None` on a host without a store.
     store: Option<(Arc<Transfers>, Slot)>,
 }
 

@@ -228,9 +228,9 @@ impl Distribution {
         }
     }
 
-    /// Ensures that `peer` has the bytes of `outgoing`, and returns `peer` on success. If `wait` is set, the
-    /// bytes are already in transit by another route, and this node sends them only after that long without
-    /// progress.
+    /// Ensures that `peer` has the bytes of `outgoing`, and returns `peer` on success. Set `wait` if the
+    /// bytes may already be on their way, for example from the application. This node then sends them only if
+    /// that transfer makes no progress for the duration `wait`.
     fn deliver(
         &self,
         peer: NodeId,
@@ -259,7 +259,8 @@ impl Distribution {
                     if has_quorum.load(Ordering::Relaxed) {
                         return None;
                     }
-                    // The link has proved slow, so allow longer pauses.
+                    // The wait timed out although data is still moving, so the link is slow. Wait again with
+                    // a longer timeout.
                     timeout = transfers.timers().reply_timeout(timeout.max(stall_timeout(0)));
                 }
             }

@@ -72,8 +72,8 @@ const MAX_PAUSE_BYTES: u64 = 32 * 1024 * 1024;
 /// How often a node that waits for bytes checks that it still needs them.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time that the store waits for the application or a swarm to deliver bytes to a peer, before it
-/// sends them itself.
+/// Longest time that the store waits for a blob to reach a peer by another route (from the application, or
+/// relayed by other peers), before it sends the blob itself.
 const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Number of chunk bytes that a push or pull puts into one request (a piece). `PIECES_IN_FLIGHT` pieces are
@@ -138,7 +138,7 @@ pub(crate) struct Transfers {
     /// The blob that each peer is pulling, and until when it is kept for that peer.
     leases: Mutex<BTreeMap<NodeId, (PinnedBlob, Instant)>>,
     relay: Relay,
-    /// The swarm transfers of this node's writes, oldest first.
+    /// For each slot, the swarm transfers that distribute this node's writes, oldest first.
     spreading: Mutex<BTreeMap<Slot, VecDeque<Transfer>>>,
 }
 

@@ -93,7 +93,8 @@ pub(crate) struct Pull {
     /// Indices of the requested chunks. An empty list requests the manifest, or the whole blob if it is
     /// small.
     pub(super) chunks: Vec<u32>,
-    /// Whether to compress. The source encodes deltas against `base` if it has that blob.
+    /// Whether the source should compress the chunks. If it has the blob `base`, it encodes them as
+    /// differences from that blob.
     pub(super) compress: bool,
     pub(super) base: Option<Digest>,
     /// Bytes that the requester still needs, including this request.
@@ -314,7 +315,8 @@ impl Transfers {
                 return Ok(response(&Holding::Stored));
             }
             let missing = incoming.missing();
-            // If no chunk is missing, the last one has arrived since the check above, so check again.
+            // If no chunk is missing, the last one arrived just after `finish` checked, so try `finish`
+            // again.
             if !missing.is_empty() {
                 let has_base = subject.base.is_some_and(|base| self.blobs.holds(base));
                 return Ok(response(&Holding::missing(&missing, has_base)));
@@ -347,8 +349,8 @@ impl Transfers {
                 .ok_or_else(|| refusal("the blob was not offered"));
         };
         let chunks = self.unpack(from, &incoming, piece.clone(), body.clone()).await.map_err(refusal)?;
-        // Wait at most one stall timeout for the piece to be relayed, because the sender gives up on this
-        // request after two.
+        // The sender's request times out after twice the stall timeout. Wait at most half of that for the
+        // piece to be relayed, so that the response still arrives in time.
         let patience = patience.min(stall_timeout(incoming.manifest().map_or(0, |manifest| manifest.size())));
         let relayed = self.relay.pass_on(self, piece, body);
         self.relay.arrived(digest);
@@ -421,8 +423,8 @@ impl Transfers {
     fn lease(&self, peer: NodeId, blob: &PinnedBlob, pull: &Pull) {
         let mut leases = locked(&self.leases);
         let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
-        // Do not start a lease during the peer's last two batches of requests. Requests may arrive out of
-        // order, so the final request may already have been served, and then no request would end the lease.
+        // Do not start a lease when the pull is nearly done. Requests may arrive out of order, so the final
+        // request, which ends the lease, may already have been served.
         let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT as u64 * PIECE_BYTES;
         if pull.is_last && is_leased {
             leases.remove(&peer);

@@ -156,8 +156,8 @@ impl Transfers {
         if let Some(manifest) = incoming.manifest() {
             let missing = incoming.missing();
             let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
-            // Request the last chunks first. A peer that is sending the same blob at the same time starts
-            // with the first chunks, so the two transfers meet halfway instead of sending the same chunks.
+            // Request the last chunks first. If a peer is pushing the same blob to this node, it starts with
+            // the first chunks, so the two transfers meet halfway instead of carrying the same chunks.
             let mut requests = pieces(manifest, missing, PIECE_BYTES).into_iter().rev().map(|chunks| {
                 let before = left_bytes;
                 left_bytes -= manifest.size_of(&chunks).unwrap_or(0);

@@ -63,8 +63,9 @@ impl Transfers {
         }
     }
 
-    /// Sends the chunks `indices` to `peer`, which relays them to `relay_to`. `has_base` is true if all these
-    /// nodes can decode a delta. Returns whether `peer` has stored the whole blob.
+    /// Sends the chunks `indices` to `peer`, which relays them to `relay_to`. If `has_base` is true, all
+    /// these nodes have an earlier version of the blob, so the chunks may be sent as differences from it.
+    /// Returns whether `peer` has stored the whole blob.
     pub(super) async fn send_piece(
         &self,
         (peer, relay_to): (NodeId, Vec<NodeId>),

@@ -26,8 +26,9 @@ const MIN_SAMPLE_BYTES: u64 = 32 * 1024;
 
 const SAMPLES: usize = 32;
 
-/// If every sample has been slow for this long, the earlier samples are discarded, so that compression starts
-/// at once. On a slow link, replacing the earlier samples one by one would take minutes.
+/// If a link's speed samples have all been slow for this long, its older samples are discarded, so that
+/// compression starts at once. Otherwise old fast samples would hide the slowdown for minutes, because a slow
+/// link yields few new samples.
 const DISCARD_SAMPLES_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]

@@ -65,9 +65,9 @@ const MAX_RELAYS: usize = 4;
 /// another piece, so that a slow peer does not hold up the other peers.
 const MAX_TURN: Duration = Duration::from_millis(250);
 
-/// How long the sender waits for the remaining receivers to report their missing chunks, before it sends
-/// pieces to a receiver that has already reported. Pieces are relayed only to nodes that have reported. If
-/// that receiver's own report took longer than this, the sender waits that long instead.
+/// How long the sender waits for all receivers to report their missing chunks, once one receiver has
+/// reported. Waiting pays off because chunks are relayed only to nodes that have reported. On a slow link the
+/// wait is longer: as long as that receiver's report took.
 const OFFER_GRACE: Duration = Duration::from_millis(100);
 
 /// A receiver assumes that no more pieces are on their way once none has arrived for this long. If twice the
@@ -75,8 +75,9 @@ const OFFER_GRACE: Duration = Duration::from_millis(100);
 /// a slow or shared link.
 const IDLE_AFTER: Duration = Duration::from_millis(100);
 
-/// A receiver acknowledges a piece only after relaying it, which paces the sender. The receiver waits for the
-/// relay at most this many times as long as the piece took to arrive.
+/// Limits how long a receiver delays its acknowledgement of a piece, as a multiple of the time that the piece
+/// took to arrive. The receiver acknowledges only after relaying the piece, so without a limit a slow peer
+/// could hold up the sender.
 const MAX_RELAY_SLOWDOWN: u32 = 4;
 
 /// Number of incoming blobs for which arrival statistics are kept.
@@ -297,8 +298,8 @@ impl Default for Lane {
     }
 }
 
-/// When the pieces of one blob have arrived. The receiver uses this to judge whether more pieces are on their
-/// way.
+/// Arrival statistics for the pieces of one blob. The receiver uses them to judge whether more pieces are on
+/// their way.
 #[derive(Debug, Clone, Copy)]
 struct Pace {
     digest: Digest,

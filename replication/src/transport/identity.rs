@@ -48,7 +48,7 @@ pub enum Plane {
 
 impl Plane {
     /// Returns the application protocol name (ALPN) of a connection on `lane`. It consists of the plane, the
-    /// version of the wire format and the lane, for example `checkpoint-replication/4/bulk`.
+    /// version of the wire format and the lane, for example `checkpoint-replication/5/bulk`.
     #[must_use]
     pub fn protocol(self, lane: Lane) -> Vec<u8> {
         let plane = match self {

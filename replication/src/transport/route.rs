@@ -18,8 +18,9 @@ pub const TRACE_PACKET_BYTES: u64 = 1500;
 const MTU_BYTES: f64 = 1500.0;
 /// QUIC's smallest congestion window (RFC 9002, section 7.2).
 const MIN_WINDOW_PACKETS: f64 = 2.0;
-/// How many packets of each congestion window a full buffer drops. Fitted to measurements of quinn 0.11 (CUBIC)
-/// behind Linux's token bucket; see "Checking the simulator" in docs/METHODOLOGY.md.
+/// Average number of packets that a sender loses per congestion window when it overfills a buffer. The value
+/// is fitted to measurements of the QUIC library (quinn 0.11, CUBIC) on a link limited by Linux's token
+/// bucket; see "Checking the simulator" in docs/METHODOLOGY.md.
 const LOSSES_PER_WINDOW: f64 = 0.5;
 
 /// Describes the network between all pairs of nodes.
@@ -76,8 +77,8 @@ impl Bottleneck {
 
     /// Returns the fraction of packets that overflow the buffer while `flows` connections send at full speed.
     ///
-    /// Congestion control raises each sender's window until a packet is dropped. The smaller a sender's share
-    /// of the buffer and the path, the more often that happens.
+    /// Congestion control raises each sender's window until a packet is dropped. With more senders or a
+    /// smaller buffer, each window reaches that point sooner, so a larger fraction is dropped.
     pub(super) fn overflow_loss(&self, flows: usize, round_trip: Duration) -> f64 {
         let (Some(buffer_bytes), Capacity::Rate { bytes_per_s }) = (self.buffer_bytes, &self.capacity) else {
             return 0.0;

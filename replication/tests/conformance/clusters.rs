@@ -43,8 +43,9 @@ fn raft_among(scheme: Scheme, payload: Payload) -> StoreConfig {
     StoreConfig { min_put_timeout_ms: 3000, seed: 1, ..StoreConfig::new(settings, five()) }
 }
 
-/// Gossip with `replicas` copies of every write. Over QUIC the suite shares its cores with other tests, so
-/// the timeouts must tolerate a node that is starved for a second.
+/// Returns a gossip configuration with `replicas` copies of every write. Its timeouts tolerate a node that
+/// gets no CPU time for a second, because the QUIC tests run in real time and share the cores with other
+/// tests.
 pub(crate) fn gossip(replicas: u32, interval_ms: u64) -> StoreConfig {
     let settings = Settings::new(Scheme::Gossip(Gossip {
         replicas,

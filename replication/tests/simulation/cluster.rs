@@ -312,7 +312,7 @@ impl Cluster {
         }
     }
 
-    /// Stops the job and waits until all nodes know the same aggregator and name the same newest checkpoint.
+    /// Stops the job and waits until all nodes agree on the aggregator and on the newest checkpoint.
     async fn settle(&mut self) {
         self.running.store(false, Ordering::Relaxed);
         let ends = Instant::now() + SETTLING;
@@ -363,7 +363,7 @@ impl Cluster {
     }
 }
 
-/// The view of a node: the current epoch and the newest checkpoint.
+/// What one node believes: its ID, the current epoch, and the newest checkpoint.
 type View = (NodeId, Option<Epoch>, Result<Option<CheckpointId>, &'static str>);
 
 fn agree(views: &[View]) -> bool {

@@ -129,7 +129,8 @@ fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64)
     check::nothing_is_corrupt(history);
     check::epochs_grow(history);
     check::all_agree(history);
-    // If there are only crashes, and no more than tolerated, every backend keeps what it has acknowledged.
+    // Even a backend without the `linear` guarantee must keep acknowledged checkpoints if the only faults are
+    // crashes, because the schedule crashes no more nodes than the backend tolerates.
     if guarantees.linear || kinds == Kinds::Crashes {
         check::acknowledged_survives(history, retained);
         check::no_round_is_repeated(history);
@@ -226,8 +227,8 @@ simulated!(gossip_2, |seed| in_memory(gossip(2, seed)));
 simulated!(gossip_2_on_disk, |seed| on_disk(gossip(2, seed)));
 simulated!(gossip_3_that_keeps_one, |seed| in_memory(gossip(3, seed).retaining(1)));
 simulated!(gossip_2_that_keeps_one, |seed| in_memory(gossip(2, seed).retaining(1)));
-// With two backups of five nodes, only one side of a partition can acknowledge writes; with one backup both
-// sides can.
+// Of five nodes, an aggregator and two backups are a majority, so only one side of a partition can
+// acknowledge writes. With one backup, both sides can.
 simulated!(backup_1, |seed| in_memory(backup(1, seed)));
 simulated!(backup_2, |seed| in_memory(backup(2, seed)));
 simulated!(backup_2_that_keeps_one, |seed| in_memory(backup(2, seed).retaining(1)));

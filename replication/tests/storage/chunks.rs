@@ -140,8 +140,8 @@ async fn a_reader_keeps_its_checkpoint_while_later_ones_replace_it() {
     }
 }
 
-/// An upload skips chunks that the store already has. The only checkpoint that uses those chunks is then
-/// garbage-collected, and the chunks must survive for the upload.
+/// An upload does not write chunks that the store already has. Those chunks must therefore survive even if
+/// the only checkpoint that uses them is garbage-collected during the upload.
 #[tokio::test(start_paused = true)]
 async fn an_upload_keeps_the_chunks_that_it_shares_with_a_collected_checkpoint() {
     for backend in replicated() {

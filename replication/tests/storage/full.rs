@@ -66,7 +66,8 @@ async fn writes_that_do_not_fit_stay_queued_in_order() {
         assert!(storage.is_full(), "{full_from}");
         for seed in 0..3 {
             let left = Storage::inline_on(disk.after_power_loss(seed)).unwrap();
-            // The step that failed may still have been committed.
+            // A step whose flush failed may still have been committed, so accept the state after any step
+            // from the last flushed one on.
             let kept = found(&left);
             let some = (flushed..=STEPS).any(|steps| kept == rows(steps));
             assert!(some, "{full_from}, seed {seed}: {flushed} flushed");

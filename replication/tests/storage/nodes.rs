@@ -17,7 +17,7 @@ use replication::{
 use super::disk::Disk;
 use super::restart::{bytes, id};
 
-/// Longer than any successful operation takes.
+/// Timeout of the tests' operations. It is longer than any successful operation takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 const PUT_TIMEOUT_MS: u64 = 2000;

@@ -223,8 +223,8 @@ async fn disk_and_memory_stay_bounded_over_many_rounds_and_restarts() {
             for round in 1..=ROUNDS {
                 put(&member, epoch, life * ROUNDS + round).await.unwrap();
             }
-            // With inline payloads, a node also holds the checkpoint bytes of its Raft log entries. The log
-            // is compacted only when these exceed 8 MiB, so allow for them.
+            // With inline payloads, the Raft log also holds checkpoint bytes. It is compacted only when they
+            // exceed 8 MiB, so raise the limit accordingly.
             let logged = if payload == Payload::Inline { 9 * 1024 * 1024 } else { 0 };
             let held = member.store.held_bytes();
             assert!(

@@ -18,11 +18,11 @@ use super::restart::{bytes, id};
 
 const PUT_TIMEOUT_MS: u64 = 60_000;
 
-/// How long the test waits for the replicas with working disks to acknowledge a write. If the wait is too
-/// short, the test checks less, but does not fail.
+/// How long the test keeps the aggregator's disk stalled after the other replicas have stored a write, so
+/// that their acknowledgements arrive first. Too short a wait weakens the test, but cannot make it fail.
 const ACKNOWLEDGED_AFTER: Duration = Duration::from_millis(500);
 
-/// Several times the longest election timeout.
+/// A wait of several times the longest election timeout, so that any timeout would have expired by its end.
 const BEYOND_ANY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The events of all stores, with their nodes.

@@ -118,7 +118,8 @@ async fn a_partition_has_two_aggregators_and_the_lower_epoch_loses_its_writes() 
     cluster.network.repair();
     cluster.follows(1..=6, second).await;
     assert_eq!(cluster.observed_by(&StoreEvent::RivalAggregators { stays: second, yields: first }), [1]);
-    // Rounds 1 and 2 were acknowledged, but the job continues without them. This backend allows that.
+    // Node 1 acknowledged rounds 1 and 2 during the partition, but the job continues without them.
+    // Primary-backup does not guarantee to keep such writes.
     let refused = cluster.store(1).put(checkpoint(first, 3)).await.unwrap_err();
     assert_eq!(refused, replication::StoreError::Fenced { epoch: first, current: Some(second) });
     cluster.store(4).put(checkpoint(second, 2)).await.unwrap();
@@ -220,8 +221,8 @@ async fn bytes_from_the_caller_are_sent_again_only_to_nodes_that_lack_them() {
 async fn a_node_that_replaces_a_backup_has_the_bytes_from_the_caller() {
     let cluster = Cluster::start(5, 2).await;
     cluster.follows(1..=5, epoch(1, 1)).await;
-    // Cut only the link between the aggregator and its backup, node 3. The aggregator then uses node 4 as a
-    // backup instead, although node 4 still sees node 3 and does not expect that role.
+    // Cut only the link between the aggregator and its backup, node 3, so that the aggregator uses node 4
+    // instead. Node 4 still sees node 3, so it does not know that it has become a backup.
     cluster.network.cut(NodeId(1), NodeId(3));
     let mut connected = cluster.members[&NodeId(1)].transport.connected();
     connected.wait_for(|peers| !peers.contains(&NodeId(3))).await.unwrap();

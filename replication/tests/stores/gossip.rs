@@ -425,7 +425,8 @@ async fn a_fetch_continues_with_another_replica() {
     let before: BTreeMap<NodeId, u64> =
         cluster.members.iter().map(|(node, member)| (*node, member.sent(Class::Blob))).collect();
     cluster.network.repair();
-    // Wait until a source has sent 6 MB. At most 4 MiB are in flight, so some bytes have arrived.
+    // Wait until some node has sent 6 MB of the checkpoint. At most 4 MiB can be in flight, so the receiver
+    // then has part of it.
     let source = loop {
         let serving =
             cluster.members.iter().find(|(node, member)| member.sent(Class::Blob) > before[node] + 6_000_000);
@@ -492,8 +493,9 @@ async fn an_aggregator_that_crashes_early_is_replaced_in_time() {
         let mut aggregator = survivor.store.aggregator();
         let next = aggregator.wait_for(|now| *now > Some(epoch)).await.unwrap().unwrap();
         assert_eq!(cluster.members[&next.node].store.latest().await.unwrap(), Some(written));
-        // Allow three election timeouts: a node that has received few heartbeats waits for two, and a failed
-        // election adds one more. Waiting for the paused writer's connections to time out would take longer.
+        // Allow three election timeouts. A node that has seen only a few heartbeats waits two timeouts before
+        // it suspects the aggregator, and a failed election adds a third. A node that waited for its
+        // connections to the paused writer to time out would exceed this limit.
         assert!(begun.elapsed() < 3 * timeout, "seed {seed}: {:?}", begun.elapsed());
     }
 }

@@ -189,7 +189,7 @@ async fn five_become_seven_and_then_four(backend: StoreConfig, replicas: [Guaran
     assert_eq!(cluster.replicas(), replicas[2]);
     cluster.assert_retained_are_readable().await;
     cluster.put().await;
-    // A cluster of four tolerates one loss, whatever its size was before.
+    // The cluster has shrunk to four nodes, so it must still survive one crash.
     let aggregator = cluster.epoch().unwrap().node.0;
     cluster.crash(aggregator).await;
     until("a successor", || cluster.epoch().is_some_and(|epoch| epoch.node.0 != aggregator)).await;
@@ -259,7 +259,8 @@ async fn nodes_that_leave_together_do_not_transfer_leadership_to_each_other() {
         let mut cluster = Cluster::start(7, backend).await;
         cluster.put().await;
         let before = cluster.epoch().unwrap();
-        // The first candidate for the leadership transfer is leaving too.
+        // The aggregator leaves together with its preferred successor, so it must transfer leadership to
+        // another node.
         let leavers: BTreeSet<u64> = [before.node.0, 1, 2, 7].into();
         let leaving = leavers.iter().map(|node| cluster.stores[&NodeId(*node)].clone());
         let leaving: JoinSet<_> = leaving.map(|store| async move { store.leave().await }).collect();

@@ -157,7 +157,7 @@ async fn five_become_seven_and_then_four() {
             cluster.holds(node, id).await;
             assert_eq!(cluster.store(node).latest().await.unwrap().unwrap().id(), id);
         }
-        // A group of four tolerates one loss, whatever its size was before.
+        // Fault tolerance must follow the current size of the group: four nodes tolerate one crash.
         assert_eq!(cluster.store(left[0]).guarantees().tolerated_losses, 1);
         let leader = cluster.epoch().unwrap();
         cluster.crash(leader.node.0).await;

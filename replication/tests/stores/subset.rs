@@ -138,7 +138,7 @@ impl Cluster {
         self.members.iter().filter(|(_, member)| holds(&member.store)).map(|(node, _)| *node).collect()
     }
 
-    /// Bytes that all nodes have sent on the replication plane, heads and tags included.
+    /// Returns the bytes that all nodes have sent on the replication plane, including message headers.
     fn sent_bytes(&self) -> u64 {
         let traffics = self.members.values().map(|member| member.transport.traffic());
         traffics.flat_map(|traffic| traffic.frames).map(|(_, count)| count.sent_bytes).sum()

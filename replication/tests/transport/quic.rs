@@ -129,8 +129,9 @@ async fn the_reason_for_a_failed_connection_is_known_until_it_succeeds() {
         QuicTransport::bind(QuicConfig::new(authority.issue(NodeId(node)).unwrap(), plane, localhost()))
             .unwrap()
     };
-    // Node 2 has a certificate from another authority. Node 3 is on the other plane, which fails like a wrong
-    // wire version would, because both are part of the TLS application protocol name (ALPN).
+    // Both peers must be refused. Node 2 has a certificate from another authority, and node 3 is on the other
+    // plane. Node 3 also covers the case of a wrong wire version, because the plane and the version are both
+    // checked through the TLS application protocol name (ALPN).
     let (own, stranger, other_plane) = (
         bind(&ours, 1, Plane::Replication),
         bind(&theirs, 2, Plane::Replication),
@@ -464,7 +465,8 @@ async fn answer_greeting(mut send: SendStream) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_was_not_kept_still_handles_requests() {
     let (transport, endpoint, lower) = dialling_a_test();
-    // Node 2 dials node 1 and sends its greeting. Before the response, a connection of node 1 arrives.
+    // Make the two nodes dial each other at once: node 2 dials and sends its greeting, and node 1 opens its
+    // own connection before it responds.
     let (lane, loser, greeting) = within("node 2 to dial", accepted(&endpoint)).await;
     let (_winning_endpoint, winner) = greeted(&lower, transport.local_addr(), NodeId(2), lane).await;
     // Now node 1 responds to the greeting, and sends a request on the same connection at once.
@@ -580,7 +582,8 @@ async fn bulk_does_not_delay_control() {
     let bulk_took = begin.elapsed();
     let (idle, busy_median) = (median(&mut idle), median(&mut busy));
     println!("control: {idle:?} idle, {busy_median:?} beside {bulk_took:?} of bulk ({} samples)", busy.len());
-    // If pings were queued behind the bulk data, each would have waited for most of the transfer.
+    // Many pings must have completed during the transfer. If they had queued behind the bulk data, only a few
+    // would have.
     assert!(busy.len() >= 10, "{} pings in {bulk_took:?}", busy.len());
     assert!(busy_median < bulk_took / 10, "{busy_median:?} beside {bulk_took:?}");
     mesh.close().await;
@@ -809,8 +812,8 @@ async fn a_large_cluster_closes_unused_bulk_connections_and_reopens_them() {
         let from = from.clone();
         tokio::spawn(async move { from.request(to, Class::Blob, Frame::new(HANG, "")).await })
     };
-    // Node 1 opens the connections to both node 2 and node 4. One request stays pending on each: from node 2
-    // to node 1, and from node 1 to node 4.
+    // Check that a pending request in either direction keeps a bulk connection open. Node 1 dials nodes 2 and
+    // 4. Then one request hangs from node 2 to node 1, and another from node 1 to node 4.
     ask(one, two).await;
     let pending = [hang(two, NodeId(1)), hang(one, NodeId(4))];
     actor.until_hanging(2).await;

@@ -81,8 +81,8 @@ impl Aggregator {
         let mut registrations = self.registrations.subscribe();
         let is_enough = |registrations: &Registrations| registrations.joined.len() >= needed as usize;
         // Wait for enough workers to register, then wait until too few of them are connected. A broken link
-        // is noticed, because registered workers get regular requests. At the start of the job, allow more
-        // time to register, because workers may still be loading their data.
+        // soon shows up as a disconnect, because registered workers get regular requests. At the start of the
+        // job, allow more time to register, because workers may still be loading their data.
         let grace = if is_starting { START_GRACE } else { REACH_TIMEOUT };
         loop {
             if tokio::time::timeout(grace, registrations.wait_for(is_enough)).await.is_ok() {
@@ -109,8 +109,9 @@ impl Aggregator {
 
     /// Returns the node to transfer leadership to, if this node reaches fewer than `needed` peers.
     ///
-    /// That is the candidate that reaches the most peers, if it reaches enough. If only candidates that this
-    /// node cannot reach do so, it is a neighbour of such a candidate, which then transfers leadership again.
+    /// Normally this is the reachable candidate with the most peers, provided that it has at least `needed`.
+    /// If only an unreachable candidate has that many, this returns a common neighbour, which will pass
+    /// leadership on to that candidate.
     async fn better_connected(&self, needed: u32) -> Option<NodeId> {
         let is_enough = |peers: &[NodeId]| peers.len() >= needed as usize;
         let own = probe::reachable(&self.learning).await;
@@ -125,7 +126,8 @@ impl Aggregator {
         if let Some((node, _)) = near.first().filter(|(_, peers)| is_enough(peers)) {
             return Some(*node);
         }
-        // To be elected, the neighbour needs a majority: itself, this node and enough other candidates.
+        // Keep only the neighbours that could win an election. Such a neighbour, this node and the candidates
+        // that the neighbour reaches must together form a majority.
         near.retain(|(_, peers)| {
             2 * (2 + peers.iter().filter(|peer| candidates.contains(peer)).count()) > candidates.len() + 1
         });

@@ -37,7 +37,7 @@ pub enum AverageError {
         "parameters up to {largest} from {examples} examples are too large to be averaged: training diverged"
     )]
     TooLarge {
-        /// Largest absolute parameter of the upload, or 2 if all are smaller than 2.
+        /// An upper bound on the absolute values of the rejected parameters: their maximum, but at least 2.
         largest: f32,
         examples: u64,
     },

@@ -1,5 +1,6 @@
-//! Writes the global parameters to the store and reads them back. Profile `prototype` uses one checkpoint per
-//! tensor plus an index; all other profiles use a single checkpoint.
+//! Writes the global parameters to the store and reads them back. Normally they form a single checkpoint.
+//! With `--profile prototype`, each tensor is a separate checkpoint, and a further checkpoint (the index)
+//! lists them.
 
 use bytes::Bytes;
 use replication::transport::head;

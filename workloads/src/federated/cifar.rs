@@ -91,7 +91,8 @@ impl Layout {
             let record = bytes.saturating_sub(self.first_at) / self.record_bytes;
             return Err(DataError::Truncated { file, bytes, record });
         }
-        // The Python version is longer, because file names follow the images.
+        // Reject extra bytes only in the binary version. In the Python version, the images' file names follow
+        // the images.
         if self.labels.is_none() && bytes > end {
             return Err(DataError::TooLong { file, bytes });
         }
@@ -369,7 +370,8 @@ impl FileStatus {
         self.bytes = Some(bytes);
         if is_python {
             self.name = python_name(self.name);
-            // Python files have no fixed size, because the image names differ in length.
+            // Files of the Python version have no fixed size, because the image names in them differ in
+            // length. Require only the minimum size.
             self.expected_bytes = Some(bytes.max(MIN_PYTHON_BYTES));
         }
     }

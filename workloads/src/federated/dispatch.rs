@@ -166,8 +166,8 @@ impl Leadership<'_> {
     }
 
     /// Sends fit instructions to `workers` and collects results until all have responded or the deadline has
-    /// passed. Without the swarm, this node averages the updates as they arrive. With it, the workers average
-    /// them afterwards (see `slices`).
+    /// passed. Normally this node averages the updates as they arrive. If workers exchange parameters with
+    /// each other (swarm exchange), they share the averaging afterwards; see the module `slices`.
     async fn collect(&self, round: u64, workers: Vec<NodeId>) -> Collected {
         let mut deadline = self.deadline();
         let in_slices = self.swarm_for(workers.len()).is_some();
@@ -234,8 +234,8 @@ impl Leadership<'_> {
         swarm.as_ref().filter(|_| !config.resend && Swarm::pays_for(config.parameter_bytes, workers))
     }
 
-    /// Starts a swarm transfer of the global parameters to the `workers` that may lack them. Returns `None`
-    /// if the swarm is not used.
+    /// Starts a swarm transfer, in which workers relay the global parameters to each other. It goes to those
+    /// `workers` that may lack the parameters. Returns `None` if the swarm is not used.
     fn spread(&self, workers: &[NodeId]) -> Option<Transfer> {
         let has = self.has();
         let may_lack =
@@ -253,7 +253,8 @@ impl Leadership<'_> {
         }
     }
 
-    /// Asks `worker` to train and returns its result. Also downloads its update, unless `in_slices` is set.
+    /// Asks `worker` to train and returns its result. Also downloads the trained parameters, unless
+    /// `in_slices` says that the workers will average them among themselves.
     async fn fit_one(
         &self,
         worker: NodeId,

@@ -1,8 +1,8 @@
 //! The initial parameters of a job, which are the same on every node.
 //!
 //! After the first round, they are needed only by an aggregator that finds no checkpoint. A job without a
-//! training engine uses random parameters, which can be arbitrarily large. These are regenerated from the
-//! seed instead of being kept in memory.
+//! training engine uses random parameters, which can be arbitrarily large. To save memory, such parameters
+//! are dropped and regenerated from the seed when needed.
 
 use replication::{Blob, Digest};
 

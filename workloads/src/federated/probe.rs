@@ -36,8 +36,8 @@ pub(super) async fn reachable(learning: &Arc<dyn Transport>) -> Vec<NodeId> {
     join_all(peers.into_iter().map(probe)).await.into_iter().flatten().collect()
 }
 
-/// Asks `node` which peers it can reach, either directly or through the node `via`. Returns `None` if there
-/// is no answer.
+/// Asks `node` which peers it can reach. If `via` is set, the request is relayed through that node. Returns
+/// `None` if there is no answer.
 pub(super) async fn reachable_from(
     learning: &Arc<dyn Transport>,
     node: NodeId,
@@ -46,7 +46,8 @@ pub(super) async fn reachable_from(
     let timers = Timers::new(learning.clone());
     let frame = protocol::frame(protocol::REACHABLE_PEERS, &via.map(|_| node));
     let request = learning.request(via.unwrap_or(node), Class::LearningControl, frame);
-    // The node needs one timeout for its own probes. Allow another half for each hop.
+    // `node` may take one full timeout to probe its peers. Allow half a timeout more for each hop on the way
+    // to `node`.
     let timeout = timers.reply_timeout(REACH_TIMEOUT) * (3 + u32::from(via.is_some())) / 2;
     protocol::head(&timers.reply(timeout, request).await.ok()?.ok()?).ok()
 }

@@ -36,8 +36,8 @@ pub(crate) const PROBE: u8 = 69;
 /// response holds the averaged slice, or lists the updates that the worker could not fetch.
 pub(crate) const AVERAGE: u8 = 70;
 
-/// Asks which peers a node can reach. The head is `None` to ask the receiver, or names another node, to which
-/// the receiver then forwards the request. The response lists the peers.
+/// Asks which peers a node can reach. If the request's header is `None`, the receiver answers for itself. If
+/// it names another node, the receiver forwards the request to that node. The response lists the peers.
 pub(crate) const REACHABLE_PEERS: u8 = 71;
 
 /// The header of a [`FIT`] or [`EVALUATE`] request. The request's body contains the global parameters, or is

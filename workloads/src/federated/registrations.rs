@@ -39,7 +39,8 @@ impl Registrations {
 pub(crate) struct Predecessors {
     replaced: BTreeMap<NodeId, Instant>,
     transferred: BTreeSet<NodeId>,
-    /// The newest round finished by an aggregator that transferred its leadership.
+    /// The newest round that a former aggregator reported as finished when it announced a leadership
+    /// transfer.
     finished_round: u64,
 }
 

@@ -11,9 +11,9 @@ use super::config::{Config, Partition};
 use super::model::CLASSES;
 use super::seed::generator;
 
-/// Maximum number of iterations when fitting the workers' class proportions to the available examples. This
-/// is enough for a Dirichlet alpha of 0.05. A smaller alpha converges more slowly, but then a worker's rare
-/// classes also matter less.
+/// Maximum number of iterations of [`fit`], which adjusts the workers' class proportions to the available
+/// examples. This is enough to converge for a Dirichlet alpha of 0.05. A smaller alpha may not converge,
+/// which is acceptable because each worker then draws hardly any examples from its rare classes.
 const MAX_FITTINGS: usize = 1000;
 /// Tolerance of [`fit`]. It stops once the workers' demand for each class is at most this factor times the
 /// number of available examples of that class.

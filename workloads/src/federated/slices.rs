@@ -128,9 +128,9 @@ fn slices(parameters: usize, workers: usize) -> Vec<Range<u64>> {
 type Missed = BTreeMap<NodeId, Missing>;
 
 /// Returns the updates to exclude from the average. `missed` lists, for each worker, the updates that it
-/// could not fetch. A report is ignored if the reporting worker's own link is the likely cause. That is the
-/// case if the update's owner is in `reachable` (it answers the aggregator), or if the reporting worker timed
-/// out on most updates.
+/// could not fetch. A report is ignored if the reporting worker's own link is the likely cause. This applies
+/// if a supposedly unreachable worker answers the aggregator (it is in `reachable`), or if the reporting
+/// worker timed out on most updates.
 fn left_out(
     missed: &BTreeMap<NodeId, Missed>,
     updates: usize,

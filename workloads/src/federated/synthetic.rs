@@ -11,8 +11,8 @@
 //! leave the plateau after about ten rounds at 0.001. Results on this set show that training works, and say
 //! nothing about accuracy on photographs.
 //!
-//! An example is a function of (seed, split, index), computed in integers: it has the same bytes on every
-//! machine, and a shard can be generated alone.
+//! Each example is computed from its seed, split and index alone, in integer arithmetic. It therefore has the
+//! same bytes on every machine, and a node can generate its own examples without the rest of the dataset.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};

@@ -33,7 +33,7 @@ use super::train::Evaluation;
 /// evaluate.
 const KEPT_PARAMETERS: usize = 2;
 
-/// The part number under which a worker checkpoints its own trained parameters in the store.
+/// The value of `part` in the store slot (`Slot::Worker`) to which a worker writes its trained parameters.
 const OWN_UPDATE: u16 = 0;
 
 /// Metadata keys of a worker's checkpointed update: the digest of the global parameters that it trained from,
@@ -48,8 +48,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Initial and maximum backoff between registration attempts.
 const JOIN_RETRY: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 
-/// How long a worker holds an instruction from an unknown epoch, waiting for its own store to report that
-/// epoch.
+/// How long a worker delays an instruction from an epoch that its store has not reported yet. The instruction
+/// may simply have arrived before the result of the election.
 const EPOCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -436,7 +436,8 @@ impl Worker {
         }
     }
 
-    /// Returns a range of the last update's parameters, encoded.
+    /// Returns the encoded bytes of the index range `slice` of this worker's most recently trained
+    /// parameters.
     pub(super) fn update_slice(&self, digest: Digest, slice: &Range<u64>) -> Result<Bytes, String> {
         let update = self.update(digest).ok_or_else(|| format!("update {digest} not found"))?;
         let bytes = |parameters: u64| usize::try_from(parameters).ok()?.checked_mul(size_of::<f32>());

@@ -94,7 +94,7 @@ fn uncertainty(maybe: bool) -> &'static str {
     if maybe { "; the operation may still have taken effect" } else { "" }
 }
 
-/// Rounds down to a millisecond.
+/// Formats a duration for an error message, rounded down to whole milliseconds.
 pub(crate) fn round(waited: Duration) -> String {
     format!("{:?}", Duration::from_millis(waited.as_millis() as u64))
 }
@@ -109,8 +109,8 @@ impl ClientError {
     pub fn maybe(&self) -> bool {
         match self {
             Self::TooLarge(_) => false,
-            // After these two refusals, an earlier attempt of the same write may already have been applied:
-            // before the session expired, or before the session's later write.
+            // These two refusals do not rule out that an earlier attempt of the same write was applied. The
+            // server no longer knows, because the session has expired or has made a later write since.
             Self::Refused(refused) => matches!(refused, Refused::UnknownSession | Refused::Stale),
             Self::NoLeader { maybe, .. }
             | Self::RedirectLoop { maybe, .. }
@@ -174,10 +174,10 @@ struct Operation {
     begun: Instant,
     maybe: bool,
     failure: Failure,
-    /// The nodes that redirected the client in the current chain of redirects. A pause before a retry ends a
-    /// chain.
+    /// The nodes that have redirected the client since it last paused before a retry. Used to detect redirect
+    /// loops.
     redirected: BTreeSet<NodeId>,
-    /// The nodes that redirected the client in the previous chain of redirects.
+    /// The value that `redirected` had before the last pause.
     redirected_before: BTreeSet<NodeId>,
 }
 

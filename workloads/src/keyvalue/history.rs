@@ -110,7 +110,7 @@ impl Drop for PendingOperation<'_> {
     }
 }
 
-/// Length of the number at the start of each value, in hexadecimal digits.
+/// Each value that a benchmark client writes starts with a unique number of this many hexadecimal digits.
 pub const NUMBER_BYTES: usize = 16;
 
 /// Returns the name of the key with this number.

@@ -15,8 +15,8 @@ use super::message::Command;
 pub const SLOTS: u64 = 64;
 /// Total number of batches that a store retains across all slots, with the default retention.
 const RETAINED_BATCHES: u64 = SLOTS * DEFAULT_RETAINED as u64;
-/// Number of recent batches that the gossip backend is sure to announce to every node. Gossip announces only
-/// the newest checkpoints, so a node may never learn of older batches.
+/// With gossip, a snapshot is required at least once in this many batches. Gossip announces only the newest
+/// checkpoints, so a node may never learn of a batch that is further back.
 const ANNOUNCED_BATCHES: u64 = 48;
 
 /// A batch of key-value commands, which the leader writes to the store as one checkpoint.
@@ -117,8 +117,8 @@ impl SnapshotPolicy {
         Self { due: limit / 2, limit }
     }
 
-    /// Returns whether a snapshot is due after `batches` batches of `bytes` bytes in total, for a state of
-    /// `state_bytes` bytes.
+    /// Returns whether a snapshot is due. `batches` and `bytes` are the number and total size of the batches
+    /// since the last snapshot, and `state_bytes` is the size of the state.
     #[must_use]
     pub fn is_due(self, batches: u64, bytes: u64, state_bytes: u64) -> bool {
         batches >= self.due || bytes >= MIN_BYTES.max(4 * state_bytes)

@@ -24,7 +24,8 @@ const WAITING: usize = 4096;
 /// If the leader expects fewer commands than this for the next batch, it writes the batch without waiting for
 /// more.
 const FEW_COMMANDS: usize = 8;
-/// Maximum wait for more commands. The actual wait is half the duration of the last batch, up to this limit.
+/// Maximum time that the leader waits for more commands before it writes a batch. It waits half as long as
+/// the previous batch took to write, up to this limit.
 const MAX_BATCH_WAIT: Duration = Duration::from_millis(10);
 /// Maximum number of reads served by one leadership confirmation.
 const MAX_READS: usize = 1024;
@@ -176,8 +177,8 @@ struct BatchWait {
 }
 
 impl BatchWait {
-    /// Returns the wait to use after a batch of `answered` commands that took `took`, with `waiting` more
-    /// commands queued.
+    /// Computes the wait before the next batch. The previous batch had `answered` commands and was written in
+    /// the time `took`. `waiting` is the number of commands that are already queued.
     fn after(answered: usize, waiting: usize, took: Duration) -> Self {
         let expected = (answered + waiting).min(MAX_BATCH_COMMANDS);
         let timeout = if expected < FEW_COMMANDS { Duration::ZERO } else { (took / 2).min(MAX_BATCH_WAIT) };

@@ -36,7 +36,8 @@ pub enum ReplicaError {
 pub struct Replica {
     machine: Machine,
     last: Option<CheckpointId>,
-    /// The highest batch number seen. It exceeds the last applied number only after a batch was discarded.
+    /// The highest batch number that this replica has seen. It is higher than the number of `last` only if a
+    /// batch was discarded after a change of leader.
     highest: u64,
     incomplete: bool,
     log: VecDeque<LogLine>,
@@ -154,8 +155,8 @@ impl Replica {
                 Ok(batches) => {
                     batches.iter().try_for_each(|checkpoint| replica.apply_checkpoint(checkpoint))?
                 }
-                // Two aggregators wrote during a partition, or all replicas of a batch are gone. Fall back to
-                // the snapshot.
+                // A batch after the snapshot is missing, because two aggregators wrote during a partition or
+                // because all its replicas are gone. Continue from the snapshot alone.
                 Err(ReplicaError::Behind { number }) if !store.guarantees().linear => {
                     tracing::warn!(
                         number,

@@ -260,7 +260,8 @@ impl Shared {
         answer.await.unwrap_or_else(|_| lost())
     }
 
-    /// Redirects to the leader. A new leader that is still loading its state reports no leader.
+    /// Returns a redirect to the leader. If this node is the leader but is still loading its state, the
+    /// redirect names no leader, so that the client retries later.
     fn redirect(&self) -> Response {
         let leader = self.store.aggregator().borrow().map(|epoch| epoch.node);
         Response::Redirect { leader: leader.filter(|leader| *leader != self.node) }

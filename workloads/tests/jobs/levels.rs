@@ -228,7 +228,7 @@ async fn at_level_4_a_restart_of_all_nodes_loses_nothing_on_raft() {
 #[tokio::test(start_paused = true)]
 async fn at_level_4_a_restarted_worker_reuses_its_stored_update() {
     let config = Config { min_fit_clients: 4, ..config(5, 3, Profile::Workers) };
-    // At least one of the two fast nodes is not the aggregator.
+    // Let two nodes train quickly, so that at least one of them is a worker, whichever node is elected.
     let quick = [NodeId(3), NodeId(4)];
     let worker = move |node| trains_for(if quick.contains(&node) { 1 } else { 10 });
     let mut job = Job::start_on(raft(5, Payload::Digest), true, config, 5, worker).await;

@@ -44,8 +44,8 @@ async fn the_latency_policy_moves_leadership_off_a_distant_node_once() {
     let finishers = finishers(&job);
     let moves = finishers.windows(2).filter(|pair| pair[0].1 != pair[1].1).count();
     assert_eq!(moves, 1, "{finishers:?}");
-    // The first aggregator must finish exactly rounds 1 to 3. Collecting eight latency samples takes 2 s and
-    // a round takes 1 s, so there are too few samples after round 1. The successor must then be selected
-    // twice in a row, which happens after rounds 2 and 3.
+    // The first aggregator must finish exactly rounds 1 to 3. The policy needs eight latency samples, which
+    // take 2 s to collect, so it cannot choose a successor after the first round of 1 s. It transfers
+    // leadership once it has chosen the same successor twice, after rounds 2 and 3.
     assert!(finishers.iter().all(|(round, node)| (*node == first) == (*round <= 3)), "{finishers:?}");
 }

@@ -1,5 +1,6 @@
-//! Tests that, for large parameters, the swarm exchange (nodes forward pieces and each averages one slice)
-//! gives the same result as the star exchange (the aggregator sends and averages everything).
+//! Tests that two ways to exchange large parameters give the same result. In the *star* exchange, the
+//! aggregator sends the parameters to every worker and averages all updates. In the *swarm* exchange, workers
+//! relay the parameters to each other and share the averaging.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

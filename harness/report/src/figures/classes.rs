@@ -13,7 +13,8 @@ use crate::draw::{Figure, Key};
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// Each class's name in traffic.csv, label and colour. Replication classes come first.
+/// For each message class: its name in traffic.csv, its label in the legend, and the CSS class of its colour.
+/// Replication classes come first.
 const CLASSES: [(&str, &str, &str); 8] = [
     ("election", "election", "f-step1"),
     ("lifeline", "liveness", "f-step6"),
@@ -25,7 +26,7 @@ const CLASSES: [(&str, &str, &str); 8] = [
     ("learning_bulk", "learning, parameters", "f-quiet1"),
 ];
 
-/// The first this many entries of [`CLASSES`] are replication traffic; the rest are learning traffic.
+/// Number of replication classes at the start of [`CLASSES`]. The remaining classes are learning traffic.
 const REPLICATION: usize = 6;
 
 /// Median bytes per round by class, in the order of [`CLASSES`].

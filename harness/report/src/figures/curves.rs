@@ -1,5 +1,5 @@
-//! Side-by-side line charts with one line per series: samples as dots, connected medians, and their
-//! intervals.
+//! Draws line charts side by side. For each series, the samples are drawn as dots, and a line connects their
+//! medians, which are shown with confidence intervals.
 
 use maud::{Markup, html};
 use schema::stats::{Estimate, estimate, median};

@@ -10,8 +10,8 @@ use super::{CONFIDENCE, count_words, line_classes};
 use crate::draw::{Area, Figure, Key, Scale, WIDTH, legend, line, n, path, series, text, x_axis};
 use crate::study::Elections;
 
-/// Election times, in ms, that the figure marks. The caption gives the share of elections that were faster
-/// than each mark.
+/// Times in ms that are marked on the figure's time axis. For each of them, the figure's summary gives the
+/// share of elections that took less time.
 const MARKS_MS: [u64; 4] = [80, 100, 150, 300];
 /// Maximum points per curve; more would not be visible.
 const POINTS: usize = 400;
@@ -107,8 +107,8 @@ fn says(curves: &[Curve]) -> String {
                 .then(|| format!("; {:.1} % below {ms} ms", 100.0 * below as f64 / curve.agreed.len() as f64))
         });
         let shares: String = shares.collect();
-        // Omit the ratio to the theoretical lower bound if that bound is 0, as it is with liveness
-        // connections.
+        // The election time is also given as a multiple of its lower bound, unless the bound is 0. It is 0
+        // with `--fast-failover`, which detects a crash without waiting for a timeout.
         let floor = estimate(&curve.floor, CONFIDENCE).filter(|floor| floor.median > 0);
         let floor = floor.map(|floor| {
             format!(", {:.2} times the lower bound", agreed.median as f64 / floor.median as f64)

@@ -1,5 +1,5 @@
-//! Scaling from ten nodes to hundreds: replication traffic per node and round, memory, and failure detection
-//! time.
+//! Plots how the stores scale from ten nodes to hundreds. The panels show replication traffic per node and
+//! round, memory, and failure detection time.
 
 use schema::stats::median;
 use schema::units::{show_bytes, show_ns};

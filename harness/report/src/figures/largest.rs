@@ -55,8 +55,8 @@ pub(super) fn figures(
 }
 
 /// Groups `trials` into facets, and restricts each facet to the largest value of the factor that the
-/// experiment varies. If some facets have several values of that factor, facets with only one value are
-/// dropped as redundant.
+/// experiment varies. Facets in which that factor does not vary are dropped, unless it varies in none of
+/// them.
 #[must_use]
 pub fn largest<'a>(trials: &[&'a Trial]) -> Vec<Largest<'a>> {
     let factor = sweep(trials);
@@ -95,7 +95,8 @@ fn at_greatest<'a>(facet: Facet<'a>, factor: &str) -> Largest<'a> {
     }
     series.retain(|series| !series.trials.is_empty());
     let cell = Cell([(factor.to_owned(), shared.to_string()), ("link".to_owned(), link.to_owned())].into());
-    // Drop the facet's label if it would only repeat the value's label, as in "25 ms of delay, delay".
+    // Omit the facet's label if it only names the varied link setting. Otherwise a title would read "25 ms of
+    // delay, delay".
     let said = factor == "link_value" && facet.label == say(&cell, &[&"link".to_owned()]);
     let label = if said { String::new() } else { facet.label };
     Largest { facet: label, at: say(&cell, &[&factor.to_owned()]), series }

@@ -1,4 +1,4 @@
-//! Test loss and accuracy over time, with the times at which an aggregator failed.
+//! Plots the model's test loss and accuracy over time, and marks the times at which an aggregator failed.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::draw::{Area, Figure, Key, Scale, legend, line, n, path, series, text,
 use crate::reference::Reference;
 use crate::study::{Experiment, Trial};
 
-/// One round's point on a curve. Its time and value are lower medians over the trials that finished the
-/// round.
+/// One round's point on a curve. Its time and value are the medians across the trials that finished the round
+/// (the lower middle value if their number is even).
 struct Point {
     round: u64,
     time_s: f64,

@@ -1,4 +1,5 @@
-//! Breakdown of the recovery time into the medians of its stages.
+//! Plots the recovery time after an aggregator failure as a stacked bar, with one part per stage of the
+//! failover. The parts are computed from the median time at which each stage ended.
 
 use maud::Markup;
 use schema::rows::STAGES;
@@ -78,7 +79,8 @@ fn colour(stage: usize) -> String {
     format!("f-step{}", stage + 1)
 }
 
-/// Builds a bar with one part for each stage that ends later than the previous ones.
+/// Builds a bar with one part per recovery stage. A stage gets no part if it was not measured, or if its
+/// median end time is not later than that of the earlier stages.
 fn bar(row: &Row) -> Bar {
     let (mut reached_ns, mut parts) = (0, Vec::new());
     for (stage, median) in row.medians.iter().enumerate() {

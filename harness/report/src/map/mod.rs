@@ -21,7 +21,8 @@ const FINISHED_TOLERANCE: f64 = 0.1;
 /// Two stores tie on job time if their slowdowns (relative to a run without a store) differ by less than
 /// this, even if the difference is statistically significant.
 const MIN_SLOWDOWN_DIFFERENCE: f64 = 0.01;
-/// Two stores tie on traffic if their shares of the total traffic differ by less than this.
+/// Two stores tie on traffic if their traffic shares differ by less than this. A store's traffic share is the
+/// fraction of a run's total traffic that the store added.
 pub const MIN_TRAFFIC_DIFFERENCE: f64 = 0.1;
 
 /// The role of a run in `harness map`: comparing the stores, or checking the simulator against real
@@ -126,7 +127,8 @@ impl Cell<'_> {
         self.runs.iter().filter(|run| run.finished).count()
     }
 
-    /// The number of acknowledged checkpoints that a later aggregator did not resume from.
+    /// The number of acknowledged checkpoints that were lost in these runs, because a new aggregator resumed
+    /// from an older state.
     #[must_use]
     pub fn checkpoints_lost(&self) -> u64 {
         self.runs.iter().map(|run| run.checkpoints_lost).sum()
@@ -205,8 +207,8 @@ pub fn best<'a, 'b>(cells: &'b [Cell<'a>]) -> Vec<&'b Cell<'a>> {
     let mut drop_beaten = |beats: &dyn Fn(&Cell, &Cell) -> bool| {
         let unbeaten = left.iter().filter(|cell| !left.iter().any(|other| beats(other, cell)));
         let unbeaten: Vec<&Cell> = unbeaten.copied().collect();
-        // If every store is beaten by another, keep them all. Such a cycle is possible because each pair of
-        // stores is compared only on the seeds that both finished.
+        // If every store is slower than some other store, keep them all. Such a cycle is possible because
+        // each pair of stores is compared only on the seeds that both finished.
         if !unbeaten.is_empty() {
             left = unbeaten;
         }

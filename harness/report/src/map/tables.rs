@@ -7,8 +7,8 @@ use schema::units::{show_bytes, show_ns};
 use super::{Cell, Label, Map, Purpose, Sample, best};
 use crate::table::Table;
 
-/// Largest relative difference in job time and traffic between simulated and real runs at which the simulator
-/// still counts as confirmed.
+/// Simulated and real runs count as agreeing if their job times and their traffic differ by at most this
+/// fraction.
 const TOLERANCE: f64 = 0.15;
 
 /// Formats a share as a percentage, with one decimal below 10 %.
@@ -64,8 +64,8 @@ impl Map {
         pairs.filter(|(twin, real)| !twin.runs.is_empty() && !real.runs.is_empty()).collect()
     }
 
-    /// Whether real processes finish the same runs as the simulator, in about the same time and with about the same
-    /// traffic.
+    /// Returns whether the runs on real processes confirm the simulations of `setting`. For every store, the
+    /// same share of runs must finish, and job time and traffic must agree within [`TOLERANCE`].
     fn is_confirmed(&self, setting: &str) -> bool {
         let agree = |(twin, real): &(Cell, Cell)| {
             let is_close = |ratio: f64| (ratio - 1.0).abs() <= TOLERANCE;

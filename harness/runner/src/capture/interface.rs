@@ -9,14 +9,15 @@ use crate::offload;
 
 /// Returns the interfaces of the calling thread's network namespace, each with all its addresses.
 ///
-/// The system lists a labelled address (`eth0:1`) as a separate interface. This merges it into the real one.
+/// The system lists an address alias (`eth0:1`) as a separate interface. This function merges each alias into
+/// its real interface.
 #[must_use]
 pub fn interfaces() -> Vec<NetworkInterface> {
     of_labels(pnet_datalink::interfaces())
 }
 
-/// Merges each labelled address (`eth0:1`) in `listed` into its real interface (`eth0`). A label is
-/// recognised by a colon in its name or by the index 0.
+/// Merges each address alias in `listed` (such as `eth0:1`) into its real interface (`eth0`). An alias is
+/// recognised by a colon in its name or by the interface index 0.
 fn of_labels(listed: Vec<NetworkInterface>) -> Vec<NetworkInterface> {
     let is_label = |listed: &NetworkInterface| listed.index == 0 || listed.name.contains(':');
     let (labels, mut real): (Vec<_>, Vec<_>) = listed.into_iter().partition(is_label);

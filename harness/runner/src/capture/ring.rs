@@ -87,8 +87,8 @@ impl Ring {
         // SAFETY: the kernel has written a header at the start of the slot, and does not touch the slot until
         // this function hands it back.
         let header = unsafe { slot.cast::<libc::tpacket2_hdr>().read() };
-        // SAFETY: the kernel has written the address after that header, properly aligned, and does not touch
-        // it either.
+        // SAFETY: the kernel has written a properly aligned link-layer address after the slot's header, and
+        // does not touch the slot until this function hands it back.
         let address = unsafe { slot.add(ADDRESS_AT).cast::<libc::sockaddr_ll>().read() };
         let from = usize::from(header.tp_net).min(SLOT_BYTES);
         let length = (header.tp_snaplen as usize).min(SLOT_BYTES - from);

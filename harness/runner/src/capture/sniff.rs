@@ -17,8 +17,8 @@ use super::tally::Tally;
 use super::{InterfaceCounts, Interval, Settings, filter, interfaces};
 use crate::{clock, offload};
 
-/// Size of a ring in bytes, enough for the headers of 32,768 packets. It counts towards the resident memory
-/// of the capturing process.
+/// Size of the ring buffer in bytes, enough for the headers of 32,768 packets. The buffer counts towards the
+/// resident memory of the capturing process.
 pub const BUFFER_BYTES: usize = 8 * 1024 * 1024;
 
 /// How long the capture thread sleeps after it has emptied the ring. The ring does not overflow meanwhile: at

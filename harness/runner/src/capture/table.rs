@@ -50,7 +50,8 @@ pub struct PortRow {
     pub bytes: u64,
     /// Packets that the kernel dropped in this second, of all ports and directions.
     pub dropped_packets: u64,
-    /// Whether the counted packets match those on the wire.
+    /// Whether the counts match the packets on the wire. They may not if the interface merges or splits
+    /// packets (offloads), or if it is loopback.
     pub exact: bool,
 }
 }

@@ -62,8 +62,8 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Creates a tally that counts `ports` separately and, if `others` is set, everything else as
-    /// [`OTHER_PORT`].
+    /// Creates a packet counter that counts each of `ports` separately. If `others` is set, all remaining
+    /// traffic is counted under [`OTHER_PORT`].
     #[must_use]
     pub fn new(ports: &[u16], others: bool) -> Self {
         Self {

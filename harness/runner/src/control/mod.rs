@@ -52,8 +52,8 @@ pub enum ToNode {
     Peers {
         /// The ids of the members, in ascending order.
         nodes: Vec<NodeId>,
-        /// Set if this message answers a request to add a node: the id of the node that forwarded the
-        /// request.
+        /// Set if a client asked a node to add a member and this message is the answer. It holds the id of
+        /// the node that forwarded the client's request to the controller.
         asked_by: Option<NodeId>,
     },
     /// Asks the aggregator to write a checkpoint of a few bytes. The election benchmark uses this to add
@@ -279,7 +279,8 @@ pub enum Lifecycle {
         /// The version of the external program.
         version: String,
     },
-    /// The number of peers connected on the replication plane. Sent by nodes that run only a store.
+    /// Reports how many peers the node is connected to on the replication plane. Sent only in the election
+    /// benchmark, where nodes run a store but no job.
     Connected {
         peers: u64,
     },

@@ -48,8 +48,8 @@ pub enum Command {
     Peers {
         /// The ids of all members, including this node.
         nodes: Vec<NodeId>,
-        /// Set if this command answers a request to add a node: the id of the node that forwarded the
-        /// request.
+        /// Set if a client asked a node to add a member and this command is the answer. It holds the id of
+        /// the node that forwarded the client's request to the controller.
         asked_by: Option<NodeId>,
     },
     /// Write a checkpoint as aggregator.
@@ -168,7 +168,8 @@ where
     outcome
 }
 
-/// Waits for the start command. Returns `None` if the controller disconnects or dismisses this node first.
+/// Waits for the start command. Returns `None` if the controller first disconnects, or tells this node to
+/// finish or leave.
 async fn await_start<R: AsyncBufRead + Unpin>(
     reader: &mut LineReader<R>,
     outbox: &Outbox,

@@ -25,7 +25,7 @@ const BUCKETS_S: [f64; 19] = [
     16.0, 60.0, 240.0,
 ];
 
-/// The operation label of a metric.
+/// The Prometheus label that says which kind of operation a metric describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct Of {
     operation: &'static str,
@@ -73,8 +73,8 @@ impl Default for Observed {
 }
 
 impl Observed {
-    /// Registers the metrics. The series of `operations` start at 0, so that the first failure shows as an
-    /// increase.
+    /// Adds the metrics to `registry`. The series for each of `operations` is created at once with the value
+    /// 0, because Prometheus would otherwise not see the first failure as an increase.
     pub fn register(&self, registry: &mut Registry, operations: &[&'static str]) {
         for operation in operations {
             let of = Of { operation };

@@ -20,12 +20,13 @@ pub struct NodeStatus {
     pub workload: String,
     /// The current epoch, if the node knows one.
     pub epoch: Option<Epoch>,
-    /// The newest round that the node started, trained in or stored. For a key-value store, the newest batch.
+    /// The newest round that the node started, trained in or stored. A key-value store has no rounds, and
+    /// reports the number of its newest batch of writes instead.
     pub round: u64,
     /// Time since the node learned of the newest acknowledged checkpoint that it stores.
     pub checkpoint_age_ns: Option<u64>,
-    /// How many replicas of the last checkpoint that the node wrote were known when the write was
-    /// acknowledged.
+    /// Number of nodes known to store the last checkpoint that this node wrote, at the time when the write
+    /// was acknowledged.
     #[serde(rename = "holders")]
     pub replicas: Option<usize>,
     /// Bytes that the node has sent, by message class.

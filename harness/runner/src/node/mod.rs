@@ -71,7 +71,8 @@ pub(crate) struct Node {
     model: Option<PathBuf>,
     /// A score, computed from this node's resources, that rates how suitable the node is as aggregator.
     pub(crate) score: u32,
-    /// The time that this process had spent on hashing, encoding and decoding before the store was opened.
+    /// The time that this process had spent on hashing, encoding and decoding before the store was opened. It
+    /// is subtracted from later readings, so that startup work is not reported.
     work_before: WorkTime,
     /// The latencies and event counts that `/metrics` serves. `None` if metrics are disabled.
     pub(crate) observed: Option<Arc<Observed>>,
@@ -101,14 +102,14 @@ async fn resources_of(start: &Start) -> anyhow::Result<Resources> {
 /// Builds the store configuration from the plan.
 fn store_of(start: &Start) -> StoreConfig {
     let plan = &start.plan;
-    // A joining node knows the initial members and itself.
+    // Configure the store with the initial members plus this node, which is not one of them if it joins
+    // later.
     let mut store =
         StoreConfig::new(plan.backend.clone(), plan.initial_members().into_iter().chain([start.node]));
     store.seed = plan.seed();
     store.settings.shared.exchange = plan.exchange();
-    // Adapt the number of retained checkpoints to the model's size. Keep the default with
-    // `--profile prototype`, because that profile's checkpoint is an index that refers to separately stored
-    // parts, which later epochs write again.
+    // Choose how many checkpoints to retain from the model's size. `--profile prototype` keeps the default,
+    // because there a checkpoint is not one whole model: it is an index of separately stored parts.
     if let Some(job) = plan.job().filter(|job| job.profile != Profile::Prototype) {
         store.retained = plan.backend.retained(job.parameter_bytes, plan.disk.is_some());
     }
@@ -134,7 +135,8 @@ impl Observer for Changes {
     }
 }
 
-/// Carries out commands while the store is not open yet. Returns when the node is to finish.
+/// Executes the controller's commands while the store is still opening, and rejects those that need the
+/// store. Returns when the controller tells the node to finish, or disconnects.
 async fn obey_without_store(
     plan: &Plan,
     (planes, links): (&Planes, &Links),
@@ -328,8 +330,8 @@ impl Node {
         outbox.event(NodeEvent::Node(Lifecycle::JobBegun { counted }));
     }
 
-    /// Returns the newest checkpoint that this node stores. If no built-in workload has written one, looks
-    /// for one of a named job, such as a Flower app.
+    /// Returns the newest checkpoint that this node stores. The checkpoints of the built-in workloads are
+    /// tried first, and then those of users' named jobs, such as a Flower app.
     pub(crate) fn held(&self) -> Option<replication::HeldCheckpoint> {
         self.store.held().or_else(|| checkpoint_store::jobs::held(&*self.store))
     }

@@ -31,7 +31,8 @@ const WAITING_SIGNALS: usize = 16;
 const BUFFER_BYTES: usize = 64 * 1024;
 /// How long the command that cuts a host's power may take.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval of the heartbeats to each host. They are sent even while the controller is busy.
+/// How often the controller sends a heartbeat to each host. The agent on a host exits if the controller is
+/// silent, so heartbeats are sent even while the controller is busy.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the agents on the hosts may take to clean up after their nodes are killed. This is generous
 /// because an agent has several final messages to send, and each can take a few seconds.
@@ -46,8 +47,8 @@ pub struct Hosts {
     reach: Reach,
     records: Vec<HostRecord>,
     remotes: BTreeMap<NodeId, Remote>,
-    /// Connections that ran earlier incarnations of restarted nodes. The agent on a node's first connection
-    /// keeps the node's store folder until the run is over. The agents on later connections exit by
+    /// The connections over which restarted nodes ran before they were killed. They stay open because the
+    /// first agent of each node must keep the node's store folder until the run is over. Later agents exit by
     /// themselves.
     keepers: Vec<Remote>,
 }

@@ -107,7 +107,7 @@ impl Placement for Processes {
 
     fn kill(&mut self, node: NodeId) -> anyhow::Result<()> {
         match self.children.get_mut(&node) {
-            // `Child` knows whether it was reaped, so the pid cannot have been reused.
+            // Skip a child that was already reaped (it has no id), because its pid may have been reused.
             Some(child) if child.id().is_some() => {
                 child.start_kill().with_context(|| format!("cannot kill node {node}"))
             }

@@ -81,8 +81,9 @@ impl CaptureBook {
         captures.exact = interval.exact;
     }
 
-    /// Returns the rows of `node` from its captures and its last status, or no rows if it has neither.
-    /// `ports` are the learning and the replication port.
+    /// Returns the capture_totals.csv rows of `node`, from its packet captures and its last status. Returns
+    /// no rows if the node has neither. `ports` are the ports of the learning plane and the replication
+    /// plane.
     #[must_use]
     pub fn rows(&self, node: NodeId, ports: (u16, u16), status: Option<&Status>) -> Vec<CaptureTotal> {
         if status.is_none() && !self.0.contains_key(&node) {
@@ -91,7 +92,8 @@ impl CaptureBook {
         let nothing = Traffic::default();
         let (learning, replication) =
             status.map_or((&nothing, &nothing), |status| (&status.learning, &status.replication));
-        // Liveness connections use TCP. Only their payload is counted, not their headers.
+        // Liveness connections use TCP, so the transport's UDP counters miss them. Add their payload bytes to
+        // the replication plane; their headers are not counted.
         let liveness = status.map(|status| status.liveness).unwrap_or_default();
         let rows = [Direction::Egress, Direction::Ingress].map(|direction| {
             let mut transport = [learning, replication].map(|traffic| at_ip_level(traffic, direction));

@@ -85,7 +85,8 @@ impl Totals {
         Self { busiest_node_bytes: by_node.into_values().max().unwrap_or(0), ..totals }
     }
 
-    /// Returns the work and the checkpoints since `earlier`, or `None` if no checkpoint was written since.
+    /// Returns the non-idle replication bytes and the number of checkpoints that were added since the totals
+    /// `earlier`. Returns `None` if no checkpoint was written in that time.
     pub(crate) fn since(self, earlier: Self) -> Option<Self> {
         let checkpoints = self.checkpoints.saturating_sub(earlier.checkpoints);
         let work_bytes = self.work_bytes.saturating_sub(earlier.work_bytes);

@@ -159,8 +159,8 @@ impl Failovers {
         self.leadership(epoch).transferring_leadership = Some(at_ns);
     }
 
-    /// Records that a node has exited. A failover then counts as agreed even if this node never learned of
-    /// the new aggregator.
+    /// Records that a node has exited. A failover normally ends when all survivors know the new aggregator,
+    /// but it does not wait for a node that has exited.
     pub fn gone(&mut self, node: NodeId) {
         self.gone.insert(node);
     }

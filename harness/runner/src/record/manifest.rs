@@ -90,7 +90,7 @@ pub enum Kind {
 /// parsed.
 #[derive(Debug, Deserialize)]
 pub struct Versions {
-    /// The kind of results. `None` means a run.
+    /// The kind of results in the folder, such as those of an election benchmark. `None` for an ordinary run.
     pub kind: Option<String>,
     layout: u32,
     program: ProgramVersion,
@@ -108,8 +108,8 @@ impl Versions {
     /// A message that names both versions.
     pub fn check(&self) -> Result<(), String> {
         let Self { layout, program: ProgramVersion { version }, .. } = self;
-        let this = Program::this().version;
-        if *layout == LAYOUT && *version == this {
+        let this = env!("CARGO_PKG_VERSION");
+        if *layout == LAYOUT && version == this {
             return Ok(());
         }
         Err(format!(

@@ -34,7 +34,7 @@ struct Asked {
     at_ns: u64,
     /// Probes remaining in this burst.
     left: u32,
-    /// Whether the node is waiting for the start command.
+    /// Whether the node is waiting for its start command, which is sent when this burst of probes ends.
     starts: bool,
 }
 

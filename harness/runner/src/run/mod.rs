@@ -66,7 +66,8 @@ use crate::record::{
 /// How often the controller checks its timeouts.
 const TICK: Duration = Duration::from_millis(100);
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout and polling interval for a process to exit after its stream has ended.
+/// After a node's output stream ends, the controller waits up to `REAP_TIMEOUT` for its process to exit, and
+/// checks every `REAP_INTERVAL`.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 const REAP_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -166,7 +167,7 @@ pub enum Heard {
         at_ns: u64,
         event: Box<NodeEvent>,
     },
-    /// The step produced nothing that the workload has to react to.
+    /// Nothing happened that the workload has to react to.
     Nothing,
 }
 
@@ -421,8 +422,8 @@ impl Controller {
             News::Message(FromNode::Signalled { signal, at_ns, usage }) => {
                 let at_ns = self.here(node, at_ns);
                 tracing::debug!("node {node} was sent {signal:?}");
-                // Record this usage only for members of an external system. The harness's own nodes report
-                // their usage in their status.
+                // Record the memory and CPU usage only for members of an external system such as etcd. The
+                // harness's own nodes report theirs in their status.
                 if let Some(usage) = usage.filter(|_| self.trial.plan.peer().is_some()) {
                     self.cluster.uses(node, usage);
                 }

@@ -22,7 +22,8 @@ use crate::workload::federated::Federated;
 /// Number of 10 ms steps in a fake round. A round must be long enough for a kill to arrive in its middle.
 const ROUND_STEPS: u32 = 5;
 
-/// Enough rounds for the controller to see some round in progress before it ends, even on a busy machine.
+/// Number of rounds for tests that inject a fault in the middle of a round. There are many, so that the
+/// controller catches at least one round in progress, even on a busy machine.
 const ROUNDS_WITH_A_MIDDLE: u64 = 40;
 
 /// Rounds in the run whose power-off command fails.
@@ -419,7 +420,8 @@ async fn without_a_majority_the_run_ends_and_reports_surviving_checkpoints() {
         summary.run.message
     );
     assert_eq!(summary.run.nodes_alive, 2);
-    // On a busy machine the second kill may come a round late.
+    // Read the last checkpoint from the fake nodes instead of hard-coding it, because on a busy machine the
+    // second kill may come a round late.
     let held = ran.world.lock().unwrap().held.unwrap();
     let (id, digest) = (held.id, held.digest);
     let expected = format!(

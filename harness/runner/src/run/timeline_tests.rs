@@ -138,7 +138,7 @@ fn non_fatal_faults_end_on_schedule_or_with_the_job() {
         "{repaired:?}"
     );
     assert_eq!((faults.next_ns(), faults.advance(ends_ns)), (None, Vec::new()));
-    // The fault ended node 1's round, but the node may lead another one.
+    // Stopping node 1 ended its round. Now that it has resumed, it can become the aggregator again.
     faults.observe(ends_ns, NodeId(1), &started(epoch(3, 1), 2));
     assert_eq!(affected(&faults.observe(ends_ns, NodeId(3), &fit(epoch(3, 1), 2))), [3]);
     assert_eq!(faults.next_ns(), None);

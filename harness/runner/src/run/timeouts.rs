@@ -8,7 +8,8 @@ use tokio::time::Instant;
 
 use crate::record::Timers;
 
-/// Time allowed per node for startup and shutdown, when many nodes share few cores.
+/// Time allowed per node for startup and (below) for shutdown. These timeouts grow with the number of nodes,
+/// because many nodes may share few cores.
 const START_PER_NODE: Duration = Duration::from_secs(4);
 const FINISH_PER_NODE: Duration = Duration::from_millis(250);
 /// Assumed worst-case throughput of the whole network. The wait for the final checkpoint is extended by the

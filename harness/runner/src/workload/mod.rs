@@ -111,8 +111,8 @@ async fn take_part(start: Start, outbox: Outbox, commands: mpsc::Receiver<Comman
     outcome
 }
 
-/// Returns a placeholder summary for `workload` in which every optional part is present. Its fields define
-/// the columns of a table of many runs.
+/// Returns a dummy summary for `workload` in which every optional field is set. A table that compares many
+/// runs takes its column names from this value.
 #[must_use]
 pub fn full_summary(workload: &WorkloadPlan) -> Box<dyn AnySummary> {
     match workload {

@@ -60,8 +60,8 @@ pub enum Kind {
     OmitSend,
     /// All datagrams to the affected nodes are lost.
     OmitReceive,
-    /// One bit is flipped in a percentage of the frames that the affected nodes send, after encoding and
-    /// before they reach the connection.
+    /// One bit is flipped in a percentage of the messages that the affected nodes send. This happens before
+    /// QUIC encrypts the message, so QUIC's integrity check does not catch it.
     Corrupt { percent: u8 },
     /// The affected nodes are Byzantine: they sign two votes, send conflicting messages to different nodes
     /// and serve wrong bytes.
@@ -158,11 +158,12 @@ impl Who {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum When {
-    /// In the middle of the round with this number or, if that is not possible, of the next round that runs.
+    /// In the middle of the round with this number. If the fault cannot be injected in that round, the next
+    /// round that runs is used.
     Round(u64),
-    /// At a random time in the round with this number or, if that is not possible, in the next round that
-    /// runs. The offset from the round's start is a fraction of the previous round's duration. The seed
-    /// determines the fraction.
+    /// At a random time in the round with this number, or in the next round that runs if that one is missed.
+    /// The time is a seeded random fraction of the previous round's duration, counted from the start of the
+    /// round.
     Random(u64),
     /// In the middle of a round, but only after `raft-subset` has replaced a voter since the previous fault.
     VotersChanged,

@@ -51,7 +51,8 @@ const MAX_ROUND_TRIP_MS: f64 = 8000.0;
 const NETEM_QUEUE_PACKETS: u32 = 16_384;
 /// The highest rate that `--link` accepts, which is more than any single host can send.
 const MAX_MBIT_PER_S: f64 = 100_000.0;
-/// Minimum burst size in bytes. The token bucket needs it to sustain its rate between two timer ticks.
+/// Minimum size of the token bucket that limits a link's rate. A smaller bucket would run empty between two
+/// timer ticks of the kernel, and the link would not reach its rate.
 const MIN_BURST_BYTES: u64 = 4_000;
 /// The token bucket holds this many milliseconds of traffic at the link's rate, which limits the size of a
 /// burst.
@@ -61,7 +62,7 @@ const BURST_MS: u64 = 2;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Link {
-    /// Rate in Mbit/s at Ethernet level.
+    /// The rate limit in Mbit/s, counting Ethernet headers; `None` means no limit.
     pub rate_mbit_per_s: Option<f64>,
     /// Whether the rate is the total for all nodes, as on one Wi-Fi channel, rather than the rate of each
     /// node.
@@ -266,7 +267,8 @@ pub fn parse(name: &str, text: &str) -> Result<Link, Usage> {
         Usage::option("--link", name, format_args!("line {line}: {wrong}"), "see docs/NETWORKS.md")
     })?;
     let Some(wrong) = link.contradiction() else { return Ok(link) };
-    // Most messages start with the name of the setting.
+    // Find the line to name in the error. Most error messages start with the name of the invalid setting, so
+    // look for the line that assigns it.
     let sets_it = |line: &str| line.split('=').next().map(str::trim) == wrong.split(' ').next();
     let line = text.lines().position(sets_it).map(|index| format!("line {}: ", index + 1));
     Err(Usage::option("--link", name, line.unwrap_or_default() + &wrong, "correct it"))

@@ -144,7 +144,8 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
     if text.trim_start().starts_with('{') {
         return parse_mesh(text);
     }
-    // A section header such as `[1]` is valid JSON too, but not a list of objects.
+    // Give a clear error for a mesh that is written as a JSON list. Look for `[{`, because `[` alone also
+    // starts a section header, such as `[1]`, in a file of round-trip times.
     if text.trim_start().strip_prefix('[').is_some_and(|list| list.trim_start().starts_with('{')) {
         return Err("line 1: a mesh is a JSON object, not a list; write {\"links\": [...]}".into());
     }

@@ -80,7 +80,8 @@ impl MetricsAt {
         let initial_members = plan.initial_members();
         let first = initial_members.first().and_then(|node| self.of(plan, *node));
         let at = first.map_or_else(|| self.to_string(), |at| format!("http://{at}{}", PATH));
-        // `harness watch` does not know the metric names of other systems.
+        // Suggest `harness watch` only for the harness's own nodes: it cannot show the metrics of an external
+        // system such as etcd.
         let view = if plan.peer().is_none() { "; to view all nodes: harness watch" } else { "" };
         format!("metrics: {at} and on {} more nodes{view}", initial_members.len().saturating_sub(1))
     }

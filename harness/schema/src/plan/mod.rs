@@ -310,8 +310,9 @@ impl Plan {
         (alive < needed).then_some(Shortfall { alive, of, what: "workers", needed, why: QuorumRule::Workers })
     }
 
-    /// Returns the level of self-recovery, which says how much of the job survives a crash: from 0 (nothing)
-    /// to 4 (even the workers' state). See docs/RECOVERY.md, and Dautov and Husom (2024, Table 1).
+    /// Returns the plan's self-recovery level, a scale of how much of the job survives a crash: from 0
+    /// (nothing) to 4 (even the workers' state). The levels are defined in docs/RECOVERY.md, after Dautov and
+    /// Husom (2024, Table 1).
     #[must_use]
     pub fn level(&self) -> u8 {
         match self.backend.description() {
@@ -389,8 +390,9 @@ impl Plan {
         used.map(|(_, (port, option), whose)| TcpPort { port, option, whose }).collect()
     }
 
-    /// Returns how a blob is sent to several nodes. On a shared medium such as Wi-Fi, a swarm is limited to
-    /// two receivers at a time, because more concurrent transfers only cause packet loss.
+    /// Returns the strategy for sending a blob to several nodes. If all nodes share one medium, such as a
+    /// Wi-Fi channel, `Swarm` is replaced by `Turns`, which serves only two receivers at a time. More
+    /// concurrent transfers would only cause packet loss there.
     #[must_use]
     pub fn exchange(&self) -> Exchange {
         match self.backend.shared.exchange {

@@ -56,7 +56,8 @@ impl Trial {
         self.validate_changes()
     }
 
-    /// Checks the settings that remote hosts do not support, and those that require them.
+    /// Rejects `--store` with remote hosts, and a fault that cuts the power of a host without a power-off
+    /// command.
     fn validate_hosts(&self) -> Result<(), Usage> {
         let is_remote = self.plan.placement.is_remote();
         if let (true, Durability::Disk { dir: Some(dir) }) = (is_remote, &self.durability) {

@@ -1,6 +1,6 @@
 //! Medians with percentile confidence intervals from a seeded bootstrap.
 //!
-//! Of an even number of values, the lower of the two middle ones is taken, so a median is always a measured
+//! For an even number of values, the median is the lower of the two middle ones, so it is always a measured
 //! value. Intervals come from resampling with replacement. The seed is fixed, so results are exactly
 //! reproducible.
 
@@ -140,7 +140,8 @@ mod tests {
         assert_eq!(first, estimate(&values, 0.95).unwrap());
         assert_eq!((first.n, first.median), (41, 500));
         assert!(first.lo < 500 && 500 < first.hi, "{first:?}");
-        // By order statistics the 95 % interval of a median of 41 is from the 14th to the 28th value.
+        // Compare with theory: for 41 sorted values, the 95 % interval of the median runs from the 14th to
+        // the 28th value.
         assert!(first.lo.abs_diff(100 + 13 * 13) < 80 && first.hi.abs_diff(100 + 27 * 27) < 120, "{first:?}");
         let wider = estimate(&values, 0.999).unwrap();
         assert!(wider.lo <= first.lo && wider.hi >= first.hi, "{wider:?}");

@@ -66,8 +66,9 @@ pub fn enough_among(pairs: usize) -> usize {
     (1..).find(|size| least_p(*size, *size) <= limit).unwrap_or(usize::MAX)
 }
 
-/// Returns the significance threshold, given the smallest attainable p-value of each pair. The error rate is
-/// divided only among the pairs that can reach the threshold (Tarone).
+/// Returns the p-value below which a pair differs significantly. `least` has the smallest p-value that each
+/// pair could attain. The threshold is the error rate divided by the number of pairs, not counting pairs that
+/// could never reach it (Tarone, 1990).
 fn limit(least: &[f64]) -> f64 {
     let share = |by: &usize| ERROR_RATE / *by as f64;
     let can_use = |by: &usize| least.iter().filter(|least| **least <= share(by)).count();
@@ -214,7 +215,8 @@ mod tests {
             let pairs: Vec<(&[u64], &[u64])> = samples.iter().map(|(a, b)| (&a[..], &b[..])).collect();
             alarms += usize::from(judge(&pairs).iter().any(|verdict| verdict.differ == Some(true)));
         }
-        // The expected 5 % is 20 reports; three standard deviations are 13.
+        // An error rate of 5 % predicts 20 false alarms in 400 reports. Allow about three standard deviations
+        // (13) on either side.
         assert!((5..=33).contains(&alarms), "{alarms} of {REPORTS} reports have a false alarm");
     }
 }

@@ -72,7 +72,7 @@ impl RunArgs {
         })
     }
 
-    /// Returns `--min-fit-clients`, or half of the workers, rounded up, by default.
+    /// Returns `--min-fit-clients`. The default is half of the workers sampled per round, rounded up.
     fn effective_min_fit_clients(&self) -> u32 {
         let workers = plan::workers_of(self.nodes(), self.aggregator_trains);
         let sampled = ((workers as f64 * self.fraction_train) as u64).clamp(1, workers.max(1));

@@ -15,7 +15,7 @@ use crate::cli::RunArgs;
 pub struct FlowerArgs {
     /// Folder of the Flower app to run with --workload flower. The app must train for at least --rounds
     /// rounds. With remote hosts, a path on each host [default: a built-in app that trains a small CIFAR-10
-    /// CNN, padded to --parameter-bytes].
+    /// CNN and pads the model to the size --parameter-bytes].
     #[arg(long, value_name = "APP_DIR", help_heading = "Flower")]
     pub app: Option<PathBuf>,
     /// Python interpreter on each host, with the packages flwr and checkpoint-store installed [default:

@@ -79,14 +79,15 @@ impl fmt::Display for KeysArg {
 pub struct ServiceArgs {
     /// Run the load against another system (etcd) instead of this project's store, for comparison.
     ///
-    /// etcd must be on each host's PATH. It runs without TLS and keeps its data where --durability disk would
-    /// keep the stores. Options such as --backend have no effect. --fault supports kill, restart and stop,
-    /// and with --placement netns also partition, omit-send and omit-receive.
+    /// etcd must be on each host's PATH. It runs without TLS and keeps its data on disk, in the --store
+    /// folder. Options such as --backend have no effect. --fault supports kill, restart and stop, and with
+    /// --placement netns also partition, omit-send and omit-receive.
     #[arg(long, value_enum, value_name = "NAME", help_heading = "Backend for comparison")]
     pub peer: Option<Peer>,
-    /// Number of clients, each with its own connection, 0 to 1024. With 0, no load is generated, and the
-    /// cluster serves external clients until it is stopped [default: 64; 1 for the leaderboard, where each
-    /// vote opens a connection].
+    /// Number of clients that generate load, 0 to 1024 [default: 64; 1 for the leaderboard].
+    ///
+    /// Each key-value client has its own connection, whereas a leaderboard client opens a connection per
+    /// vote. With 0, no load is generated, and the cluster serves external clients until it is stopped.
     #[arg(long, value_name = "N", help_heading = "Workload kv")]
     pub clients: Option<u32>,
     /// Number of keys, or of leaderboard players [default: 1000 keys, 20 players].
@@ -127,8 +128,8 @@ pub struct ServiceArgs {
     /// (seconds unless a unit is given) [default: 2s].
     #[arg(long, value_name = "DURATION", value_parser = values::seconds, help_heading = "Workload kv")]
     pub staleness: Option<Span>,
-    /// Load balancer in front of the leaderboard. It listens on port 8000 of the address in --network that
-    /// ends in .254, or of this machine if the nodes are remote [default: haproxy].
+    /// Load balancer in front of the leaderboard. It listens on port 8000 at the .254 address of --network.
+    /// With remote nodes, it listens on port 8000 of this machine [default: haproxy].
     #[arg(long, value_enum, help_heading = "Workload leaderboard")]
     pub balancer: Option<Balancer>,
     /// Write the connection details for `harness kv --cluster FILE` to this file during the run. It contains
@@ -210,7 +211,7 @@ impl ServiceArgs {
         self.reads.unwrap_or(if linear { ReadsArg::Index } else { ReadsArg::Local })
     }
 
-    /// Options of the workload that were given, with their values.
+    /// Returns the name and value of each of these options that the user gave.
     fn given(&self) -> Vec<(&'static str, String)> {
         fn text<T: fmt::Display>(name: &'static str, value: Option<&T>) -> Option<(&'static str, String)> {
             value.map(|value| (name, value.to_string()))

@@ -89,7 +89,7 @@ impl fmt::Debug for ChannelNetwork {
 
 struct Net {
     interfaces: Arc<Mutex<Interfaces>>,
-    /// The key for simulated signatures, which are keyed hashes; see `Sealer`.
+    /// The key of the keyed hashes that replace real signatures in simulations; see `Sealer`.
     secret: [u8; 32],
     idle_timeout: Duration,
     max_body_bytes: u64,
@@ -635,9 +635,9 @@ impl Endpoint {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Updates the keep-alive accounting after the connections to `peer` were opened (`up`) or lost. If
-    /// `meshed` is true, the control and the bulk connection open together. Otherwise the bulk connection
-    /// opens on first use.
+    /// Starts or stops counting keep-alive packets to `peer`, after the connections to it were opened (`up`)
+    /// or lost. If `meshed` is true, the control and the bulk connection open together. Otherwise the bulk
+    /// connection opens on first use.
     fn keep_alive(&self, peer: NodeId, up: bool, meshed: bool, timeouts: IdleTimeouts) {
         for lane in [Lane::Control, Lane::Bulk] {
             let mut kept_alive = lock(&self.kept_alive);

@@ -23,8 +23,9 @@ pub const PACKET_BYTES: u64 = 1200;
 /// if the link loses every packet.
 const MAX_RETRANSMISSIONS: u32 = 64;
 
-/// How long a sender still counts as competing for a buffer after its last message has passed. Simulated
-/// messages pass one after another, whereas real ones are interleaved and all finish near the end.
+/// How long a sender still counts as sharing a bottleneck's buffer after its last message has passed. On a
+/// real link, concurrent messages are interleaved and share the buffer until all have finished. The
+/// simulation sends them one after another, so without this delay it would count too few senders.
 const FLOW_LINGER: Duration = Duration::from_secs(1);
 
 /// QUIC's initial congestion window (RFC 9002, section 7.2).
@@ -105,13 +106,14 @@ struct Connection {
     reachable: bool,
     /// Requests that wait for a response, in either direction.
     requests: u32,
-    /// Whether a request has been open during the current outage. The first such request starts the idle
-    /// timeout.
+    /// Whether a request has been open since the two nodes lost contact. Only the first such request starts
+    /// the idle timeout.
     is_missed: bool,
     /// Incremented whenever `reachable` changes. A timer that was started with an earlier value is ignored
     /// when it fires.
     epoch: u64,
-    /// The bulk bytes sent in each direction since the connection was opened.
+    /// The bulk bytes sent in each direction since the connection was opened. They determine how far the
+    /// congestion window has grown.
     bulk_bytes: [u64; 2],
 }
 
@@ -145,7 +147,8 @@ pub(super) struct Departure {
 struct Busy {
     control: u64,
     bulk: u64,
-    /// For each sender and receiver, when their last bulk message has passed. Kept only for a limited buffer.
+    /// For each sender and receiver, when their last bulk message passed this bottleneck. Used to count the
+    /// senders that share the buffer, so it stays empty if the buffer is unlimited.
     flows: BTreeMap<Flow, Instant>,
 }
 
@@ -542,8 +545,8 @@ impl Interfaces {
         (start + first, start + last)
     }
 
-    /// Returns the fraction of the packets of `flow` that buffers drop. The bottleneck that leaves the flow
-    /// the smallest window determines it.
+    /// Returns the fraction of the packets of `flow` that are dropped because a buffer on `route` overflows.
+    /// Only the bottleneck with the highest loss counts.
     fn overflow_loss(&mut self, route: &[Bottleneck], flow: Flow, round_trip: Duration, now: Instant) -> f64 {
         let loss = |at: &Bottleneck| {
             let flows = &mut self.queues.entry(at.queue).or_default().flows;
@@ -562,8 +565,9 @@ fn congested_time(bytes: u64, round_trip: Duration, loss: f64) -> Duration {
 }
 
 impl Connection {
-    /// Returns how many round trips a sender waits for its congestion window before `bytes` have left. In slow
-    /// start the window grows by every byte that is sent, so it doubles in each round trip.
+    /// Returns how many extra round trips it takes to send `bytes` because the congestion window is still
+    /// small. This models slow start, in which the window grows by every byte sent and so doubles in each
+    /// round trip.
     fn slow_start_round_trips(&mut self, from_lower_id: bool, bytes: u64) -> u32 {
         let sent = &mut self.bulk_bytes[usize::from(from_lower_id)];
         let window = INITIAL_WINDOW_BYTES + *sent;

@@ -120,8 +120,8 @@ impl KeepAlive {
         let idle = self.last_used.get(&key).map(|last| now - *last);
         let pings = idle.map_or_else(Cost::default, |idle| self.pings(key, idle, timeouts));
         if idle > Some(MAX_ACK_DELAY) {
-            // Backdate the last use by `MAX_ACK_DELAY`, so that the next message still counts as the first
-            // one after a pause.
+            // Move the last use forward, so that these pings are not counted again. Keep it `MAX_ACK_DELAY`
+            // in the past, so that the next message still counts as the first one after a pause.
             self.last_used.insert(key, now - MAX_ACK_DELAY);
         }
         let open = self.requests.entry(peer).or_default();

@@ -20,8 +20,7 @@ use super::pool::Link;
 use crate::checkpoint::NodeId;
 use crate::transport::Lane;
 
-/// How many times a connection is checked for use during the period after which an unused connection is
-/// closed.
+/// How often a connection is checked for use, as the number of checks per `QuicConfig::bulk_unused_after`.
 const USAGE_CHECKS: u32 = 4;
 
 /// A guard that marks the bulk connection to a peer as needed by a request.

@@ -24,7 +24,7 @@ pub(super) struct Bound {
     /// The operating system's socket, without wrappers.
     bare_socket: Weak<dyn AsyncUdpSocket>,
     pub(super) addr: SocketAddr,
-    /// Receive buffer as the kernel granted it, in bytes.
+    /// Size of the socket's receive buffer that the kernel granted, in bytes.
     pub(super) granted_buffer: usize,
     /// Limits how many peers are dialled at the same time. Retries after a failure are not limited.
     pub(super) first_attempts: Arc<Semaphore>,

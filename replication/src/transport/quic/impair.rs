@@ -417,7 +417,7 @@ mod tests {
             let mut schedule = Schedule::new(ROUGH, 3);
             (0..10_000).filter(|_| schedule.next_fate(link_loss) == DatagramFate::Lost).count()
         };
-        // One of ten is lost by the general loss, and half of the remaining nine by the loss of the link.
+        // Expect 55% loss: the endpoint drops 10% of the datagrams, and the link drops half of the rest.
         assert!((5350..5650).contains(&lost(0.5)), "{}", lost(0.5));
         assert_eq!(lost(1.0), 10_000);
     }
@@ -448,7 +448,8 @@ mod tests {
             let mut buffer = [0];
             from.recv(&mut buffer).map(|_| buffer[0]).unwrap()
         };
-        // Loopback keeps the order, so the third datagram arrives first only if the first one was lost.
+        // Datagram 1 to `far` must have been lost. Loopback keeps the order, so `far` would otherwise have
+        // received it before datagram 3.
         assert_eq!((receive(&near), receive(&far)), (2, 3));
     }
 

@@ -249,8 +249,8 @@ pub(super) async fn maintain(
         if failures == 0 {
             failing_since = Instant::now();
         } else if lane == Lane::Bulk && shared.pool.live(peer, Lane::Control).is_none() {
-            // While the peer is down, retry only the control connection. Dial the bulk connection once that
-            // has succeeded.
+            // While the peer is down, retry only the control connection. Dial the bulk connection once the
+            // control connection is up.
             until_liveness(&shared, peer, Lane::Control, true).await;
             failures = 0;
             continue;
@@ -536,9 +536,9 @@ async fn retire(old: Option<Retiring>, peer_incarnation: u64) {
 }
 
 impl Shared {
-    /// Returns the live connection to `peer` on `lane`. If a bulk connection is missing but the peer has a
-    /// control connection, requests a bulk connection and waits for it. That works only while the caller holds the guard
-    /// from [`need_bulk`](Self::need_bulk).
+    /// Returns the live connection to `peer` on `lane`. If the peer has a control connection but no bulk
+    /// connection yet, requests one and waits for it. The caller must hold the guard from
+    /// [`need_bulk`](Self::need_bulk), or no bulk connection is dialled.
     pub(super) async fn connection(&self, peer: NodeId, lane: Lane) -> Option<Connection> {
         let live = |lane| self.pool.live(peer, lane);
         if lane == Lane::Bulk && !self.is_client() && live(lane).is_none() {

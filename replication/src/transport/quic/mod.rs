@@ -130,7 +130,7 @@ pub struct QuicConfig {
 }
 
 impl QuicConfig {
-    /// A configuration with no peers yet and default limits and timers.
+    /// Creates a configuration with default limits and timers, and no peers yet.
     #[must_use]
     pub fn new(identity: Identity, plane: Plane, bind: SocketAddr) -> Self {
         Self {

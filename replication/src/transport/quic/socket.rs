@@ -58,9 +58,10 @@ pub const CONTROL_WINDOW_BYTES: u32 = 64 * 1024;
 /// Bytes a connection may have sent without acknowledgement.
 const SEND_WINDOW_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Smallest step of path MTU discovery, which searches for a packet size between 1200 and 1452 bytes. The
-/// step exceeds half of that range, so the first probe already tests the size that Ethernet allows. With
-/// small steps the search needs five probes, which made up 90% of a cluster's start-up traffic.
+/// Smallest step of path MTU discovery, which searches for the largest packet size between 1200 and 1452
+/// bytes. The step exceeds half of that range, so the first probe already tests Ethernet's maximum. This
+/// saves traffic: with small steps the search needs five probes, which made up 90% of a cluster's start-up
+/// traffic.
 const LEAST_MTU_STEP_BYTES: u16 = 127;
 
 /// Maximum number of concurrent requests of a peer on a control connection. Further ones wait at the sender.

@@ -18,9 +18,10 @@ use std::collections::{HashMap, HashSet};
 use super::super::history::{Ended, Kind, Operation};
 use super::by_key;
 
-/// Maximum number of configurations tried for one key before the search gives up.
+/// Maximum number of search states (configurations) that are tried for one key before the search gives up.
 const MAX_CONFIGURATIONS: usize = 2_000_000;
-/// Maximum number of configurations tried to pinpoint a violation that has already been found.
+/// Maximum number of search states for the second search, which runs after a violation was found in order to
+/// identify the offending operation.
 const MAX_EXPLAINING: usize = 20_000;
 
 /// The result of [`linearizable`].
@@ -173,7 +174,7 @@ impl<'a> Search<'a> {
         open
     }
 
-    /// Returns the writes that may take effect next. The last one is tried first.
+    /// Returns the writes that may take effect next. The search tries them in reverse order.
     fn candidates(&self, configuration: &Configuration, mode: Mode) -> Vec<Candidate> {
         let open = self.open(configuration);
         let first_end = open.iter().map(|at| self.certain[*at].end_ns).min().unwrap_or(u64::MAX);

@@ -57,8 +57,9 @@ pub struct Network {
 type Step = Vec<String>;
 
 impl Network {
-    /// Creates the network of `members`, which share a /24. If `clients` is set, adds a namespace at
-    /// [`CLIENTS_HOST`] without link limits.
+    /// Creates the network of `members`, whose addresses are in one /24 subnet. If `clients` is set, adds a
+    /// namespace for the workload's clients. Its address ends in [`CLIENTS_HOST`], and its link has no rate
+    /// limit, delay or loss.
     ///
     /// # Errors
     /// If the OS refuses or an iproute2 command fails. The error includes the command's output.
@@ -193,7 +194,8 @@ fn node_steps(member: &Member, link: &Link) -> Vec<Step> {
     ];
     let bucket = if link.shared_air { None } else { bucket(NODE_INTERFACE, link) };
     if let Some(netem) = link.netem_arguments() {
-        // Make netem, which adds delay and loss, a child of the token bucket, so that one interface has both.
+        // An interface has only one root queueing discipline. So if there is a token bucket (the rate limit),
+        // attach netem (delay and loss) as its child.
         let parent = if bucket.is_some() { "parent 1:1" } else { "root" };
         steps.extend(bucket);
         steps.push(step(&format!("tc qdisc add dev {NODE_INTERFACE} {parent} netem {netem}")));
@@ -222,7 +224,8 @@ fn neighbours(member: &Member, members: &[Member], lost: &[NodeId]) -> String {
     others.map(line).collect()
 }
 
-/// Returns the command for a token bucket with the link's rate, if it has one.
+/// Returns the `tc` command that limits `device` to the link's rate with a token bucket. Returns `None` if
+/// the link has no rate limit.
 fn bucket(device: &str, link: &Link) -> Option<Step> {
     let rate = link.rate_bits_per_s()?;
     let burst = link.burst_bytes()?;

@@ -50,8 +50,8 @@ const WHOLE_TIMEOUT: Duration = Duration::from_secs(60);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a failed write is retried.
 const WRITE_AGAIN: Duration = Duration::from_millis(100);
-/// Number of heartbeats between the last write and the fault, so that the aggregator's last message is a
-/// heartbeat.
+/// Number of heartbeat intervals to wait between the last write and the fault. The wait ensures that the
+/// aggregator's last message before the fault is a heartbeat and not the write.
 const SETTLED_HEARTBEATS: u64 = 2;
 
 /// The reason for stopping before the last trial.
@@ -236,8 +236,8 @@ impl Repeated {
         let phase = Duration::from_nanos(self.rng.random_range(0..heartbeat_ns.max(1)));
         let heartbeats = Duration::from_nanos(SETTLED_HEARTBEATS * heartbeat_ns);
         if self.elections.logs == Logs::Unequal {
-            // For unequal logs, the fault must come directly after a write. So wait for the heartbeats now,
-            // before that write, instead of before the fault.
+            // The followers' logs differ only right after a write, so the fault must follow that write
+            // without delay. Therefore pause here, before the write.
             self.pause(run, heartbeats).await?;
             return Ok(Duration::ZERO);
         }
@@ -283,9 +283,11 @@ impl Repeated {
     }
 
     /// Waits until the cluster is fully healthy: all nodes are connected and follow the same aggregator, and
-    /// a new write by that aggregator is acknowledged. If the backend has a log, the write must also reach
-    /// every node. If that backend stores data on only some nodes, it is enough that the write reaches
-    /// `back`, the node that has just recovered from the fault.
+    /// a new write by that aggregator is acknowledged.
+    ///
+    /// Backends with a log must also apply the write on every node. The exception is a backend that stores
+    /// data on only some nodes. There, only `back` must apply it: the node that has just recovered from the
+    /// fault.
     async fn become_whole(&mut self, run: &mut Controller, back: Option<NodeId>) -> Result<Epoch, Halt> {
         let deadline = Instant::now() + WHOLE_TIMEOUT;
         loop {

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::record::{AnySummary, RunSummary, pretty};
 
-/// Limits in ms; the summary reports the share of elections faster than each.
+/// Time limits in ms. For each limit, the summary reports the fraction of elections that finished within it.
 pub const LIMITS_MS: [u64; 9] = [50, 80, 100, 150, 200, 300, 500, 1000, 2000];
 const CONFIDENCE: f64 = 0.95;
 

@@ -39,8 +39,8 @@ pub(super) async fn run(
     Box::pin(run::carry_out(run, Federated::new(job))).await
 }
 
-/// Returns a placeholder summary in which every optional part is present. Its fields define the columns of a
-/// table of many runs.
+/// Returns a dummy summary in which every optional field is set. A table that compares many runs takes its
+/// column names from this value.
 pub(super) fn full_summary() -> Summary {
     let median_ns = STAGES.iter().map(|stage| ((*stage).to_owned(), 0)).collect();
     let failovers = FailoverSummary { median_ns, ..FailoverSummary::default() };
@@ -197,8 +197,10 @@ impl Federated {
         self.restores.iter().any(|(epoch, from)| *epoch > id.epoch && from.map(position) < Some(position(id)))
     }
 
-    /// Returns the traffic of the complete rounds after the first one, if there are any. Gossip spreads a
-    /// checkpoint partly during the next round, so only such a round has the traffic of exactly one checkpoint.
+    /// Returns the traffic from the start of round 2 to the start of the latest round before any fault, or
+    /// `None` if no checkpoint was written in that time. Round 1 is left out because gossip finishes
+    /// spreading each checkpoint during the next round, so round 1 carries less than one checkpoint's
+    /// traffic.
     fn whole_rounds(&self) -> Option<Totals> {
         self.round_starts.last_key_value()?.1.since(*self.round_starts.first_key_value()?.1)
     }
@@ -208,7 +210,7 @@ impl Federated {
         self.awake.get_or_insert_with(|| Awake::since(now)).at(now)
     }
 
-    /// Records an event. Returns the ending if the event ends the run.
+    /// Records an event. Returns the run's outcome if the event ends the run, and `None` otherwise.
     fn observe(&mut self, run: &mut Controller, event: &NodeEvent) -> anyhow::Result<Option<Ending>> {
         if is_progress(event) {
             (self.heard, self.attempts) = (self.now(), 0);
@@ -216,7 +218,8 @@ impl Federated {
         match event {
             NodeEvent::Federated(Event::RoundStarted { round, workers, .. }) => {
                 self.attempts += 1;
-                // The status of a worker that is left out is the baseline of its traffic.
+                // Workers that were not selected for the first round do not report `JobBegun`. Ask for their
+                // status now, to get a baseline from which to measure their traffic.
                 if *round == 1 && u64::from(*workers) < run.trial.plan.workers() {
                     run.ask_all();
                 }
@@ -242,7 +245,8 @@ impl Federated {
                 run.ask_all();
             }
             NodeEvent::Federated(Event::Restored { epoch, from, digest }) => {
-                // Only a Byzantine node can mislabel a model. Without one, equal digests are a coincidence.
+                // Fail the run if the restored model is really that of another round. Check this only with
+                // Byzantine nodes, because otherwise two rounds just happened to produce the same model.
                 if let Some(id) = from.filter(|_| has_byzantine_nodes(run))
                     && let Some(round) = other_round_of(&self.models, id, *digest)
                 {
@@ -342,7 +346,8 @@ fn judge_settling(run: &Controller, since: Duration) -> Option<Ending> {
     })
 }
 
-/// Returns the round that produced the model `digest`, if that is not the round that checkpoint `id` claims.
+/// Detects a mislabelled checkpoint. If the model with `digest` was produced by another round than checkpoint
+/// `id` claims, returns that other round.
 fn other_round_of(models: &BTreeMap<u64, Digest>, id: CheckpointId, digest: Digest) -> Option<u64> {
     let claimed = id.round.saturating_sub((id.phase == Phase::ConfigureFit).into());
     let (round, _) = models.iter().find(|(_, model)| **model == digest)?;

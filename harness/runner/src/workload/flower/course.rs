@@ -30,8 +30,9 @@ struct Seen {
     training: Option<(u64, Epoch)>,
     /// The nodes that were asked to train in that round.
     workers: BTreeSet<NodeId>,
-    /// The name of the first job on this node that used the store. Only this job is tracked, because any
-    /// other jobs are its helpers. The time between two of its store accesses counts as one round.
+    /// The name of the first job on this node that used the store. Only this job's progress is reported; any
+    /// other jobs are assumed to be its helpers. A round is timed from one of this job's store accesses to
+    /// the next.
     job: Option<JobName>,
     used: Option<Instant>,
 }
@@ -98,8 +99,8 @@ impl Course {
             (seen.used.replace(Instant::now()), seen.workers.len())
         };
         self.begin();
-        // With unmodified Flower the workers cannot be counted, because its messages bypass this node. It
-        // trains on every node, so count them all.
+        // Unmodified Flower sends its messages directly, so this node sees no workers. In that case assume
+        // that all workers trained, because unmodified Flower is configured to use every node.
         let fit_workers = if seen == 0 { self.worker_count } else { seen };
         match used {
             Use::Resumed { from, .. } => {

@@ -173,7 +173,8 @@ async fn add_node(client: &Client, nodes: &[NodeId]) -> anyhow::Result<String> {
     Ok(format!("node {node} has joined, at {address}\n"))
 }
 
-/// Removes `node`. Its response may be lost because it exits; in that case the leader's member list decides.
+/// Removes `node` from the cluster. The node may exit before its response arrives. In that case the removal
+/// counts as successful if the leader no longer lists the node as a member.
 async fn remove_node(client: &Client, nodes: &[NodeId], node: NodeId) -> anyhow::Result<String> {
     anyhow::ensure!(nodes.contains(&node), "the cluster has no node {node}");
     match client.ask(node, &Request::Leave).await {
@@ -191,7 +192,8 @@ async fn remove_node(client: &Client, nodes: &[NodeId], node: NodeId) -> anyhow:
     Ok(format!("node {node} has left\n"))
 }
 
-/// Returns the leader according to the first node that knows one, or else the first node.
+/// Asks `nodes` in turn for the leader, and returns the first leader named. Falls back to the first of
+/// `nodes` if none knows a leader.
 async fn leader(client: &Client, nodes: &[NodeId]) -> NodeId {
     for node in nodes {
         if let Ok(Status { epoch: Some(epoch), .. }) = client.status(*node).await {

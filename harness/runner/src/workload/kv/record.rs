@@ -160,9 +160,11 @@ pub struct Summary {
     pub availability: Availability,
     /// Name and version of the load balancer; empty without one.
     pub balancer: String,
-    /// Votes that were sent again after they were acknowledged.
+    /// Number of leaderboard votes that were deliberately sent again after their acknowledgement, to check
+    /// that they are not counted twice.
     pub votes_repeated: u64,
-    /// Votes of unknown outcome that were acknowledged when retried after the load.
+    /// Number of leaderboard votes whose outcome was unknown at the end of the load, and that were
+    /// acknowledged when retried afterwards.
     pub votes_settled: u64,
     pub checks: Option<Checks>,
 }
@@ -194,7 +196,7 @@ pub struct Figures {
     pub latency: Latency,
     pub read_latency: Latency,
     pub write_latency: Latency,
-    /// The longest gap without an acknowledgement.
+    /// The longest time in which operations were due but none was acknowledged.
     pub longest_gap_ns: Option<u64>,
     /// Availability of the service. A period of at least 500 ms in which operations were due but none was
     /// acknowledged counts as an outage.
@@ -293,8 +295,8 @@ pub fn missed_rate(operations: u64, not_begun: u64) -> Option<String> {
 }
 
 impl Summary {
-    /// Returns a placeholder summary in which every optional part is present. Its fields define the columns
-    /// of a table of many runs.
+    /// Returns a dummy summary in which every optional field is set. A table that compares many runs takes
+    /// its column names from this value.
     pub(crate) fn full() -> Self {
         Self { checks: Some(Checks::default()), ..Self::default() }
     }

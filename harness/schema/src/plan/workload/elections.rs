@@ -128,7 +128,7 @@ impl WorkloadSettings for Elections {
         Err(Usage::option("--fault", "kill", wrong, "use --fault partition or stop"))
     }
 
-    /// The learning plane is unused.
+    /// Connects no peers or clients for training traffic, because the election benchmark runs no job.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane { peers: false, clients: false, max_body_bytes: 0, detects_failures: true }
     }

@@ -54,7 +54,7 @@ impl WorkloadSettings for Config {
         Err(Usage::option("--engine", word(self.engine), wrong, remedy))
     }
 
-    /// No message on the learning plane is larger than the model.
+    /// Limits requests to the size of the model, because no training message is larger.
     fn learning_plane(&self) -> LearningPlane {
         LearningPlane {
             peers: true,
@@ -125,9 +125,10 @@ impl WorkloadSettings for Config {
             Profile::Workers => 2.0 + workers,
             Profile::Prototype => 3.0 + workers,
         };
-        // Each worker downloads and uploads the model. A checkpoint write that carries the model's bytes
-        // (inline) sends them to at most as many nodes as there are workers. A write that carries only the
-        // digest adds no traffic, because the nodes have already received the model for training.
+        // Estimate the traffic per round, in copies of the model per worker. Each worker downloads and
+        // uploads the model, which makes two. With the inline payload, each checkpoint write adds at most one
+        // more. Otherwise a write sends only a digest, because the nodes already have the model from
+        // training.
         let written = if plan.backend.shared.payload == Payload::Inline { writes } else { 0.0 };
         let bytes = self.parameter_bytes as f64 * workers * (2.0 + written);
         let rate = plan.link.rate_mbit_per_s.map_or(BYTES_PER_NS, |mbit| (mbit / 8000.0).min(BYTES_PER_NS));
@@ -235,7 +236,8 @@ fn check_data(job: &Config, plan: &Plan) -> Result<(), Usage> {
         if per_node == 0 {
             return Err(Usage::option(option, 0, "a worker needs data", "use 1 or more"));
         }
-        // Any node can become the aggregator, so every node has its own shard.
+        // Every node needs its own shard of the data, including the first aggregator, because the roles can
+        // change.
         let nodes = plan.devices().len() as u64;
         let needed = u64::from(per_node) * nodes;
         if needed > available {

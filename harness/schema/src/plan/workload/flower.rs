@@ -155,7 +155,7 @@ impl WorkloadSettings for Flower {
         LEARNING_PLANE
     }
 
-    /// Stock Flower does not write its model to the store.
+    /// Returns false for stock (unmodified) Flower, which does not write its model to the store.
     fn learns_model(&self, trial: &Trial) -> bool {
         !Self::is_stock(&trial.plan)
     }

@@ -58,7 +58,7 @@ impl TryFrom<Stored> for WorkloadPlan {
     type Error = &'static str;
 
     fn try_from(stored: Stored) -> Result<Self, Self::Error> {
-        // Exhaustive destructuring, so that a new workload cannot be forgotten.
+        // List every field, so that a new workload is a compile error until it is handled here.
         let Stored { job, kv, elections, flower } = stored;
         let other = elections.map(Self::Elections).or(flower.map(Self::Flower)).or(kv.map(Self::Service));
         // Use `job` only if no other workload is set, because older versions wrote a `job` into every plan.

@@ -197,7 +197,8 @@ impl Target for Members {
         Ok(clients)
     }
 
-    /// Always reports that no member differs, because the contents of etcd members are not compared.
+    /// Always returns an empty list, as if all members had converged, because the harness does not compare
+    /// the contents of etcd members.
     async fn converged(&mut self, _: &[NodeId]) -> anyhow::Result<Vec<NodeId>> {
         Ok(Vec::new())
     }

@@ -115,13 +115,13 @@ impl View {
         }
         let epoch = match (status.leader, self.nodes.get(&status.leader).copied()) {
             (0, _) => None,
-            // The leader's node is not known yet, because that member has not answered a poll. Try again
-            // after the next response.
+            // The leader has not answered a poll yet, so its etcd member id cannot be mapped to a node id.
+            // Try again after the next response.
             (_, None) => return news,
             (_, Some(leader)) => {
-                // A term has only one leader. If this member names another leader than the one recorded for
-                // the term, that leader belongs to a later term, from which the member has not applied any
-                // entry yet.
+                // A term has only one leader, so a different leader means that the reported term is out of
+                // date: the member has not yet applied an entry from the new leader's term. Ignore the
+                // response.
                 if *self.leaders.entry(status.term).or_insert(leader) != leader {
                     return news;
                 }

@@ -18,12 +18,13 @@ use crate::run::Controller;
 
 const PORT: u16 = 8000;
 
-/// A running load balancer. It is a no-op if clients contact the nodes directly or there is no leaderboard.
+/// A running load balancer. This value does nothing if clients contact the nodes directly, or if the workload
+/// is not a leaderboard.
 pub(in crate::workload::kv) struct LoadBalancer {
     haproxy: Option<Haproxy>,
     /// Name and version; empty without a load balancer.
     pub(in crate::workload::kv) version: String,
-    /// The addresses that votes are sent to; empty without a leaderboard.
+    /// The addresses to which clients send their HTTP requests. Empty if the workload is not a leaderboard.
     pub(in crate::workload::kv) targets: Vec<SocketAddr>,
 }
 
@@ -90,8 +91,8 @@ pub(in crate::workload::kv) fn check(plan: &Plan, kv: &KvPlan) -> Result<(), Usa
     let at = address(plan).map_err(|error| {
         refuse(format!("this machine cannot reach the nodes ({error})"), "correct the hosts' addresses")
     })?;
-    // Fail if the port is in use. HAProxy itself would not fail: it would share the port with another HAProxy
-    // of the same user, and the votes would be split between two clusters.
+    // Fail if the port is in use. HAProxy itself would not fail if another HAProxy of the same user has the
+    // port. The two would share it, and some client requests would go to the wrong cluster.
     TcpListener::bind(at).map(drop).map_err(|error| {
         let remedy =
             format!("find the process that uses it (ss -tlpn sport = :{PORT}), or use --balancer none");

@@ -30,8 +30,8 @@ use crate::workload::kv::load::{Begin, Stages, Verified};
 pub const DEFAULT_RATE: f64 = 200.0;
 /// Maximum number of votes in flight. Further votes are not sent and count as failed.
 const MAX_UNDER_WAY: usize = 4096;
-/// Every n-th vote is sent again after its acknowledgement, as if the client had missed the response. This
-/// checks that a repeated vote is not counted twice.
+/// One in this many leaderboard votes is sent again after its acknowledgement, as if the client had missed
+/// the response. This checks that a repeated vote is not counted twice.
 const REPEAT_EVERY: u64 = 10;
 /// Retry delay if the response has no Retry-After header.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -51,7 +51,7 @@ struct Vote {
     operation: Operation,
     /// Whether it was sent again after it was acknowledged.
     repeated: bool,
-    /// Whether the repeated vote returned a different count.
+    /// Whether sending the vote again returned a different vote count than the first time, which is an error.
     altered: bool,
 }
 
@@ -62,7 +62,8 @@ pub struct Tally {
     pub repeated: u64,
     /// Votes of unknown outcome that were acknowledged when retried after the load.
     pub settled: u64,
-    /// Why a node's leaderboard or a repeated vote failed the check, if any did.
+    /// Why the check failed, for example because a node's leaderboard does not match the votes that were
+    /// cast. `None` if the check passed.
     pub failure: Option<String>,
 }
 
