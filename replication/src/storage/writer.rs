@@ -368,8 +368,8 @@ impl Writer {
         };
         let is_full = |result: &Result<(), StorageError>| matches!(result, Err(StorageError::Full { .. }));
         let all = failed.map_or_else(|| self.apply(&[&priority, &ordered]), Err);
-        let priority_only =
-            if is_full(&all) && !priority.is_empty() { self.apply(&[&priority]) } else { all.clone() };
+        // This also succeeds without priority rows: an earlier commit may have taken those of a waiting flush.
+        let priority_only = if is_full(&all) { self.apply(&[&priority]) } else { all.clone() };
         let mut finished = Vec::new();
         {
             let mut queue = self.queue();

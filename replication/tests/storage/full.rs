@@ -111,6 +111,25 @@ async fn priority_writes_overtake_writes_that_do_not_fit() {
 }
 
 #[tokio::test]
+async fn a_priority_flush_succeeds_if_another_flush_has_committed_its_rows() {
+    let disk = Disk::default();
+    let storage = Storage::inline_on(disk.clone()).unwrap();
+    storage.write(step(0));
+    storage.flush().await.unwrap();
+    disk.fill();
+    let (mut large, mut vote) = (Batch::default(), Batch::default());
+    large.put(ROWS, &b"large"[..], vec![1; 4 * 1024 * 1024]);
+    vote.put(VOTES, &b"vote"[..], vec![1]);
+    storage.write(large);
+    storage.write_priority(vote);
+    assert!(matches!(storage.flush().await, Err(StorageError::Full { .. })));
+    let left = Storage::inline_on(disk.after_power_loss(0)).unwrap();
+    assert_eq!(left.load(VOTES).unwrap().len(), 1);
+    storage.flush_priority().await.unwrap();
+    assert!(storage.is_full());
+}
+
+#[tokio::test]
 async fn a_failed_sync_is_permanent_even_if_the_disk_is_only_full() {
     let disk = Disk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
