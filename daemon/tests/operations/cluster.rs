@@ -5,6 +5,8 @@ use std::fs;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 
+use rustix::process::Signal;
+
 use crate::hosts::{Hosts, wait_for};
 
 #[test]
@@ -143,8 +145,13 @@ fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
     }
     hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store put --job a first");
     hosts.stop(1);
-    hosts.ok(1, "rm -r store && cp first cluster.toml");
+    hosts.ok(1, "rm -r store serve.log && cp first cluster.toml");
+    // Suspend the peers until host 1 has formed a cluster of its own. If they reached it earlier, it would learn
+    // the roster from them and refill its store instead.
+    hosts.daemons.values().for_each(|peer| peer.signal(Signal::STOP));
     hosts.start(1, "");
+    hosts.logs(1, "ready for jobs");
+    hosts.daemons.values().for_each(|daemon| daemon.signal(Signal::CONT));
     hosts.logs(1, "belongs to a different cluster than the stores of most hosts");
     assert_eq!(hosts.daemons.get_mut(&1).unwrap().wait().code(), Some(1));
     hosts.ok(1, "rm -r store");
