@@ -72,9 +72,10 @@ impl Testbed {
             testbed.start_server(host);
         }
         fs::write(testbed.path("known_hosts"), known).unwrap();
+        // OpenSSH's default key exchange takes far more processor time, which adds up over hundreds of logins.
         let config = format!(
             "Host *\n User root\n IdentityFile {}\n IdentitiesOnly yes\n IdentityAgent none\n UserKnownHostsFile {}\n \
-             GlobalKnownHostsFile /dev/null\n StrictHostKeyChecking yes\n",
+             GlobalKnownHostsFile /dev/null\n StrictHostKeyChecking yes\n KexAlgorithms curve25519-sha256\n",
             testbed.path("id").display(),
             testbed.path("known_hosts").display()
         );

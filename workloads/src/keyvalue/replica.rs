@@ -106,8 +106,11 @@ impl Replica {
     }
 
     /// Applies the next batch; returns the result of each command.
+    ///
+    /// # Panics
+    /// Panics if `batch` does not follow the last applied batch.
     pub fn apply(&mut self, id: CheckpointId, bytes: u64, batch: &Batch) -> Vec<Effect> {
-        debug_assert_eq!(batch.previous, self.last, "batches are applied in order");
+        assert_eq!(batch.previous, self.last, "batches are applied in order");
         let effects = batch.commands.iter().map(|command| {
             let effect = self.machine.apply(command);
             let line =

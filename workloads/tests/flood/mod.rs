@@ -118,7 +118,7 @@ impl Flood {
 
     /// Proposes `commands` in the next instance. The node must be idle.
     pub(crate) fn propose(&mut self, commands: Vec<Command>) -> Message {
-        debug_assert!(self.is_idle(), "one instance at a time");
+        assert!(self.is_idle(), "one instance at a time");
         self.round = 1;
         self.known = Known::from([(self.node, commands)]);
         self.message()
