@@ -401,7 +401,7 @@ mod tests {
     fn errors_name_the_line_or_setting() {
         for (text, expected) in [
             ("delay_ms = 1\ndelai_ms = 2\n", "--link x.toml: line 2: unknown field `delai_ms`"),
-            ("\n\nloss = \"no\"", "--link x.toml: line 3: invalid type"),
+            ("\n\nloss = \"no\"", "--link x.toml: line 3: invalid type: string \"no\", expected a number"),
             ("loss = ", "--link x.toml: line 1:"),
             ("delay_ms = 1\nloss = 1.0", "line 2: loss 1 is outside of [0, 1)"),
             ("loss = nan", "loss NaN is outside of [0, 1)"),

@@ -406,6 +406,12 @@ mod tests {
     }
 
     #[test]
+    fn a_mistyped_name_is_answered_with_the_built_in_names() {
+        let message = Topology::load("mseh").unwrap_err().to_string();
+        assert!(message.contains("no such file or built-in topology (mesh, regions)"), "{message}");
+    }
+
+    #[test]
     fn a_folder_has_a_file_of_round_trip_times_for_each_node() {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("west.dat"), "1/20.5/30/2:east\r\n0/0.2/1/0:west\n9/9/9/9:other\n")
