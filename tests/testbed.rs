@@ -72,7 +72,7 @@ impl Testbed {
             testbed.start_server(host);
         }
         fs::write(testbed.path("known_hosts"), known).unwrap();
-        // OpenSSH's default key exchange takes far more processor time, which adds up over hundreds of logins.
+        // OpenSSH's default key exchange takes far more processor time, which adds up over many logins.
         let config = format!(
             "Host *\n User root\n IdentityFile {}\n IdentitiesOnly yes\n IdentityAgent none\n UserKnownHostsFile {}\n \
              GlobalKnownHostsFile /dev/null\n StrictHostKeyChecking yes\n KexAlgorithms curve25519-sha256\n",
