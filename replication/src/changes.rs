@@ -6,7 +6,7 @@ use tokio::sync::Notify;
 
 /// An async condition variable: tasks wait on it until shared state meets a condition. It does not hold that
 /// state, so code that changes the state must call `notify`.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Changes(Notify);
 
 impl Changes {

@@ -176,6 +176,14 @@ impl Blobs {
         output
     }
 
+    /// Like [`offload`], for `work` that changes the chunk file. Stays pending while a simulated disk hangs.
+    async fn offload_write<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        if let Some(storage) = &self.0.storage {
+            storage.chunks().pass_gate().await;
+        }
+        offload(self.is_on_disk(), work).await
+    }
+
     pub(crate) fn is_on_disk(&self) -> bool {
         self.0.storage.is_some()
     }
@@ -222,7 +230,7 @@ impl Blobs {
             return Ok(pinned);
         }
         let (blobs, blob) = (self.clone(), blob.clone());
-        Ok(offload(true, move || blobs.write_blob(&blob)).await?)
+        Ok(self.offload_write(move || blobs.write_blob(&blob)).await?)
     }
 
     /// Like [`import`](Self::import), but never blocks: returns `None` if chunks would have to be written to

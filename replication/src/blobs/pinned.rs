@@ -275,7 +275,7 @@ impl Incoming {
             blobs.0.changes.notify();
             Ok(())
         };
-        offload(self.blobs().is_on_disk(), write).await
+        self.blobs().offload_write(write).await
     }
 
     /// Marks the blob as complete and returns it, or returns `None` if a chunk is still missing. A complete
@@ -288,7 +288,7 @@ impl Incoming {
             return Ok(None);
         }
         let incoming = self.clone();
-        offload(self.blobs().is_on_disk(), move || incoming.finish()).await.map(Some)
+        self.blobs().offload_write(move || incoming.finish()).await.map(Some)
     }
 
     /// Syncs the blob's chunks and marks the blob as complete. All chunks must have been written. Blocks on

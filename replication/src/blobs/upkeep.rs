@@ -45,7 +45,7 @@ impl Blobs {
             let blobs = self.clone();
             // Flush the database too, so that the chunks of an unfinished transfer survive a restart.
             let synced = self.index().unsynced.is_empty()
-                || (offload(true, move || blobs.sync()).await.is_ok() && self.flush().await.is_ok());
+                || (self.offload_write(move || blobs.sync()).await.is_ok() && self.flush().await.is_ok());
             if synced && self.free_garbage().await {
                 let _ = timeout(UPKEEP_INTERVAL, self.0.upkeep.notified()).await;
             } else {
@@ -86,7 +86,7 @@ impl Blobs {
             garbage.into_iter().for_each(|range| index.space.free(range));
             file.truncate(index.space.end());
         };
-        offload(true, free).await;
+        self.offload_write(free).await;
         true
     }
 

@@ -144,12 +144,26 @@ impl Upload {
     }
 
     async fn blocking<T: Send + 'static>(&self, work: fn(&mut State) -> T) -> T {
-        let state = self.0.clone();
-        offload(true, move || work(&mut locked(&state))).await
+        let (state, writes_to) = (self.0.clone(), locked(&self.0).chunk_store());
+        let work = move || work(&mut locked(&state));
+        match writes_to {
+            Some(blobs) => blobs.offload_write(work).await,
+            None => offload(true, work).await,
+        }
     }
 }
 
 impl State {
+    /// Returns whether the upload so far is a file that fits into one chunk, and so into a database row.
+    fn is_plain(&self) -> bool {
+        self.files.is_none() && self.size <= MAX_CHUNK_BYTES as u64
+    }
+
+    /// Returns the chunk store, if the upload writes to its chunk file.
+    fn chunk_store(&self) -> Option<Blobs> {
+        (self.blobs.is_on_disk() && !self.is_plain()).then(|| self.blobs.clone())
+    }
+
     /// Adds `bytes` to the buffer. Returns how many buffered bytes are not part of a chunk yet.
     fn append(&mut self, bytes: &[u8]) -> Result<usize, UploadError> {
         let limit = if self.blobs.is_on_disk() { MAX_CHECKPOINT_BYTES } else { MAX_PARAMETER_BYTES };
@@ -212,7 +226,7 @@ impl State {
     }
 
     fn finish(&mut self) -> Result<PinnedBlob, UploadError> {
-        let blob = if self.files.is_none() && self.size <= MAX_CHUNK_BYTES as u64 {
+        let blob = if self.is_plain() {
             self.blobs.require_space(self.size)?;
             Blob::new(self.take_buffer())
         } else {

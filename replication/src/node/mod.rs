@@ -110,7 +110,10 @@ impl Disk {
                 let opened = tokio::task::spawn_blocking(|| Storage::open(file)).await;
                 (dir, opened.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())))
             }
-            Self::Simulated(disk) => ("a simulated disk".into(), disk.open()),
+            Self::Simulated(disk) => {
+                disk.gate().pass().await;
+                ("a simulated disk".into(), disk.open())
+            }
         };
         let failed = |source| NodeError::Storage { dir: dir.clone(), source };
         let storage = opened.map_err(failed)?;

@@ -16,6 +16,7 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use tokio::time::Instant;
 
 use super::error::StorageError;
+use super::simulated::Gate;
 
 /// Free disk space that is kept for the database, in bytes. Chunks must not use it: even deleting a
 /// checkpoint writes to the database, so a completely full disk could not be cleaned up.
@@ -42,6 +43,20 @@ pub(crate) struct ChunkFile {
     full: AtomicBool,
     /// Start times of the writes and syncs in progress, from which the watchdog detects an unresponsive disk.
     running: Mutex<Vec<Instant>>,
+    /// Set if the file is on a simulated disk, which can hang.
+    pub(super) gate: Option<Gate>,
+}
+
+/// Lists a change of the file as in progress, until it is dropped.
+struct Running<'a>(&'a ChunkFile, Instant);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        let mut running = locked(&self.0.running);
+        if let Some(at) = running.iter().position(|other| *other == self.1) {
+            running.swap_remove(at);
+        }
+    }
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -86,8 +101,8 @@ impl ChunkFile {
         Self::new(name, backing).inspect(Self::close)
     }
 
-    pub(super) fn on(backend: Box<dyn StorageBackend>) -> Result<Self, StorageError> {
-        Self::new("storage".into(), Backing::Simulated(backend))
+    pub(super) fn on(backend: Box<dyn StorageBackend>, gate: Option<Gate>) -> Result<Self, StorageError> {
+        Ok(Self { gate, ..Self::new("storage".into(), Backing::Simulated(backend))? })
     }
 
     fn new(name: String, backing: Backing) -> Result<Self, StorageError> {
@@ -98,7 +113,7 @@ impl ChunkFile {
         };
         let length = Mutex::new(length.map_err(|error| explain(&name, &error))?);
         let (unwritable, full, running) = Default::default();
-        Ok(Self { name, backing, length, unwritable, full, running })
+        Ok(Self { name, backing, length, unwritable, full, running, gate: None })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -225,13 +240,21 @@ impl ChunkFile {
     fn change(&self, change: impl FnOnce() -> io::Result<()>) -> Result<(), StorageError> {
         let unwritable = self.unwritable.read().unwrap_or_else(PoisonError::into_inner);
         unwritable.clone().map_or(Ok(()), Err)?;
+        let _running = self.begin();
+        change().map_err(|error| explain(&self.name, &error))
+    }
+
+    fn begin(&self) -> Running<'_> {
         let begun = Instant::now();
         locked(&self.running).push(begun);
-        let changed = change();
-        let mut running = locked(&self.running);
-        if let Some(at) = running.iter().position(|other| *other == begun) {
-            running.swap_remove(at);
+        Running(self, begun)
+    }
+
+    /// Waits while a simulated disk hangs. Call it before a change, which would block on a real disk.
+    pub(crate) async fn pass_gate(&self) {
+        if let Some(gate) = self.gate.as_ref().filter(|gate| gate.is_closed()) {
+            let _running = self.begin();
+            gate.pass().await;
         }
-        changed.map_err(|error| explain(&self.name, &error))
     }
 }

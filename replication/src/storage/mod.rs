@@ -7,7 +7,7 @@
 //!   database    one redb file: integrity check on opening, translation of redb's errors
 //!   medium      the file itself, which allocates disk space when it grows
 //!   overlay     opens a file without changing it
-//!   simulated   an in-memory disk with power cuts
+//!   simulated   an in-memory disk with power cuts and faults
 //! ```
 //!
 //! Writes become durable in order: if a row is on disk, so is every row that was written before it. A full
@@ -43,7 +43,8 @@ pub(crate) use self::database::Tables;
 use self::database::{Database, META};
 pub use self::error::StorageError;
 use self::medium::SharedBackend;
-pub use self::simulated::SimulatedDisk;
+use self::simulated::Gate;
+pub use self::simulated::{DiskFault, SimulatedDisk};
 use self::writer::{Lane, Mode, WhenFull, Writer};
 use crate::checkpoint::NodeId;
 use crate::wire;
@@ -209,7 +210,7 @@ impl Storage {
     /// # Errors
     /// See [`open`](Self::open).
     pub fn on(device: impl Device) -> Result<Self, StorageError> {
-        Self::on_device(device, Mode::Thread)
+        Self::on_device(device, Mode::Thread, None)
     }
 
     /// Like [`on`](Self::on), but starts no writer thread: each flush commits the queued writes on the
@@ -218,7 +219,7 @@ impl Storage {
     /// # Errors
     /// See [`open`](Self::open).
     pub fn inline_on(device: impl Device) -> Result<Self, StorageError> {
-        Self::on_device(device, Mode::Inline)
+        Self::on_device(device, Mode::Inline, None)
     }
 
     /// Like [`inline_on`](Self::inline_on), but commits every write separately. A power loss may preserve any
@@ -227,15 +228,15 @@ impl Storage {
     /// # Errors
     /// See [`open`](Self::open).
     pub fn eager_on(device: impl Device) -> Result<Self, StorageError> {
-        Self::on_device(device, Mode::Eager)
+        Self::on_device(device, Mode::Eager, None)
     }
 
-    fn on_device(device: impl Device, mode: Mode) -> Result<Self, StorageError> {
+    fn on_device(device: impl Device, mode: Mode, gate: Option<Gate>) -> Result<Self, StorageError> {
         let (file, [database, chunks]) = (String::from("storage"), device.files());
         let medium = SharedBackend::of(database);
         let database = Database::on(medium.clone(), file.clone())?;
         database.require_current_format()?;
-        Self::start(Writer::new(database, medium, ChunkFile::on(chunks)?, file, mode))
+        Self::start(Writer::new(database, medium, ChunkFile::on(chunks, gate)?, file, mode))
     }
 
     fn start(writer: Writer) -> Result<Self, StorageError> {

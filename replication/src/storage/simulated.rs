@@ -1,18 +1,39 @@
-//! An in-memory disk for simulations, with power cuts.
+//! An in-memory disk for simulations, with power cuts and [faults](DiskFault).
 //!
 //! A power cut loses every write since the last sync. Torn and reordered writes are not modelled.
 
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::{fmt, io};
 
 use redb::StorageBackend;
+use rustix::io::Errno;
 
+use super::writer::{Mode, Writer};
 use super::{Device, Storage, StorageError};
+use crate::changes::Changes;
+
+/// A fault of a [`SimulatedDisk`]. It lasts until it is repaired, also across power cuts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskFault {
+    /// Every read, write and sync fails, as on a file system that has shut down.
+    Failed,
+    /// Every write and sync fails.
+    ReadOnly,
+    /// Writes and flushes stay pending, as on a frozen file system. Reads work.
+    Hung,
+}
 
 /// An in-memory disk that outlives the node that uses it. Clones share the disk.
 #[derive(Debug, Clone, Default)]
-pub struct SimulatedDisk(Arc<Mutex<State>>);
+pub struct SimulatedDisk(Arc<Shared>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    /// Notified when pending writes may continue.
+    changes: Changes,
+}
 
 impl SimulatedDisk {
     /// Opens the storage on this disk, or creates it if the disk is empty. The disk is not locked: close the
@@ -21,13 +42,38 @@ impl SimulatedDisk {
     /// # Errors
     /// See [`Storage::open`].
     pub fn open(&self) -> Result<Storage, StorageError> {
-        Storage::inline_on(self.clone())
+        let storage = Storage::on_device(self.clone(), Mode::Inline, Some(self.gate()))?;
+        self.state().writer = Arc::downgrade(&storage.0.0);
+        Ok(storage)
+    }
+
+    /// Sets the disk's fault, or repairs it with `None`. Writes that were pending on a hung disk continue.
+    pub fn set_fault(&self, fault: Option<DiskFault>) {
+        self.state().fault = fault;
+        self.resume();
+    }
+
+    /// Returns the disk's current fault.
+    #[must_use]
+    pub fn fault(&self) -> Option<DiskFault> {
+        self.state().fault
+    }
+
+    pub(crate) fn gate(&self) -> Gate {
+        Gate { disk: self.clone(), power_cuts: self.state().power_cuts }
+    }
+
+    fn resume(&self) {
+        self.0.changes.notify();
+        let writer = self.state().writer.upgrade();
+        writer.inspect(|writer| writer.resume());
     }
 
     /// Discards all unsynced writes. Storages opened before this call can no longer access the disk, so
     /// closing a crashed node writes nothing.
     pub fn cut_power(&self) {
         self.state().cut_power();
+        self.resume();
     }
 
     /// Makes the next sync fail and [cut the power](Self::cut_power). An earlier power cut or wipe cancels
@@ -38,21 +84,40 @@ impl SimulatedDisk {
 
     /// [Cuts the power](Self::cut_power) and erases the disk.
     pub fn wipe(&self) {
-        let mut state = self.state();
-        state.cut_power();
-        state.files = Default::default();
+        self.cut_power();
+        self.state().files = Default::default();
     }
 
-    /// Returns an independent disk with a copy of the synced content.
+    /// Returns an independent disk with a copy of the synced content, and without a fault.
     #[must_use]
     pub fn image(&self) -> Self {
-        let mut copy = self.state().clone();
+        let mut copy = State { fault: None, writer: Weak::new(), ..self.state().clone() };
         copy.cut_power();
-        Self(Arc::new(Mutex::new(copy)))
+        Self(Arc::new(Shared { state: Mutex::new(copy), changes: Changes::default() }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Holds back the writes to a hung disk. A simulation has only one thread, so a write cannot block. Instead,
+/// it waits at the gate before it starts.
+#[derive(Debug, Clone)]
+pub(crate) struct Gate {
+    disk: SimulatedDisk,
+    power_cuts: u64,
+}
+
+impl Gate {
+    /// After a power cut the gate is open, so that the pending writes of the crashed node fail.
+    pub(super) fn is_closed(&self) -> bool {
+        let state = self.disk.state();
+        state.fault == Some(DiskFault::Hung) && state.power_cuts == self.power_cuts
+    }
+
+    pub(crate) async fn pass(&self) {
+        self.disk.0.changes.until(|| (!self.is_closed()).then_some(())).await;
     }
 }
 
@@ -68,6 +133,9 @@ struct State {
     files: [File; 2],
     power_cuts: u64,
     fail_next_sync: bool,
+    fault: Option<DiskFault>,
+    /// The writer of the storage that was opened last.
+    writer: Weak<Writer>,
 }
 
 #[derive(Clone, Default)]
@@ -135,7 +203,16 @@ struct Handle {
 impl Handle {
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
-        if state.power_cuts == self.power_cuts { Ok(state) } else { Err(no_power()) }
+        match state.fault {
+            _ if state.power_cuts != self.power_cuts => Err(no_power()),
+            Some(DiskFault::Failed) => Err(Errno::IO.into()),
+            _ => Ok(state),
+        }
+    }
+
+    fn writable(&self) -> io::Result<MutexGuard<'_, State>> {
+        let state = self.state()?;
+        if state.fault == Some(DiskFault::ReadOnly) { Err(Errno::ROFS.into()) } else { Ok(state) }
     }
 }
 
@@ -155,7 +232,7 @@ impl StorageBackend for Handle {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let file = &mut self.state()?.files[self.file];
+        let file = &mut self.writable()?.files[self.file];
         let (old, new) = (file.content.len(), usize::try_from(len).map_err(io::Error::other)?);
         file.save(new.min(old)..old);
         file.content.resize(new, 0);
@@ -163,7 +240,7 @@ impl StorageBackend for Handle {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.state()?;
+        let mut state = self.writable()?;
         if state.fail_next_sync {
             state.cut_power();
             return Err(no_power());
@@ -173,7 +250,7 @@ impl StorageBackend for Handle {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let file = &mut self.state()?.files[self.file];
+        let file = &mut self.writable()?.files[self.file];
         let range = file.range(offset, data.len())?;
         file.save(range.clone());
         file.content[range].copy_from_slice(data);

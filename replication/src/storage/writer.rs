@@ -22,6 +22,7 @@ use super::chunks::ChunkFile;
 use super::database::{Changes, Database, META};
 use super::error::StorageError;
 use super::medium::SharedBackend;
+use super::simulated::Gate;
 
 /// Backpressure limit: [`Writer::room`] waits while more than this many bytes are queued.
 const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
@@ -291,8 +292,31 @@ impl Writer {
         drop(queue);
         match self.mode {
             Mode::Thread => self.wake.notify_one(),
-            Mode::Inline | Mode::Eager => self.commit(),
+            Mode::Inline | Mode::Eager => self.resume(),
         }
+    }
+
+    /// Carries out a requested flush or close on the caller's thread, unless the simulated disk hangs. In
+    /// that case the disk calls this again when it is repaired.
+    pub(super) fn resume(&self) {
+        let (is_due, closing) = {
+            let queue = self.queue();
+            ((queue.flush_requested || queue.closing) && !queue.released, queue.closing)
+        };
+        if self.hangs() {
+            return;
+        }
+        self.drained.notify_waiters();
+        if is_due {
+            self.commit();
+            if closing {
+                self.release();
+            }
+        }
+    }
+
+    fn hangs(&self) -> bool {
+        self.chunks.gate.as_ref().is_some_and(Gate::is_closed)
     }
 
     /// Waits while too many bytes are queued.
@@ -308,7 +332,7 @@ impl Writer {
                     return;
                 }
             }
-            if self.mode != Mode::Thread {
+            if self.mode != Mode::Thread && !self.hangs() {
                 self.commit();
                 return;
             }
@@ -328,10 +352,7 @@ impl Writer {
         drop(queue);
         match self.mode {
             Mode::Thread => self.wake.notify_one(),
-            Mode::Inline | Mode::Eager => {
-                self.commit();
-                self.release();
-            }
+            Mode::Inline | Mode::Eager => self.resume(),
         }
     }
 

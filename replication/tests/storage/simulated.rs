@@ -1,6 +1,7 @@
 //! Tests of `SimulatedDisk`.
 
-use replication::storage::{Batch, SimulatedDisk, Storage};
+use futures_util::FutureExt;
+use replication::storage::{Batch, DiskFault, SimulatedDisk, Storage};
 
 const ROWS: &str = "rows";
 
@@ -52,4 +53,39 @@ async fn a_wipe_erases_the_disk_but_not_its_image() {
     storage.close().await;
     assert!(keys(&disk).is_empty());
     assert_eq!(keys(&image), [1]);
+}
+
+#[tokio::test]
+async fn a_failed_or_read_only_disk_stores_nothing_until_it_is_repaired() {
+    for (fault, message) in [(DiskFault::Failed, "Input/output error"), (DiskFault::ReadOnly, "Read-only")] {
+        let (disk, storage) = disk_with_one_row().await;
+        disk.set_fault(Some(fault));
+        write(&storage, 2);
+        let error = storage.flush().await.unwrap_err().to_string();
+        assert!(error.contains(message), "{error}");
+        disk.cut_power();
+        disk.open().unwrap_err();
+        disk.set_fault(None);
+        assert_eq!(keys(&disk), [1]);
+    }
+}
+
+#[tokio::test]
+async fn a_flush_on_a_hung_disk_ends_with_the_repair_or_a_power_cut() {
+    let (disk, storage) = disk_with_one_row().await;
+    for key in [2, 3] {
+        disk.set_fault(Some(DiskFault::Hung));
+        write(&storage, key);
+        let mut flushed = Box::pin(storage.flush());
+        assert_eq!((&mut flushed).now_or_never(), None);
+        if key == 2 {
+            disk.set_fault(None)
+        } else {
+            disk.cut_power()
+        }
+        assert_eq!(flushed.await.is_ok(), key == 2);
+    }
+    storage.close().await;
+    assert_eq!(disk.fault(), Some(DiskFault::Hung));
+    assert_eq!(keys(&disk.image()), [1, 2]);
 }
