@@ -32,7 +32,7 @@ fn manifest(encoded: bytes::Bytes) {
 /// Returns the reason why a node would refuse the request.
 pub fn request(frame: &Frame) -> Result<(), Refusal> {
     match frame.tag {
-        wire::FORWARD_PUT => stable(frame, again::<Record>),
+        wire::FORWARD_PUT | wire::HANDOVER => stable(frame, again::<Record>),
         wire::BLOB_OFFER => {
             manifest(frame.clone().into_body());
             stable(frame, again::<Subject>)

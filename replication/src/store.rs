@@ -119,6 +119,15 @@ pub struct Guarantees {
     pub in_order: bool,
 }
 
+impl Guarantees {
+    /// Returns whether the store replicates without a log. The unacknowledged write of an earlier epoch can
+    /// then become the newest of its slot at any time, until a later epoch has written that slot.
+    #[must_use]
+    pub fn may_diverge(&self) -> bool {
+        matches!(self.acknowledged, Guarantee::Replicas { .. })
+    }
+}
+
 /// A node's handle to the replicated store, which stores checkpoints and elects the aggregator.
 ///
 /// # Contract
@@ -162,7 +171,8 @@ pub trait CheckpointStore: fmt::Display + Send + Sync + 'static {
     /// a checkpoint or has discarded it.
     ///
     /// On the current aggregator, [`Query::Newest`] includes every checkpoint that was acknowledged in
-    /// earlier epochs.
+    /// earlier epochs. If the store is not [`linear`](Guarantees::linear), it includes only those that a
+    /// reachable node still has.
     ///
     /// # Errors
     /// [`StoreError::Missing`] if no reachable node serves the bytes.

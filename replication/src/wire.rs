@@ -23,6 +23,8 @@ pub(crate) const READ: u8 = 10;
 pub(crate) const MEMBERSHIP: u8 = 11;
 /// Asks for the list of retained checkpoints.
 pub(crate) const RECORDS: u8 = 12;
+/// A deposed aggregator offers its successor a checkpoint that it acknowledged.
+pub(crate) const HANDOVER: u8 = 13;
 
 // The five messages of the blob transfer protocol; see `transfer::protocol`.
 pub(crate) const BLOB_OFFER: u8 = 16;

@@ -5,7 +5,7 @@
 //! replicated store, and the record's version is the fencing token. A lease therefore survives a failover.
 //! Safety does not depend on clocks: a timeout only decides when the lease goes to the next claimant.
 
-use replication::{Epoch, Metadata, NodeId, RETAIN_KEY, Record};
+use replication::{EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -95,7 +95,10 @@ impl Versioned for Lease {
 
     fn metadata(&self) -> Metadata {
         let Ok(lease) = serde_json::to_string(self) else { unreachable!("plain data encodes") };
-        [(LEASE_KEY.into(), lease), (RETAIN_KEY.into(), String::new())].into()
+        // When a partition heals, the holder that the remaining leader knows keeps the lease.
+        [(LEASE_KEY, lease), (RETAIN_KEY, String::new()), (EPOCH_BOUND_KEY, String::new())]
+            .map(|(key, value)| (key.into(), value))
+            .into()
     }
 }
 

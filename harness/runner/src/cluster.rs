@@ -170,6 +170,11 @@ pub struct Cluster {
     last_request: Option<u64>,
 }
 
+/// Returns whether two checkpoints are the same, except that a later epoch may have written one of them again.
+pub(crate) fn is_same(one: HeldCheckpoint, other: HeldCheckpoint) -> bool {
+    one.digest == other.digest && one.id == CheckpointId { epoch: one.id.epoch, ..other.id }
+}
+
 impl Cluster {
     /// Creates a cluster in which all `nodes` are starting.
     #[must_use]
@@ -321,7 +326,7 @@ impl Cluster {
         }
         // A job without checkpoints leaves nothing to wait for.
         let Some(completed) = self.last else { return Vec::new() };
-        let holds = |node: &NodeId| self.latest_of(*node) == Some(completed);
+        let holds = |node: &NodeId| self.latest_of(*node).is_some_and(|held| is_same(held, completed));
         let differs = |node: &NodeId| {
             self.latest_of(*node)
                 .is_some_and(|held| held.id == completed.id && held.digest != completed.digest)
@@ -341,7 +346,7 @@ impl Cluster {
         let mut holdings: Vec<(HeldCheckpoint, Vec<NodeId>)> = Vec::new();
         for node in self.alive() {
             let Some(held) = self.latest_of(node) else { continue };
-            match holdings.iter_mut().find(|(other, _)| *other == held) {
+            match holdings.iter_mut().find(|(other, _)| is_same(*other, held)) {
                 Some((_, nodes)) => nodes.push(node),
                 None => holdings.push((held, vec![node])),
             }

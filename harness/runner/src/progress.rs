@@ -307,6 +307,7 @@ fn summary_text(summary: &Summary) -> String {
         ("loss, accuracy", format!("{}, {}", show_loss(summary.loss), show_share(summary.accuracy))),
         ("nodes alive", format!("{} of {}", summary.run.nodes_alive, summary.run.nodes)),
         ("checkpoint", checkpoint),
+        ("checkpoints lost", summary.checkpoints_lost.to_string()),
         (
             "put (median)",
             format!("{} for {}", show_known_ns(summary.put_ns_median), size(summary.checkpoint_bytes)),
@@ -372,6 +373,7 @@ mod tests {
     fn the_summary_reads_well_with_and_without_a_checkpoint() {
         let empty = summary_text(&Summary::default());
         assert!(empty.contains("rounds") && empty.contains("0 of 0"), "{empty}");
+        assert!(empty.contains("checkpoints lost       0\n"), "{empty}");
         assert!(!empty.contains("voters replaced") && !empty.contains("rival"), "{empty}");
         let checkpoint = FinalCheckpoint {
             round: 5,

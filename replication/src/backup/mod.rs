@@ -14,8 +14,9 @@
 //! in a higher epoch if it suspects the aggregator, reaches enough peers to act as its backups, and no peer
 //! has just heard from the aggregator. Every node follows the highest epoch that it knows. If both sides of a
 //! partition have enough nodes, two aggregators can therefore acknowledge writes at the same time. When the
-//! partition heals, the writes of the lower epoch are superseded, as [`Guarantees`] declares. Other nodes ask
-//! the aggregator when they read a checkpoint.
+//! partition heals, the higher epoch continues from the newest checkpoint of both sides. The writes of the
+//! other side are lost, as [`Guarantees`] declares. Other nodes ask the aggregator when they read a
+//! checkpoint.
 
 mod config;
 mod election;
@@ -53,6 +54,7 @@ use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, HeldCheckpoint, NodeId,
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::forward;
+use crate::handover::Handover;
 use crate::liveness::Follower;
 use crate::members::{self, Members};
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
@@ -141,6 +143,7 @@ impl BackupStore {
             timers,
             provided: watch::Sender::new(None),
             archive,
+            handover: Handover::default(),
             transport: transport.clone(),
             observer,
             aggregator: watch::Sender::new(None),
@@ -154,6 +157,11 @@ impl BackupStore {
         let mut tasks = JoinSet::new();
         tasks.spawn(transfers.maintain());
         tasks.spawn(failover::run(node.clone(), Follower::new(liveness, local)));
+        let deposed = node.clone();
+        tasks.spawn(async move {
+            let Node { handover, aggregator, transport, transfers, .. } = &*deposed;
+            handover.run(aggregator.subscribe(), (&**transport, transfers), &*deposed).await;
+        });
         if joins {
             tasks.spawn(membership::join(node.clone(), replaces));
         }
@@ -285,10 +293,15 @@ impl CheckpointStore for BackupStore {
                 }
             }
         };
-        Ok(Some(match bytes {
-            Some(bytes) => Checkpoint::of_record(newer, self.blobs().import(&bytes).await?),
-            None => self.fetch(newer).await?,
-        }))
+        let Some(bytes) = bytes else {
+            let leads = self.node.state().election.leads();
+            return match self.fetch(newer).await {
+                // All replicas are gone. The job must go on from the newest checkpoint that still exists.
+                Err(StoreError::Missing { .. }) if leads => Ok(found),
+                fetched => fetched.map(Some),
+            };
+        };
+        Ok(Some(Checkpoint::of_record(newer, self.blobs().import(&bytes).await?)))
     }
 
     fn known(&self) -> Vec<Record> {

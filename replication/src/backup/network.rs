@@ -199,6 +199,7 @@ impl Handler for Inbox {
             wire::BACKUP_TRANSFER_LEADERSHIP => self.transfer_leadership(from, &request),
             wire::BACKUP_READ => self.read(&request),
             wire::FORWARD_PUT => self.forwarded(from, request).await,
+            wire::HANDOVER => self.0.handover.answer((from, request), &self.0.transfers, &*self.0).await,
             wire::BACKUP_MEMBERS => self.members(from, &request).await,
             wire::MEMBERSHIP => Ok(answer(&self.0.on_membership(from, wire::decode(&request.head)?).await)),
             wire::RECORDS => Ok(forward::list(&self.0.known())),

@@ -16,6 +16,7 @@ use crate::archive::Archive;
 use crate::checkpoint::{Blob, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
+use crate::handover::Handover;
 use crate::members::Members;
 use crate::timers::Timers;
 use crate::transfer::{Transfers, stall_timeout};
@@ -52,6 +53,7 @@ pub(super) struct Node {
     /// stored only if the aggregator asks this node to back it up.
     pub(super) provided: watch::Sender<Option<Blob>>,
     pub(super) archive: Archive,
+    pub(super) handover: Handover,
     pub(super) observer: Arc<dyn Observer>,
     pub(super) aggregator: watch::Sender<Option<Epoch>>,
     pub(super) state: Mutex<State>,

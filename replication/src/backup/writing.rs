@@ -9,10 +9,11 @@ use futures_util::stream::FuturesUnordered;
 
 use super::network::{Source, StoreRequest};
 use super::node::Node;
-use crate::acknowledged::Admission;
+use crate::acknowledged::{Admission, Query};
 use crate::blobs::PinnedBlob;
-use crate::checkpoint::{Blob, Checkpoint, Digest, Epoch, NodeId, Slot};
+use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
+use crate::handover;
 use crate::store::{Carrier, Guarantee, Receipt};
 use crate::transfer::{Transfers, processing_time, provision_timeout};
 use crate::transport::{Class, Frame};
@@ -88,6 +89,7 @@ impl Node {
             return late("one of the backups is leaving".into());
         }
         state.pending.remove(&id);
+        self.handover.keep(checkpoint);
         // The checkpoint is replicated, so older ones can be dropped.
         let released = state.acknowledged.replace_older(id, self.config.retained);
         if !released.is_empty() {
@@ -242,5 +244,18 @@ impl Node {
             let _ = self.observe(*current);
         }
         (backup, answer)
+    }
+}
+
+impl handover::Backend for Node {
+    fn basis(&self, slot: Slot) -> Result<Option<CheckpointId>, StoreError> {
+        if !self.state().election.leads() {
+            return Err(StoreError::NotAggregator { current: self.current() });
+        }
+        Ok(self.find(Query::Newest(slot)).map(|record| record.id))
+    }
+
+    async fn write(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.put(checkpoint, self.local(), Carrier::Store).await
     }
 }

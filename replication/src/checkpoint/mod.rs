@@ -306,6 +306,11 @@ pub const DEFAULT_RETAINED: usize = 8;
 /// key, a slot retains a fixed number of its newest checkpoints.
 pub const RETAIN_KEY: &str = "retain";
 
+/// The metadata key that marks a checkpoint as valid only in the history of the aggregator that wrote it, for
+/// example because it refers to checkpoints in other slots. When a partition heals, such a checkpoint does not
+/// replace those of a later epoch, even if its round is higher. The value is ignored.
+pub const EPOCH_BOUND_KEY: &str = "epoch-bound";
+
 /// Returns the digests that `metadata` lists under [`RETAIN_KEY`].
 pub(crate) fn retained_digests(metadata: &Metadata) -> Option<BTreeSet<Digest>> {
     Some(metadata.get(RETAIN_KEY)?.split(',').filter_map(Digest::from_hex).collect())

@@ -28,7 +28,7 @@ const PROMISE_GRACE: Duration = Duration::from_millis(250);
 
 /// Starts an election whenever there is no working aggregator and it is this node's turn to be a candidate.
 pub(super) async fn run(core: Arc<Core>) {
-    // When this node last confirmed that it reaches a majority.
+    // When this node last confirmed that it reaches a quorum.
     let mut checked_at = None::<Instant>;
     loop {
         let mut wait = None;
@@ -42,8 +42,7 @@ pub(super) async fn run(core: Arc<Core>) {
                 Decision::Idle => None,
                 Decision::WaitUntil(until) => Some(Turn::WaitUntil(until)),
                 Decision::StartElection
-                    if core.config.linear()
-                        && state.election.is_failover(Instant::now())
+                    if state.election.is_failover(Instant::now())
                         && checked_at.is_none_or(|at| at.elapsed() > state.suspicions.timeout()) =>
                 {
                     Some(Turn::PreVote)
@@ -55,7 +54,7 @@ pub(super) async fn run(core: Arc<Core>) {
         });
         match turn.await {
             Turn::WaitUntil(until) => wait = Some(until),
-            Turn::PreVote => checked_at = core.reaches_majority().await.then(Instant::now),
+            Turn::PreVote => checked_at = core.reaches_quorum().await.then(Instant::now),
             Turn::Election(election) => run_election(&core, election).await,
         }
         if let Some(until) = wait {
@@ -84,7 +83,7 @@ pub(super) async fn watch_liveness(core: Arc<Core>, mut liveness: Follower) {
 
 enum Turn {
     WaitUntil(Instant),
-    /// Check first that this node reaches a majority. A candidate that cannot win must not ask for promises,
+    /// Check first that this node reaches a quorum. A candidate that cannot win must not ask for promises,
     /// because that would delay the other candidates.
     PreVote,
     Election(Started),

@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use super::MAX_ANNOUNCED;
 use super::announce::Announcement;
-use super::catalogue::{Catalogue, Learned};
+use super::catalogue::{Catalogue, Entry, Learned};
 use super::config::GossipConfig;
 use super::detector::{Health, Suspicions};
-use super::election::{Election, Fitness, Followed};
+use super::election::{Election, Fitness, Followed, Quorum};
 use super::fetch::Uploads;
 use super::messages::{Have, MAX_RUMOUR_METADATA_BYTES, Rumour, RumourResponse, Yield};
 use super::recovery::{Recovered, keep_promises, keep_slot};
@@ -27,6 +27,7 @@ use crate::blobs::Blobs;
 use crate::changes::Changes;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
 use crate::event::{Observer, StoreEvent};
+use crate::handover::Handover;
 use crate::members::{Members, Place};
 use crate::timers::Timers;
 use crate::transfer::{Transfers, swarm};
@@ -130,6 +131,8 @@ pub(super) struct Core {
     pub(super) archive: Archive,
     pub(super) blobs: Blobs,
     pub(super) transfers: Arc<Transfers>,
+    /// Stays empty if writes need a majority, because every aggregator then inherits all acknowledged writes.
+    pub(super) handover: Handover,
     pub(super) changes: Changes,
     /// Notified when a peer answers a ping. Separate from `changes`, so that an idle node wakes few tasks.
     pub(super) answers: Changes,
@@ -152,15 +155,19 @@ impl State {
     /// If this node is an aggregator that a majority elected, checkpoints of earlier epochs count only if it
     /// holds them. The node fetched the newest acknowledged checkpoint during its election. So a later
     /// checkpoint that it lacks was never acknowledged, and may no longer exist on any node.
+    ///
+    /// If writes need less than a majority, all replicas of an acknowledged checkpoint may be gone. The
+    /// aggregator then counts it only while a reachable node holds it, and otherwise accepts the loss.
     pub(super) fn newest_first(&self, slot: Slot) -> impl Iterator<Item = &Announcement> {
-        let inherited = self.election.is_linear()
-            && self.election.is_aggregator()
+        let linear = self.election.is_linear();
+        let inherited = self.election.is_aggregator()
             && !matches!(slot, Slot::Worker { .. })
-            && (matches!(slot, Slot::Named(_)) || self.catalogue.fits_announcement(MAX_ANNOUNCED));
+            && (!linear || matches!(slot, Slot::Named(_)) || self.catalogue.fits_announcement(MAX_ANNOUNCED));
+        let can_fetch = move |entry: &Entry| !linear && !self.reachable_of(entry.replicas.clone()).is_empty();
         let since = self.election.current().filter(|_| inherited);
         let entries = self.catalogue.newest_first(slot);
         entries
-            .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since)
+            .filter(move |entry| entry.held || Some(entry.announced.id.epoch) >= since || can_fetch(entry))
             .map(|entry| &entry.announced)
     }
 
@@ -217,7 +224,9 @@ impl Core {
     ) -> Self {
         let local = transport.local();
         let Recovered { archive, catalogue, promises, members, .. } = recovered;
-        let cluster = (members.len(), config.linear());
+        let quorum =
+            if config.linear() { Quorum::Majority } else { Quorum::Replicas(config.replicas as usize) };
+        let cluster = (members.len(), quorum);
         let election = Election::new(local, cluster, config.interval(), promises, Instant::now());
         let freshest = catalogue.held_global().map(|entry| entry.announced.order());
         let state = State {
@@ -265,6 +274,7 @@ impl Core {
             archive,
             blobs: transfers.blobs().clone(),
             transfers,
+            handover: Handover::default(),
             changes: Changes::default(),
             answers: Changes::default(),
             suspicions_changed: Notify::new(),

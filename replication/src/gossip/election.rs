@@ -4,9 +4,10 @@
 //! promised an epoch accepts no writes of lower epochs.
 //!
 //! By default (`linear`), writes and elections both need a majority. The winner therefore hears of every
-//! acknowledged write from at least one node. If writes need fewer replicas, a candidate asks only the nodes
-//! that it can reach. Each side of a partition can then elect an aggregator; when the partition heals, the
-//! higher epoch wins.
+//! acknowledged write from at least one node. If writes need fewer replicas, a candidate needs only as many
+//! promises as a write needs replicas. Each side of a partition that can acknowledge a write can then elect an
+//! aggregator. When the partition heals, the higher epoch stays, and [continues from the newest
+//! checkpoint](crate::handover) of both sides.
 //!
 //! This module does no I/O. The caller passes in the live nodes, their fitness, the time and a random
 //! generator, and carries out the decisions.
@@ -73,12 +74,22 @@ pub(super) struct Promises {
     pub(super) counter: u64,
 }
 
+/// How many nodes it takes to elect an aggregator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quorum {
+    /// A majority of the members, because writes need one too.
+    Majority,
+    /// As many nodes as a write needs, which is less than a majority. Fewer nodes could not work, but their
+    /// epoch would depose a working aggregator when they reconnect.
+    Replicas(usize),
+}
+
 #[derive(Debug)]
 pub(super) struct Election {
     local: NodeId,
     /// Number of members.
     nodes: usize,
-    linear: bool,
+    quorum: Quorum,
     interval: Duration,
     started: Instant,
     promises: Promises,
@@ -100,11 +111,11 @@ pub(super) struct Election {
 }
 
 impl Election {
-    /// Creates the election state of node `local` in a cluster of `nodes` members. `linear` says whether
-    /// writes need a majority. `promises` is the state that the node saved before a restart.
+    /// Creates the election state of node `local` in a cluster of `nodes` members. `promises` is the state
+    /// that the node saved before a restart.
     pub(super) fn new(
         local: NodeId,
-        (nodes, linear): (usize, bool),
+        (nodes, quorum): (usize, Quorum),
         interval: Duration,
         promises: Promises,
         now: Instant,
@@ -112,7 +123,7 @@ impl Election {
         Self {
             local,
             nodes,
-            linear,
+            quorum,
             interval,
             started: now,
             promises,
@@ -184,11 +195,19 @@ impl Election {
     /// majority, only the epochs' counters are compared, not their node ids. At most one candidate can then
     /// win a counter, so a promise to its losing rival must not block the winner's writes.
     fn outranks(&self, later: Epoch, epoch: Epoch) -> bool {
-        if self.linear { later.counter > epoch.counter } else { later > epoch }
+        if self.is_linear() { later.counter > epoch.counter } else { later > epoch }
     }
 
     pub(super) fn is_linear(&self) -> bool {
-        self.linear
+        self.quorum == Quorum::Majority
+    }
+
+    /// Returns how many nodes must support a candidate, including the candidate.
+    pub(super) fn quorum(&self) -> usize {
+        match self.quorum {
+            Quorum::Majority => self.nodes / 2 + 1,
+            Quorum::Replicas(replicas) => replicas,
+        }
     }
 
     pub(super) fn is_aggregator(&self) -> bool {
@@ -223,15 +242,14 @@ impl Election {
             // This node is the aggregator. If a peer has promised a later epoch, writes in the current epoch
             // can no longer succeed, so a new election is needed even if that candidate did not win.
             Some(epoch) if epoch.node == self.local => self.outranks(self.fenced, epoch),
-            // Another node is the aggregator. If writes need a majority, replacing that node also requires a
-            // live majority.
+            // Another node is the aggregator. Replacing it requires a live quorum.
             Some(epoch) => {
                 // If peers still follow an epoch that this node led before its restart, this node must start
                 // the election. The peers would never start one, because they see that their aggregator is
                 // alive.
                 let ended =
                     !live.contains(&epoch.node) || self.followed_in > Some(epoch) || self.has_resigned();
-                ended && (!self.linear || live.len() > self.nodes / 2)
+                ended && live.len() >= self.quorum()
             }
         }
     }
@@ -302,11 +320,11 @@ impl Election {
     }
 
     /// Returns whether this candidate has won, given that `answered` peers replied and `promises` of them
-    /// promised. If writes need a majority, the candidate needs a majority of all members. Otherwise a
-    /// majority of the nodes that replied is enough. The candidate counts itself.
+    /// promised. The candidate counts itself, and needs both a quorum and a majority of the nodes that
+    /// replied.
     pub(super) fn wins(&self, promises: usize, answered: usize) -> bool {
-        let of = if self.linear { self.nodes } else { answered + 1 };
-        promises + 1 > of / 2
+        let (supporters, repliers) = (promises + 1, answered + 1);
+        supporters >= self.quorum() && supporters > repliers / 2
     }
 
     /// Promises `epoch` to its candidate. Refuses if this counter or a higher one is promised already, or if
@@ -433,10 +451,10 @@ mod tests {
     fn the_fittest_node_starts_an_election_once_a_majority_is_known() {
         let now = Instant::now();
         let fitness = scores(&[(1, 500), (2, 400), (3, 300)]);
-        let mut first = Election::new(NodeId(1), (5, true), INTERVAL, Promises::default(), now);
+        let mut first = Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
         assert_ne!(first.decide(&nodes(&[1, 2]), &fitness, now, &mut rng()), Decision::StartElection);
         assert_eq!(first.decide(&nodes(&[1, 2, 3]), &fitness, now, &mut rng()), Decision::StartElection);
-        let mut second = Election::new(NodeId(2), (5, true), INTERVAL, Promises::default(), now);
+        let mut second = Election::new(NodeId(2), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
         let Decision::WaitUntil(turn) = second.decide(&nodes(&[1, 2, 3]), &fitness, now, &mut rng()) else {
             panic!("must wait for the fitter node")
         };
@@ -446,7 +464,8 @@ mod tests {
     #[test]
     fn a_live_aggregator_is_replaced_only_at_its_request() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
-        let mut election = Election::new(NodeId(2), (3, true), INTERVAL, Promises::default(), now);
+        let mut election =
+            Election::new(NodeId(2), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert_eq!(election.decide(&all, &scores(&[]), now, &mut rng()), Decision::Idle);
         assert!(!election.promise(epoch(2, 3), None, &all, now));
@@ -469,7 +488,8 @@ mod tests {
     #[test]
     fn a_transfer_target_retries_its_election_for_a_while() {
         let (begin, all) = (Instant::now(), nodes(&[1, 2, 3]));
-        let mut election = Election::new(NodeId(2), (3, true), INTERVAL, Promises::default(), begin);
+        let mut election =
+            Election::new(NodeId(2), (3, Quorum::Majority), INTERVAL, Promises::default(), begin);
         election.follow(epoch(1, 1));
         assert!(election.accept_transfer(epoch(1, 1), begin));
         let end = begin + INTERVAL * TRANSFER_INTERVALS;
@@ -500,7 +520,8 @@ mod tests {
         let now = Instant::now();
         let fitness = scores(&[(1, 500), (2, 400), (3, 300)]);
         let (known, unknown) = (nodes(&[1, 2, 3]), nodes(&[1, 2, 3, 4]));
-        let mut election = Election::new(NodeId(1), (5, true), INTERVAL, Promises::default(), now);
+        let mut election =
+            Election::new(NodeId(1), (5, Quorum::Majority), INTERVAL, Promises::default(), now);
         assert!(election.promise(epoch(1, 2), None, &known, now));
         // Node 4 connects and its score is still unknown. That must not cut the back-off short.
         let soon = now + INTERVAL;
@@ -531,7 +552,7 @@ mod tests {
     fn promises_survive_a_restart() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
         let promises = Promises { promised: epoch(4, 3), counter: 6 };
-        let mut election = Election::new(NodeId(1), (3, true), INTERVAL, promises, now);
+        let mut election = Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, promises, now);
         assert!(!election.promise(epoch(4, 2), None, &all, now));
         assert!(election.promise(epoch(5, 2), None, &all, now));
         assert_eq!(election.start(now).0, epoch(7, 1), "no epoch is used twice");
@@ -540,7 +561,8 @@ mod tests {
     #[test]
     fn a_later_epoch_is_followed_and_an_earlier_one_is_not() {
         let now = Instant::now();
-        let mut election = Election::new(NodeId(1), (3, true), INTERVAL, Promises::default(), now);
+        let mut election =
+            Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
         assert_eq!(election.follow(epoch(1, 1)), Followed::New { previous: None });
         assert_eq!(election.follow(epoch(2, 3)), Followed::New { previous: Some(epoch(1, 1)) });
         assert_eq!(election.follow(epoch(1, 2)), Followed::NotNewer);
@@ -551,8 +573,8 @@ mod tests {
     #[test]
     fn in_linear_mode_a_promise_to_a_losing_candidate_fences_nothing() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
-        for (linear, fence) in [(true, None), (false, Some(epoch(1, 3)))] {
-            let mut election = Election::new(NodeId(1), (3, linear), INTERVAL, Promises::default(), now);
+        for (quorum, fence) in [(Quorum::Majority, None), (Quorum::Replicas(1), Some(epoch(1, 3)))] {
+            let mut election = Election::new(NodeId(1), (3, quorum), INTERVAL, Promises::default(), now);
             assert!(election.promise(epoch(1, 3), None, &all, now));
             assert_eq!(election.fences(epoch(1, 2)), fence);
             election.follow(epoch(1, 2));
@@ -564,18 +586,20 @@ mod tests {
     }
 
     #[test]
-    fn linear_mode_needs_a_majority_of_all_nodes_otherwise_of_those_that_answered() {
+    fn a_candidate_needs_a_quorum_and_a_majority_of_those_that_answered() {
         let election =
-            |linear| Election::new(NodeId(1), (5, linear), INTERVAL, Promises::default(), Instant::now());
-        assert!(election(true).wins(2, 2) && !election(true).wins(1, 1));
-        let weak = election(false);
-        assert!(weak.wins(0, 0) && !weak.wins(1, 3) && weak.wins(2, 3));
+            |quorum| Election::new(NodeId(1), (5, quorum), INTERVAL, Promises::default(), Instant::now());
+        assert!(election(Quorum::Majority).wins(2, 2) && !election(Quorum::Majority).wins(1, 1));
+        let weak = election(Quorum::Replicas(2));
+        assert!(!weak.wins(0, 0) && weak.wins(1, 1) && !weak.wins(1, 3) && weak.wins(2, 3));
+        assert!(election(Quorum::Replicas(1)).wins(0, 0));
     }
 
     #[test]
     fn an_aggregator_whose_successor_does_not_appear_starts_an_election() {
         let (now, all) = (Instant::now(), nodes(&[1, 2, 3]));
-        let mut election = Election::new(NodeId(1), (3, true), INTERVAL, Promises::default(), now);
+        let mut election =
+            Election::new(NodeId(1), (3, Quorum::Majority), INTERVAL, Promises::default(), now);
         election.follow(epoch(1, 1));
         assert!(election.promise(epoch(2, 3), Some(epoch(1, 1)), &all, now));
         let Decision::WaitUntil(turn) = election.decide(&all, &scores(&[]), now, &mut rng()) else {
@@ -589,8 +613,13 @@ mod tests {
     fn a_restarted_aggregator_that_peers_still_follow_starts_an_election() {
         let (now, rng) = (Instant::now(), &mut ChaCha8Rng::seed_from_u64(1));
         let [first, own] = [1, 2].map(|number| Epoch { counter: number, node: NodeId(number) });
-        let mut election =
-            Election::new(NodeId(2), (3, true), INTERVAL, Promises { promised: own, counter: 2 }, now);
+        let mut election = Election::new(
+            NodeId(2),
+            (3, Quorum::Majority),
+            INTERVAL,
+            Promises { promised: own, counter: 2 },
+            now,
+        );
         election.follow(first);
         let (live, fitness) = ([1, 2, 3].map(NodeId).into(), BTreeMap::new());
         assert_eq!(election.decide(&live, &fitness, now, rng), Decision::Idle);

@@ -51,6 +51,9 @@ impl Handler for Inbox {
                 self.authenticate(from, update.epoch)?;
                 self.core.on_members_update(update).await
             }
+            wire::HANDOVER if !self.core.config.linear() => {
+                self.core.handover.answer((from, request), &self.core.transfers, &self.core).await
+            }
             wire::MEMBERSHIP => {
                 let answer = self.core.on_membership(from, wire::decode(&request.head)?).await;
                 Ok(Frame::new(0, wire::encode(&answer)))

@@ -160,6 +160,13 @@ impl GossipStore {
         tasks.spawn(gossiping.supervise("gossip probes", probe::run(core.clone())));
         if core.config.linear() {
             tasks.spawn(probe::check_quorum(core.clone()));
+        } else {
+            let core = core.clone();
+            tasks.spawn(async move {
+                core.handover
+                    .run(core.aggregator.subscribe(), (&*core.transport, &core.transfers), &core)
+                    .await;
+            });
         }
         tasks.spawn(transfers.maintain());
         tasks.spawn(candidate::run(core.clone()));

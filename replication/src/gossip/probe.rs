@@ -8,7 +8,7 @@
 //!
 //! Because of indirect probes, an aggregator counts as alive even if it reaches too few nodes directly to
 //! complete a write. So an aggregator resigns while it cannot reach a majority directly, like Raft's
-//! check-quorum. Likewise, a candidate first checks that it can reach a majority, like Raft's pre-vote.
+//! check-quorum. Likewise, a candidate first checks that it can reach a quorum, like Raft's pre-vote.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,7 +23,6 @@ use super::core::{Core, MESSAGE_TIMEOUT, State};
 use super::detector::{Incarnations, Suspicions};
 use super::messages::{Ack, Ping};
 use crate::checkpoint::NodeId;
-use crate::settings::majority_of;
 use crate::transport::{Class, Frame};
 use crate::wire;
 
@@ -78,7 +77,7 @@ pub(super) async fn check_quorum(core: Arc<Core>) {
             (state.election.has_resigned() || state.probe_failed_at >= Some(began)).then_some(epoch)
         };
         let epoch = core.changes.until(due).await;
-        let has_quorum = core.reaches_majority().await;
+        let has_quorum = core.reaches_quorum().await;
         {
             let state = &mut *core.state();
             if state.election.current() == Some(epoch) && state.suspicions.is_awake(Instant::now()) {
@@ -144,15 +143,15 @@ impl Core {
         }
     }
 
-    /// Whether a majority of the members, including this node, answers within the detection timeout.
-    pub(super) async fn reaches_majority(self: &Arc<Self>) -> bool {
+    /// Whether a quorum of the members, including this node, answers within the detection timeout.
+    pub(super) async fn reaches_quorum(self: &Arc<Self>) -> bool {
         let began = Instant::now();
         self.probe_all();
         let answered = || {
             let state = self.state();
             let reached = |node: &&NodeId| **node == self.local || state.has_answered(**node, began);
             let reached = state.members.nodes().iter().filter(reached).count();
-            (reached >= majority_of(state.members.len())).then_some(())
+            (reached >= state.election.quorum()).then_some(())
         };
         let limit = self.state().suspicions.timeout();
         self.timers.reply(limit, self.answers.until(answered)).await.is_ok()

@@ -14,6 +14,7 @@ use super::messages::RumourResponse;
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, Slot};
 use crate::error::StoreError;
+use crate::handover;
 use crate::store::{Carrier, Guarantee, Receipt};
 use crate::transfer::{stall_timeout, swarm};
 use crate::transport::{Class, Frame};
@@ -32,6 +33,8 @@ impl Core {
         let (id, epoch) = (announced.id, announced.id.epoch);
         self.admit(&announced)?;
         self.archive.room().await;
+        // A handover may have written the slot during the wait.
+        self.admit(&announced)?;
         let carrier = if epoch.node == self.local {
             self.transfers.spread(&checkpoint, carrier, self.candidates())
         } else {
@@ -44,7 +47,7 @@ impl Core {
             let state = self.state();
             (state.election.current() != Some(epoch) || state.closed).then_some(state.closed)
         });
-        tokio::select! {
+        let receipt = tokio::select! {
             biased;
             receipt = self.hold_and_replicate(announced, carrier) => receipt,
             closed = deposed => Err(if closed {
@@ -57,7 +60,11 @@ impl Core {
                 let reason = format!("{had} of {} replicas within {timeout:?}", self.state().replicas(&self.config));
                 Err(StoreError::Unavailable { reason })
             }
+        }?;
+        if !self.config.linear() {
+            self.handover.keep(checkpoint);
         }
+        Ok(receipt)
     }
 
     /// The other live members, in ascending order.
@@ -182,6 +189,19 @@ impl Core {
     }
 }
 
+impl handover::Backend for Arc<Core> {
+    fn basis(&self, slot: Slot) -> Result<Option<CheckpointId>, StoreError> {
+        let state = self.state();
+        let current = state.election.current();
+        let own = current.filter(|epoch| epoch.node == self.local);
+        Ok(basis(&state, slot, own.ok_or(StoreError::NotAggregator { current })?))
+    }
+
+    async fn write(&self, checkpoint: Checkpoint<PinnedBlob>) -> Result<Receipt, StoreError> {
+        self.put(checkpoint, Carrier::Store).await
+    }
+}
+
 /// Fails with `Fenced` if this node has promised a later epoch, and therefore must not write in `epoch`.
 fn fenced(election: &Election, epoch: Epoch) -> Result<(), StoreError> {
     match election.fences(epoch) {
@@ -190,17 +210,22 @@ fn fenced(election: &Election, epoch: Epoch) -> Result<(), StoreError> {
     }
 }
 
-/// Returns the known checkpoint that makes the write of `announced` obsolete, if any. A global checkpoint of
-/// an earlier epoch counts only if this aggregator resumed from it.
+/// Returns the checkpoint that a write to `slot` in `epoch` builds on. A global checkpoint of an earlier epoch
+/// counts only if this aggregator resumed from it.
+fn basis(state: &State, slot: Slot, epoch: Epoch) -> Option<CheckpointId> {
+    let newest = state.newest_first(slot).find(|other| other.id.epoch <= epoch)?.id;
+    if newest.epoch < epoch && slot == Slot::Global { state.base } else { Some(newest) }
+}
+
+/// Returns the known checkpoint that makes the write of `announced` obsolete, if any.
 fn superseded_by(state: &State, announced: &Announcement) -> Option<CheckpointId> {
     let id = announced.id;
     let place = (id.round, id.phase);
-    let newest = state.newest_first(id.slot).find(|other| other.id.epoch <= id.epoch)?;
-    if newest.id.epoch == id.epoch {
+    let before = basis(state, id.slot, id.epoch)?;
+    if before.epoch == id.epoch {
         let same = state.catalogue.find(id).is_some_and(|entry| entry.announced == *announced);
-        return Some(newest.id).filter(|newest| !same && place <= (newest.round, newest.phase));
+        return Some(before).filter(|before| !same && place <= (before.round, before.phase));
     }
-    let before = if id.slot == Slot::Global { state.base? } else { newest.id };
     let later = place > (before.round, before.phase);
     // For part and worker slots, a new epoch may write the same round and phase again, because the previous
     // epoch may have ended before all of these slots were written.

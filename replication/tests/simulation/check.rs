@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use replication::{CheckpointId, Digest, Epoch, NodeId};
 
-use super::history::{History, Life, Read};
+use super::history::{History, Life, Read, Write};
 
 /// Counts the anomalies in a history. For a backend that does not guarantee their absence, they are reported
 /// instead of failing the test.
@@ -121,16 +121,28 @@ pub(crate) fn reads_are_monotonic(history: &History) {
     }
 }
 
-/// Integrity: a read returns the bytes and the digest that were written under the checkpoint's ID.
-pub(crate) fn nothing_is_corrupt(history: &History) {
+/// Integrity: a read returns the bytes and the digest that were written under the checkpoint's ID. Unless the
+/// store is `linear`, it may instead return a round that an earlier epoch acknowledged and handed over.
+pub(crate) fn nothing_is_corrupt(history: &History, linear: bool) {
     let written: BTreeMap<CheckpointId, Digest> =
         history.writes.iter().map(|write| (write.id, write.digest)).collect();
     for read in history.reads.iter().chain(&history.last) {
         let Ok(Some(found)) = &read.found else { continue };
-        assert!(found.intact, "not the bytes of this round: {read:?}");
+        assert!(read.named.is_none_or(|named| named == found.id), "{read:?}");
+        if !found.intact {
+            let is_origin = |write: &Write| {
+                write.id.epoch < found.id.epoch
+                    && (write.id.round, write.digest) == (found.id.round, found.digest)
+            };
+            assert!(
+                !linear && history.acknowledged().any(is_origin),
+                "not the bytes of this round: {read:?}"
+            );
+            assert!(history.acknowledged().all(|write| write.id != found.id), "also acknowledged: {read:?}");
+            continue;
+        }
         // The write may be missing from the history, if its writer crashed before the `put` returned.
         assert!(written.get(&found.id).is_none_or(|digest| *digest == found.digest), "{read:?}");
-        assert!(read.named.is_none_or(|named| named == found.id), "{read:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::conformance::parameters;
-use replication::{Checkpoint, CheckpointId, Digest, Epoch, NodeId, StoreError};
+use replication::{Blob, Checkpoint, CheckpointId, Digest, Epoch, NodeId, StoreError};
 use tokio::time::Instant;
 
 /// Size of every checkpoint in the simulation, in bytes.
@@ -58,7 +58,9 @@ impl From<&Checkpoint> for Sighting {
     fn from(checkpoint: &Checkpoint) -> Self {
         let id = checkpoint.id();
         let intact = *checkpoint.parameters() == content(id.epoch, id.round);
-        Self { id, digest: checkpoint.digest(), intact }
+        let digest =
+            if intact { checkpoint.digest() } else { Blob::new(checkpoint.parameters().clone()).digest() };
+        Self { id, digest, intact }
     }
 }
 

@@ -126,7 +126,7 @@ fn seeds(seeds: Range<u64>) -> Range<u64> {
 
 fn check(history: &History, guarantees: Guarantees, kinds: Kinds, retained: u64) {
     check::reads_are_monotonic(history);
-    check::nothing_is_corrupt(history);
+    check::nothing_is_corrupt(history, guarantees.linear);
     check::epochs_grow(history);
     check::all_agree(history);
     // Even a backend without the `linear` guarantee must keep acknowledged checkpoints if the only faults are

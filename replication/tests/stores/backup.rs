@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use replication::backup::{Backup, BackupStore};
-use replication::conformance::parameters;
+use replication::conformance::{parameters, until};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Transport};
 use replication::{
     Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, DEFAULT_RETAINED, ElectionTimeout, Epoch,
-    Guarantee, Metadata, NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreEvent,
+    Guarantee, HeldCheckpoint, Metadata, NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig,
+    StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -97,7 +98,7 @@ fn checkpoint(epoch: Epoch, round: u64) -> Checkpoint {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_partition_has_two_aggregators_and_the_lower_epoch_loses_its_writes() {
+async fn a_partition_has_two_aggregators_and_the_slower_side_loses_its_writes() {
     let cluster = Cluster::start(6, 2).await;
     let (first, second) = (epoch(1, 1), epoch(2, 4));
     cluster.follows(1..=6, first).await;
@@ -108,9 +109,9 @@ async fn a_partition_has_two_aggregators_and_the_lower_epoch_loses_its_writes() 
     cluster.network.partition(&[&sides[0], &sides[1]]);
     cluster.follows(4..=6, second).await;
 
-    let loser = cluster.store(1).put(checkpoint(first, 2)).await.unwrap();
-    let winner = cluster.store(4).put(checkpoint(second, 1)).await.unwrap();
-    for receipt in [&loser, &winner] {
+    let ahead = cluster.store(1).put(checkpoint(first, 2)).await.unwrap();
+    let behind = cluster.store(4).put(checkpoint(second, 1)).await.unwrap();
+    for receipt in [&ahead, &behind] {
         assert_eq!(receipt.guarantee, Guarantee::Replicas { replicas: 3 });
     }
     assert_eq!(cluster.store(3).latest().await.unwrap(), Some(checkpoint(first, 2)));
@@ -118,13 +119,19 @@ async fn a_partition_has_two_aggregators_and_the_lower_epoch_loses_its_writes() 
     cluster.network.repair();
     cluster.follows(1..=6, second).await;
     assert_eq!(cluster.observed_by(&StoreEvent::RivalAggregators { stays: second, yields: first }), [1]);
-    // Node 1 acknowledged rounds 1 and 2 during the partition, but the job continues without them.
-    // Primary-backup does not guarantee to keep such writes.
+    // The job continues from the newest checkpoint, and the write of the slower side is lost.
     let refused = cluster.store(1).put(checkpoint(first, 3)).await.unwrap_err();
     assert_eq!(refused, replication::StoreError::Fenced { epoch: first, current: Some(second) });
-    cluster.store(4).put(checkpoint(second, 2)).await.unwrap();
+    let newest = Some(HeldCheckpoint { id: checkpoint(second, 2).id(), digest: ahead.digest });
+    until("node 4 to take over round 2", || cluster.store(4).held() == newest).await;
+    let refused = cluster.store(4).put(checkpoint(second, 2)).await.unwrap_err();
+    assert!(matches!(refused, replication::StoreError::Superseded { .. }), "{refused}");
     for node in 1..=6 {
-        assert_eq!(cluster.store(node).latest().await.unwrap(), Some(checkpoint(second, 2)), "node {node}");
+        assert_eq!(
+            cluster.store(node).latest().await.unwrap().unwrap().digest(),
+            ahead.digest,
+            "node {node}"
+        );
     }
 }
 

@@ -6,13 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use replication::conformance::parameters;
+use replication::conformance::{parameters, until};
 use replication::gossip::{Detector, Gossip, GossipStore};
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Frame, Handler, Refusal, Transport};
 use replication::{
-    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, Epoch, Metadata, NodeId, Observer,
-    Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
+    Checkpoint, CheckpointId, CheckpointStore, CheckpointStoreExt, Digest, EPOCH_BOUND_KEY, Epoch, Metadata,
+    NodeId, Observer, Phase, Scheme, Settings, Site, Slot, StoreConfig, StoreError, StoreEvent,
 };
 use tokio::sync::watch;
 
@@ -242,6 +242,73 @@ async fn two_aggregators_in_a_partition_are_reported_and_one_stays() {
         assert_eq!(*member.store.aggregator().borrow(), Some(new));
         assert_eq!(member.store.latest().await.unwrap(), Some(kept.clone()));
         assert_eq!(member.store.get(lost.id()).await.unwrap(), Some(lost.clone()), "node {node}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_newest_checkpoint_prevails_over_a_higher_epoch_unless_it_is_bound_to_its_epoch() {
+    for (seed, is_bound) in (1..=4).zip([false, true].into_iter().cycle()) {
+        let cluster = Cluster::start(5, config(5, 2, seed).retaining(1), 12_500_000).await;
+        let old = cluster.epoch().await;
+        let others = cluster.members[&old.node].store.candidates();
+        cluster.network.partition(&[&others[..2]]);
+        let mut aggregator = cluster.members[&others[0]].store.aggregator();
+        let new = aggregator.wait_for(|now| *now > Some(old)).await.unwrap().unwrap();
+        let metadata = is_bound.then(|| (EPOCH_BOUND_KEY.into(), String::new())).into_iter().collect();
+        let ahead = Checkpoint::of_blob(checkpoint(old, 5).id(), checkpoint(old, 5).into_blob(), metadata);
+        cluster.members[&old.node].store.put(ahead.clone()).await.unwrap();
+        let store = &cluster.members[&new.node].store;
+        store.put(checkpoint(new, 1)).await.unwrap();
+
+        cluster.network.repair();
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        cluster.all_hold(if is_bound { checkpoint(new, 1).digest() } else { ahead.digest() }).await;
+        let next = store.put(checkpoint(new, 2)).await;
+        assert!(
+            if is_bound { next.is_ok() } else { matches!(next, Err(StoreError::Superseded { .. })) },
+            "{next:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_replicas_continue_from_the_newest_checkpoint_that_still_exists() {
+    for (slot, older) in
+        [Slot::Global, Slot::named("job")].into_iter().flat_map(|slot| [(slot, 0), (slot, 1)])
+    {
+        let mut cluster =
+            Cluster::start(5, changed(config(5, 2, 1), |gossip| gossip.fan_out = 4), 12_500_000).await;
+        let epoch = cluster.epoch().await;
+        let written = |epoch, round| {
+            let id = CheckpointId { slot, ..CheckpointId::of_round(round, epoch) };
+            Checkpoint::of_blob(id, checkpoint(epoch, round).into_blob(), Metadata::new())
+        };
+        let writer = cluster.members[&epoch.node].store.clone();
+        let kept = (older > 0).then(|| written(epoch, older));
+        if let Some(kept) = &kept {
+            writer.put(kept.clone()).await.unwrap();
+            until("all to have it", || {
+                cluster.members.values().all(|member| member.store.holds(kept.digest()))
+            })
+            .await;
+        }
+        // The survivors hear of round 2, but are too slow to fetch it.
+        let survivors = writer.candidates()[1..].to_vec();
+        survivors.iter().for_each(|node| cluster.network.set_bandwidth(*node, 20_000));
+        let receipt = writer.put(written(epoch, 2)).await.unwrap();
+        let knows = |node| cluster.members[node].store.known().iter().any(|record| record.id == receipt.id);
+        until("the announcement", || survivors.iter().all(knows)).await;
+        for node in receipt.replicas {
+            cluster.network.crash(node);
+            cluster.members.remove(&node).unwrap().store.close().await;
+        }
+        survivors.iter().for_each(|node| cluster.network.set_bandwidth(*node, 12_500_000));
+
+        let mut aggregator = cluster.members[&survivors[0]].store.aggregator();
+        let next = aggregator.wait_for(|now| *now > Some(epoch)).await.unwrap().unwrap();
+        let store = &cluster.members[&next.node].store;
+        assert_eq!(store.newest(slot).await.unwrap(), kept);
+        store.put(written(next, older + 1)).await.unwrap();
     }
 }
 

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use replication::transport::head;
 use replication::{
-    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, Digest, Epoch, HeldCheckpoint, Metadata, Phase,
-    Slot, StoreError,
+    Blob, Carrier, Checkpoint, CheckpointId, CheckpointStore, Digest, EPOCH_BOUND_KEY, Epoch, HeldCheckpoint,
+    Metadata, Phase, Slot, StoreError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +51,7 @@ impl Writer<'_> {
         profile: Profile,
         (epoch, round, phase): (Epoch, u64, Phase),
         parameters: &Blob,
-        metadata: Metadata,
+        mut metadata: Metadata,
         carrier: Carrier,
     ) -> Result<HeldCheckpoint, StoreError> {
         let id = |slot| CheckpointId { epoch, round, phase, slot };
@@ -65,6 +65,7 @@ impl Writer<'_> {
             index.parts.push(checkpoint.id());
             self.put(checkpoint, carrier).await?;
         }
+        metadata.insert(EPOCH_BOUND_KEY.into(), String::new());
         // Write the index of the tensors last, because it marks the checkpoint of this phase as complete.
         self.put(Checkpoint::new(id(Slot::Global), head::encode(&index), metadata), carrier).await
     }

@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use replication::transport::{Refusal, head};
 use replication::{
-    Checkpoint, CheckpointId, DEFAULT_RETAINED, Epoch, Guarantee, Guarantees, Metadata, Phase, Slot,
+    Checkpoint, CheckpointId, DEFAULT_RETAINED, EPOCH_BOUND_KEY, Epoch, Guarantee, Guarantees, Metadata,
+    Phase, Slot,
 };
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +75,9 @@ impl Snapshot {
     #[must_use]
     pub fn to_checkpoint(&self, epoch: Epoch) -> Checkpoint {
         let bytes: Bytes = head::encode(self);
-        Checkpoint::new(id(epoch, number_of(self.last), Slot::Global), bytes, Metadata::new())
+        // The batches in the other slots continue this snapshot, and no other leader's.
+        let metadata = Metadata::from([(EPOCH_BOUND_KEY.into(), String::new())]);
+        Checkpoint::new(id(epoch, number_of(self.last), Slot::Global), bytes, metadata)
     }
 
     /// Decodes the snapshot of a checkpoint.

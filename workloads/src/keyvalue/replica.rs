@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use futures_util::future::join_all;
-use replication::{Checkpoint, CheckpointId, CheckpointStore, Epoch, Guarantee, StoreError};
+use replication::{Checkpoint, CheckpointId, CheckpointStore, Epoch, StoreError};
 
 use super::journal::{Batch, SLOTS, Snapshot, number_of, slot_of};
 use super::machine::Machine;
@@ -53,7 +53,7 @@ pub struct SinceSnapshot {
 
 /// Returns whether the histories of two leaders can diverge on `store`.
 pub(super) fn may_diverge(store: &dyn CheckpointStore) -> bool {
-    matches!(store.guarantees().acknowledged, Guarantee::Replicas { .. })
+    store.guarantees().may_diverge()
 }
 
 impl Replica {

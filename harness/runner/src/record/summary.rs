@@ -200,8 +200,8 @@ pub struct Summary {
     /// Time from the moment when all nodes were ready to the end of the last round.
     #[serde(default)]
     pub job_ns: Option<u64>,
-    /// Number of acknowledged global checkpoints that were lost: a later aggregator resumed from an older
-    /// state.
+    /// Number of acknowledged global checkpoints that were lost: the job went on from an older state, or from
+    /// the other side of a partition.
     #[serde(default)]
     pub checkpoints_lost: u64,
     /// The traffic of the job, split into idle traffic, traffic per checkpoint and traffic per fault.

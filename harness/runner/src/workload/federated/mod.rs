@@ -1,13 +1,14 @@
 //! The controller side of federated learning: tracks the job's progress, decides when it is over, and
 //! summarizes it.
 
+mod history;
 pub(super) mod node;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use replication::settings::{Replicas, Shortfall};
-use replication::{AdmissionState, CheckpointId, Digest, Epoch, NodeId, Phase, StoreEvent};
+use replication::{AdmissionState, CheckpointId, Digest, NodeId, Phase, StoreEvent};
 use schema::fault::Kind;
 use schema::rows::STAGES;
 use schema::stats::median;
@@ -16,8 +17,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use workloads::federated::{Config, EngineKind, Event};
 
+use self::history::History;
 use super::nodes_of;
-use crate::cluster::{AcknowledgedPut, list};
+use crate::cluster::{AcknowledgedPut, is_same, list};
 use crate::control::{Lifecycle, NodeEvent};
 use crate::meter::Usage;
 use crate::progress::Progress;
@@ -74,12 +76,7 @@ pub(crate) struct Federated {
     round_starts: BTreeMap<u64, Totals>,
     /// The traffic before the first fault, from which the normal cost of a checkpoint is computed.
     before_fault: Option<Totals>,
-    /// Each aggregator, and the checkpoint that it resumed from.
-    restores: Vec<(Epoch, Option<CheckpointId>)>,
-    /// Number of checkpoints that were acknowledged before the job last started from scratch. They all count
-    /// as lost. `restores` cannot reveal this loss, because epoch counters start again after all stores are
-    /// lost.
-    abandoned_puts: usize,
+    history: History,
     /// The digest of the model after each finished round.
     models: BTreeMap<u64, Digest>,
 }
@@ -142,9 +139,7 @@ impl Workload for Federated {
                 .0
                 .zip(self.span.1)
                 .map(|(began, ended)| nanoseconds(ended.saturating_duration_since(began))),
-            checkpoints_lost: (self.abandoned_puts
-                + cluster.puts[self.abandoned_puts..].iter().filter(|put| self.is_lost(put.held.id)).count())
-                as u64,
+            checkpoints_lost: self.history.lost(cluster.last.map(|last| last.id)),
             ..Summary::default()
         }
     }
@@ -184,17 +179,9 @@ impl Federated {
             span: (None, None),
             round_starts: BTreeMap::new(),
             before_fault: None,
-            restores: Vec::new(),
-            abandoned_puts: 0,
+            history: History::default(),
             models: BTreeMap::new(),
         }
-    }
-
-    /// Returns whether the acknowledged checkpoint `id` was lost, that is, whether a later aggregator resumed
-    /// from an older state.
-    fn is_lost(&self, id: CheckpointId) -> bool {
-        let position = |id: CheckpointId| (id.round, id.phase);
-        self.restores.iter().any(|(epoch, from)| *epoch > id.epoch && from.map(position) < Some(position(id)))
     }
 
     /// Returns the traffic from the start of round 2 to the start of the latest round before any fault, or
@@ -255,11 +242,10 @@ impl Federated {
                         "a falsified checkpoint was accepted: {reason}"
                     ))));
                 }
-                if from.is_none() {
-                    self.abandoned_puts = run.cluster.puts.len();
-                    self.restores.clear();
-                }
-                self.restores.push((*epoch, *from));
+                self.history.restored(*epoch, *from);
+            }
+            NodeEvent::Federated(Event::CheckpointPut { id, .. }) if id.slot.is_state() => {
+                self.history.put(*id)
             }
             // After each round, ask all nodes for their status, so that a worker's traffic is known even if
             // the worker is killed later. The aggregator reports its status by itself.
@@ -426,7 +412,7 @@ fn final_checkpoint(run: &Controller) -> Option<FinalCheckpoint> {
     let survivors = holdings.first().map(|(held, _)| *held);
     let newest = acknowledged.into_iter().chain(survivors).max_by_key(|held| (held.id.round, held.id.phase));
     let held = cluster.last.or(newest)?;
-    let replicas = holdings.into_iter().find(|(other, _)| *other == held).map(|(_, nodes)| nodes);
+    let replicas = holdings.into_iter().find(|(other, _)| is_same(*other, held)).map(|(_, nodes)| nodes);
     Some(FinalCheckpoint {
         round: held.id.round,
         phase: held.id.phase.to_string(),
@@ -444,6 +430,8 @@ fn per(bytes: u64, unit: u64) -> Option<f64> {
 
 #[cfg(test)]
 mod tests {
+    use replication::Epoch;
+
     use super::*;
 
     #[test]
