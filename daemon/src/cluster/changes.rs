@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use replication::transport::identity;
 use replication::{Checkpoint, CheckpointId, Epoch, Metadata, Node, NodeId, Slot};
@@ -29,6 +30,12 @@ pub(crate) enum Operation {
     AddTrainer(u32),
     RemoveTrainer(u32),
     RotateSecret,
+}
+
+async fn store_roster(node: &Node, epoch: Epoch, version: u64, bytes: Bytes) -> Result<(), Error> {
+    let id = CheckpointId { slot: Slot::named(ROSTER_SLOT), ..CheckpointId::of_round(version, epoch) };
+    node.store.put(Checkpoint::new(id, bytes, Metadata::new())).await?;
+    Ok(())
 }
 
 impl Cluster {
@@ -59,6 +66,9 @@ impl Cluster {
     pub(super) async fn operate_as_leader(&self, operation: Operation) -> Result<Roster, Error> {
         let _operating = self.operating.lock().await;
         let (node, epoch) = self.as_leader()?;
+        if node.store.guarantees().may_diverge() {
+            self.write_back_roster(&node, epoch).await?;
+        }
         let version = self.load_roster(&node).await?;
         let roster = self.roster();
         let next = match operation {
@@ -109,6 +119,19 @@ impl Cluster {
         Ok(stored.id().round.max(self.roster().version))
     }
 
+    /// Writes the stored roster again in this leader's `epoch`, or this host's copy if none is stored. On a
+    /// store without a log, an earlier leader's unacknowledged change could otherwise still replace it.
+    async fn write_back_roster(&self, node: &Node, epoch: Epoch) -> Result<(), Error> {
+        let (version, bytes) = match node.store.newest(Slot::named(ROSTER_SLOT)).await? {
+            Some(stored) => (stored.id().round, stored.parameters().clone()),
+            None => {
+                let own = self.roster();
+                (own.version, reply(&own)?.to_string().into())
+            }
+        };
+        store_roster(node, epoch, version, bytes).await
+    }
+
     async fn commit_roster(
         &self,
         node: &Node,
@@ -121,11 +144,7 @@ impl Cluster {
             return Ok(());
         }
         let next = Roster { version: version + 1, ..next };
-        let id =
-            CheckpointId { slot: Slot::named(ROSTER_SLOT), ..CheckpointId::of_round(next.version, epoch) };
-        node.store
-            .put(Checkpoint::new(id, reply(&next)?.to_string().into_bytes().into(), Metadata::new()))
-            .await?;
+        store_roster(node, epoch, next.version, reply(&next)?.to_string().into()).await?;
         self.adopt(next.clone()).await?;
         // Send the new roster to all hosts. A host that does not answer receives it with the next status
         // poll.

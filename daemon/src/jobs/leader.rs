@@ -81,7 +81,7 @@ impl Leader {
     }
 
     /// Returns the current catalog of a job. If the caller passes its lease `token`, waits for any write in
-    /// progress, so that the result includes all writes of earlier lease holders.
+    /// progress, so that the result includes all writes of earlier lease holders that will ever take effect.
     pub(super) async fn catalog(
         &self,
         from: NodeId,
@@ -92,7 +92,7 @@ impl Leader {
         let catalog = match token {
             Some(_) => {
                 self.authorize(&job, from, token).await?;
-                job.catalog.writer().await.read().await?
+                job.catalog.writer().await.confirm().await?
             }
             None => job.catalog.read().await?,
         };
@@ -138,7 +138,7 @@ impl Leader {
                 None => writer.read().await?,
             };
             let next = current.apply(change, self.epoch)?;
-            if change == Change::Delete && current.version == 0 {
+            if change == Change::Delete && current.version == 0 && writer.confirm().await?.version == 0 {
                 return self.revoke(&job).await.map(|()| current);
             }
             let blob = match next.newest() {
@@ -154,7 +154,9 @@ impl Leader {
                 break (current, receipt.clone());
             }
             match writer.write(next.clone(), blob).await {
-                Err(StoreError::Superseded { .. }) if attempts.next().is_some() => {}
+                Err(StoreError::Superseded { .. }) if attempts.next().is_some() => {
+                    drop(writer.confirm().await?)
+                }
                 written => {
                     let receipt = written?;
                     self.report(change, &next, &receipt, begun.elapsed());
@@ -190,6 +192,8 @@ impl Leader {
         let lease = writer.read().await?;
         if lease.status != Status::Free {
             writer.write(lease.next(Status::Free), self.empty_blob().await?).await?;
+        } else {
+            writer.confirm().await?;
         }
         Ok(())
     }
@@ -201,7 +205,7 @@ impl Leader {
         if lease.is_held_by(from, token) {
             writer.write(lease.next(Status::Finished), self.empty_blob().await?).await?;
             tracing::info!(job = %name, "finished");
-        } else if lease.status != Status::Finished {
+        } else if writer.confirm().await?.status != Status::Finished {
             return Err(Error::LeaseLost);
         }
         Ok(())

@@ -11,7 +11,7 @@ use replication::{
     StoreError,
 };
 
-use crate::lock;
+use crate::{Error, lock};
 
 /// A versioned value that is stored in the metadata of a store record.
 pub(super) trait Versioned: Clone {
@@ -99,6 +99,29 @@ impl<V: Versioned> Writer<'_, V> {
         let value =
             newest.and_then(|newest| V::of(newest.record())).unwrap_or_else(|| self.register.initial.clone());
         Ok(lock(&self.register.known).insert(value).clone())
+    }
+
+    /// Returns the current value, and makes sure that no unacknowledged write of an earlier epoch can replace
+    /// it later, not even after further failovers.
+    ///
+    /// A log ensures this by itself. Without one, such a write may wait on a node that is down, and outranks
+    /// the value when the node returns. So the leader writes the value back in its own epoch, as in Paxos,
+    /// even if the slot is empty.
+    pub(super) async fn confirm(&mut self) -> Result<V, Error> {
+        let (value, Register { store, slot, initial, .. }) = (self.read().await?, self.register);
+        if !store.guarantees().may_diverge() {
+            return Ok(value);
+        }
+        // Do not rely on the cache: the store may have taken over a newer record since.
+        let (value, blob) = match store.open(Query::Newest(*slot)).await? {
+            Some(newest) if self.receipt().is_some_and(|receipt| receipt.id == newest.id()) => {
+                return Ok(value);
+            }
+            Some(newest) => (V::of(newest.record()).unwrap_or_else(|| initial.clone()), newest.into_blob()),
+            None => (initial.clone(), store.blobs().upload_file().finish().await?),
+        };
+        self.write(value.clone(), blob).await?;
+        Ok(value)
     }
 
     /// The value of the last write, if its outcome is unknown.

@@ -48,6 +48,8 @@ pub(crate) struct Host {
     /// take part in the cluster.
     pub(crate) reported: Vec<AdmissionState>,
     pub(crate) failure: Option<String>,
+    /// The peers that the host has accused of breaking the protocol.
+    pub(crate) refused: Vec<NodeId>,
     /// If set, the host panics when it next applies a checkpoint.
     pub(crate) panics: bool,
     starts: u64,
@@ -73,6 +75,7 @@ impl Observer for Events {
         let panics = cluster.host(*node).panics;
         match event {
             StoreEvent::Admission { state } => cluster.host(*node).reported.push(state),
+            StoreEvent::Refused { from, .. } => cluster.host(*node).refused.push(from),
             StoreEvent::Applied { .. } if panics => panic!("a test\nof the supervisor"),
             _ => {}
         }

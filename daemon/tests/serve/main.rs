@@ -7,9 +7,11 @@
 mod chunks;
 mod cluster;
 mod disks;
+mod fencing;
 mod http;
 mod jobs;
 mod leases;
 mod links;
 mod schedules;
+mod situations;
 mod writes;

@@ -393,29 +393,3 @@ fn backup() {
 fn ledger() {
     check("ledger");
 }
-
-/// Regression test for a bug in the gossip backend: each node took another for the leader, so that none led.
-/// The seeds produce the trigger. A leader restarts and starts to follow its predecessor, while the other
-/// nodes still follow the restarted node.
-#[test]
-fn gossip_nodes_do_not_follow_each_other_for_ever() {
-    for seed in [115, 1915, 1926] {
-        simulate(seed, run("gossip", seed));
-    }
-}
-
-/// Replays a schedule in which a ledger member's disk is wiped after the member has voted for a block that is
-/// not decided yet.
-#[test]
-fn a_refilled_ledger_member_keeps_its_votes() {
-    simulate(398, run("ledger", 398));
-}
-
-/// Replays schedules in which a write with an unknown outcome is retried while too few replicas are
-/// reachable.
-#[test]
-fn a_repeated_put_is_acknowledged_only_with_its_replicas() {
-    for seed in [101, 130] {
-        simulate(seed, run("gossip", seed));
-    }
-}

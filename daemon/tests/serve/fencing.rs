@@ -1,0 +1,95 @@
+//! Tests that a write which was never acknowledged stays without effect once a new leader has answered
+//! without it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use checkpoint_store::Error;
+use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, LeaseClaim, LeaseState};
+use replication::NodeId;
+use replication::conformance::simulate;
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{BOUND, Cluster, STORES, job, read, value};
+
+/// Long enough for all hosts to learn of every checkpoint that one of them has.
+const SPREADING: Duration = Duration::from_secs(10);
+
+struct Holder {
+    jobs: Arc<Jobs>,
+    job: JobName,
+    token: u64,
+    _claim: LeaseClaim,
+}
+
+impl Holder {
+    async fn on(cluster: &Cluster, node: NodeId, job: &JobName) -> Self {
+        let jobs = cluster.ready(node).await;
+        let mut claim = jobs.claim(job.clone(), None);
+        let state = timeout(BOUND, claim.state.wait_for(|state| *state != LeaseState::Waiting)).await;
+        let state = state.unwrap().unwrap().clone();
+        let LeaseState::Held { token } = state else { panic!("{state:?}") };
+        Self { jobs, job: job.clone(), token, _claim: claim }
+    }
+
+    async fn newest_round(&self, cluster: &Cluster) -> Option<u64> {
+        let newest = async || read(&self.jobs, &self.job, None, Some(self.token)).await.ok();
+        cluster.until("a read", newest).await.map(|(stored, _)| stored.round)
+    }
+}
+
+/// Lets the leader store round 2 of `job` while its followers are down, then kills it and starts them.
+/// Returns the dead leader.
+async fn strand_a_write(cluster: &Cluster, job: &JobName) -> NodeId {
+    let leader = cluster.leader().await;
+    let holder = Holder::on(cluster, leader, job).await;
+    holder.newest_round(cluster).await;
+    cluster.others(leader).into_iter().for_each(|node| cluster.kill(node));
+    let put = timeout(BOUND, holder.jobs.put(job, 2, Fence::Lease(holder.token), value(2))).await;
+    assert!(matches!(put, Err(_) | Ok(Err(Error::Unavailable(_)))), "{put:?}");
+    cluster.kill(leader);
+    cluster.others(leader).into_iter().for_each(|node| cluster.start(node));
+    leader
+}
+
+/// Starts `old` and checks the job's newest round. Checks it again after `old` has become the leader, and
+/// after it has failed once more.
+async fn stays_at(cluster: &Cluster, old: NodeId, holder: Holder, round: Option<u64>) {
+    cluster.start(old);
+    let jobs = cluster.ready(old).await;
+    sleep(SPREADING).await;
+    assert_eq!(holder.newest_round(cluster).await, round, "after the old leader has returned");
+    cluster.until("the old leader to lead", async || jobs.lead().await.ok()).await;
+    assert_eq!(holder.newest_round(cluster).await, round, "under the old leader");
+    cluster.kill(old);
+    assert_eq!(holder.newest_round(cluster).await, round, "after another failover");
+}
+
+#[test]
+fn an_unacknowledged_put_stays_lost_once_a_new_holder_has_read() {
+    for store in STORES {
+        for (job, round) in [(job(), Some(1)), ("cups".parse().unwrap(), None)] {
+            simulate(1, async {
+                let cluster = Cluster::running(store).await;
+                let old = strand_a_write(&cluster, &job).await;
+                let holder = Holder::on(&cluster, cluster.others(old)[0], &job).await;
+                assert_eq!(holder.newest_round(&cluster).await, round);
+                stays_at(&cluster, old, holder, round).await;
+            });
+        }
+    }
+}
+
+#[test]
+fn an_unacknowledged_first_put_stays_lost_once_its_job_is_deleted() {
+    for store in STORES {
+        simulate(1, async {
+            let (cluster, job) = (Cluster::running(store).await, "cups".parse().unwrap());
+            let old = strand_a_write(&cluster, &job).await;
+            let other = cluster.others(old)[0];
+            let jobs = cluster.ready(other).await;
+            cluster.until("the deletion", async || jobs.change(&job, Change::Delete).await.ok()).await;
+            stays_at(&cluster, old, Holder::on(&cluster, other, &job).await, None).await;
+        });
+    }
+}

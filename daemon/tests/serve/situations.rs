@@ -1,0 +1,141 @@
+//! Scripts situations that the random schedules rarely reach. Each test asserts that its situation has really
+//! come about.
+
+use std::time::Duration;
+
+use replication::conformance::{parameters, simulate};
+use replication::{Epoch, NodeId};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, job, latest, value};
+
+/// Returns the epoch that `node` follows.
+fn followed(cluster: &Cluster, node: NodeId) -> Option<Epoch> {
+    *cluster.jobs(node)?.store().aggregator().borrow()
+}
+
+/// Waits for a state that may last only milliseconds.
+async fn catch(what: &str, has_occurred: impl Fn() -> bool) {
+    let waiting = async {
+        while !has_occurred() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(BOUND, waiting).await.unwrap_or_else(|_| panic!("never occurred: {what}"));
+}
+
+/// Both leaders are alive, so no node suspects one, and yet neither leads.
+#[test]
+fn gossip_nodes_do_not_follow_each_other_for_ever() {
+    simulate(1, async {
+        let cluster = Cluster::running("gossip").await;
+        let first = cluster.epoch().unwrap();
+        let (old, others) = (first.node, cluster.others(first.node));
+        let (new, third) = (others[0], others[1]);
+        let jobs = cluster.ready(old).await;
+        cluster.network(|plane| plane.omit(old, false, true));
+        let transfer = tokio::spawn(async move { jobs.step_down(Some(new)).await });
+        catch("an election that the old leader misses", || followed(&cluster, third) > Some(first)).await;
+        let second = followed(&cluster, third);
+        transfer.abort();
+
+        let cut_third_from = |peers: &[NodeId]| {
+            cluster.network(|plane| {
+                plane.repair();
+                peers.iter().for_each(|peer| plane.cut(*peer, third));
+            });
+        };
+        cluster.kill(new);
+        cut_third_from(&[old]);
+        cluster.start(new);
+        catch("the restart", || cluster.jobs(new).is_some()).await;
+        cut_third_from(&[old, new]);
+        catch("the restarted leader follows the old one", || followed(&cluster, new) == Some(first)).await;
+        cut_third_from(&[new]);
+        catch("they follow each other", || {
+            [old, new].map(|node| followed(&cluster, node)) == [second, Some(first)]
+        })
+        .await;
+
+        cluster.network(|plane| plane.repair());
+        cluster.put(2).await;
+    });
+}
+
+#[test]
+fn a_refilled_ledger_member_keeps_its_votes() {
+    simulate(1, async {
+        let cluster = Cluster::running("ledger").await;
+        let leader = cluster.leader().await;
+        let [voter, one, two] = cluster.others(leader)[..] else { panic!("not four hosts") };
+        let jobs = cluster.ready(voter).await;
+        let stored_bytes = jobs.store().blobs().total_bytes();
+        [one, two].into_iter().for_each(|node| cluster.kill(node));
+        // A member votes for a block as soon as it has stored the bytes. Two votes do not decide it.
+        let put = timeout(Duration::from_millis(500), cluster.try_put(2, value(2))).await;
+        assert!(put.is_err(), "{put:?}");
+        assert!(jobs.store().blobs().total_bytes() > stored_bytes, "the member has not checked the block");
+
+        // The donors reach only the wiped member, so the block is still undecided when it votes again.
+        cluster.wipe(voter);
+        cluster.network(|plane| {
+            [(leader, one), (leader, two), (one, two)].into_iter().for_each(|(a, b)| plane.cut(a, b))
+        });
+        cluster.start_all();
+        let jobs = cluster.ready(voter).await;
+        sleep(Duration::from_secs(10)).await;
+        assert!(jobs.store().known().iter().all(|record| record.id.round < 2), "the block was decided");
+
+        cluster.network(|plane| plane.repair());
+        cluster.put(3).await;
+        cluster.all_have(3).await;
+        for node in &cluster.nodes {
+            assert_eq!(cluster.host(*node).refused, [], "node {node} saw contradicting votes");
+        }
+    });
+}
+
+#[test]
+fn a_repeated_put_is_acknowledged_only_with_its_replicas() {
+    for store in ["gossip", "backup"] {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let first = cluster.epoch().unwrap();
+            let others = cluster.others(first.node);
+            others.iter().for_each(|node| cluster.kill(*node));
+            cluster.try_put(2, value(2)).await.unwrap_err();
+            cluster.kill(first.node);
+            [first.node, others[0]].into_iter().for_each(|node| cluster.start(node));
+            let leader = cluster.leader().await;
+            let (inherited, _) = latest(&*cluster.ready(leader).await, &job()).await.unwrap().unwrap();
+            assert_eq!((inherited.round, inherited.epoch), (2, first), "the put was not inherited");
+
+            cluster.others(leader).into_iter().for_each(|node| cluster.kill(node));
+            cluster.refuses(2).await;
+            cluster.start_all();
+            assert!(cluster.put(2).await.replicas.len() >= 2);
+        });
+    }
+}
+
+#[test]
+fn a_backup_successor_goes_on_without_a_lost_checkpoint_that_it_once_read() {
+    simulate(1, async {
+        let cluster = Cluster::new("backup", 4, 1);
+        cluster.start_all();
+        let put = async || cluster.try_put(1, parameters(1, 300_000)).await.ok();
+        let stored = cluster.until("round 1 to be stored", put).await;
+        let successor = NodeId(3);
+        let jobs = cluster.ready(successor).await;
+        assert_eq!(jobs.local_catalog(&job()).await.unwrap().version, 1);
+        let dropped = async {
+            while jobs.store().holds(stored.content.digest) {
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        timeout(Duration::from_secs(3600), dropped).await.expect("a host that is no replica drops the bytes");
+
+        stored.replicas.iter().for_each(|node| cluster.kill(*node));
+        assert_eq!(cluster.put(1).await.epoch.node, successor);
+    });
+}
