@@ -15,7 +15,7 @@ use replication::node::{Disk, Network, Planes};
 use replication::settings::{Conditions, GivenOptions, Shared};
 use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::{Lane, Transport};
+use replication::transport::{Class, Lane, Transport};
 use replication::{
     AdmissionState, BACKENDS, Bootstrap, Compression, Epoch, Exchange, MAX_PARAMETER_BYTES, Node, NodeConfig,
     NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
@@ -191,9 +191,15 @@ impl Cluster {
 
     /// Returns how many bytes of bulk (checkpoint) data all hosts have sent since they started.
     pub(crate) fn bulk_bytes(&self) -> u64 {
-        let transports = self.nodes.iter().filter_map(|node| self.host(*node).transport.clone());
-        let frames = transports.flat_map(|transport| transport.traffic().frames);
-        frames.filter(|(class, _)| class.lane() == Lane::Bulk).map(|(_, count)| count.sent_bytes).sum()
+        self.nodes.iter().map(|node| self.sent_bytes(*node, |class| class.lane() == Lane::Bulk)).sum()
+    }
+
+    /// Returns how many bytes of the `counted` classes `node` has sent on the replication plane since it
+    /// started.
+    pub(crate) fn sent_bytes(&self, node: NodeId, counted: impl Fn(Class) -> bool) -> u64 {
+        let transport = self.host(node).transport.clone();
+        let frames = transport.into_iter().flat_map(|transport| transport.traffic().frames);
+        frames.filter(|(class, _)| counted(*class)).map(|(_, count)| count.sent_bytes).sum()
     }
 
     pub(crate) fn start_all(&self) {

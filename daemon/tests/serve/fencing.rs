@@ -59,7 +59,8 @@ async fn stays_at(cluster: &Cluster, old: NodeId, holder: Holder, round: Option<
     let jobs = cluster.ready(old).await;
     sleep(SPREADING).await;
     assert_eq!(holder.newest_round(cluster).await, round, "after the old leader has returned");
-    cluster.until("the old leader to lead", async || jobs.lead().await.ok()).await;
+    let epoch = cluster.until("the old leader to lead", async || jobs.lead().await.ok()).await;
+    cluster.until("the holder to follow it", async || holder.jobs.leader().filter(|now| *now == epoch)).await;
     assert_eq!(holder.newest_round(cluster).await, round, "under the old leader");
     cluster.kill(old);
     assert_eq!(holder.newest_round(cluster).await, round, "after another failover");

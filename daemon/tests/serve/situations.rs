@@ -4,10 +4,13 @@
 use std::time::Duration;
 
 use replication::conformance::{parameters, simulate};
-use replication::{Epoch, NodeId};
+use replication::transport::Class;
+use replication::{Digest, Epoch, NodeId};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, job, latest, value};
+
+const SIGNATURE_BYTES: u64 = 64;
 
 /// Returns the epoch that `node` follows.
 fn followed(cluster: &Cluster, node: NodeId) -> Option<Epoch> {
@@ -68,13 +71,19 @@ fn a_refilled_ledger_member_keeps_its_votes() {
         let cluster = Cluster::running("ledger").await;
         let leader = cluster.leader().await;
         let [voter, one, two] = cluster.others(leader)[..] else { panic!("not four hosts") };
-        let jobs = cluster.ready(voter).await;
-        let stored_bytes = jobs.store().blobs().total_bytes();
+        // Once the bytes are distributed, only the proposal and the votes are of this class.
+        let sent = |node| cluster.sent_bytes(node, |class| class == Class::Digest);
+        let stored = |node: &NodeId| cluster.jobs(*node).unwrap().store().holds(Digest::of(&value(2)));
+        cluster.set_link(100, None);
+        let writer = cluster.clone();
+        let put = tokio::spawn(async move { writer.try_put(2, value(2)).await });
+        catch("the bytes are distributed", || cluster.nodes.iter().all(stored)).await;
+        let before = sent(leader);
+        catch("the proposal is under way", || sent(leader) > before).await;
         [one, two].into_iter().for_each(|node| cluster.kill(node));
-        // A member votes for a block as soon as it has stored the bytes. Two votes do not decide it.
-        let put = timeout(Duration::from_millis(500), cluster.try_put(2, value(2))).await;
-        assert!(put.is_err(), "{put:?}");
-        assert!(jobs.store().blobs().total_bytes() > stored_bytes, "the member has not checked the block");
+        let before = sent(voter);
+        put.await.unwrap().unwrap_err();
+        assert!(sent(voter) > before + SIGNATURE_BYTES, "the member has not voted");
 
         // The donors reach only the wiped member, so the block is still undecided when it votes again.
         cluster.wipe(voter);
