@@ -1,0 +1,38 @@
+name: weekly
+
+# The steps of .ci/run that are too slow or too large for the gate.
+on:
+  schedule:
+    - cron: "17 2 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}
+
+jobs:
+  step:
+    runs-on: ubuntu-latest
+    strategy:
+      fail-fast: false
+      matrix:
+        step: [soak, trainers, flower]
+    container:
+      image: debian:12
+      # As in the gate: tests create namespaces and use the IPv6 loopback address.
+      options: --privileged --sysctl net.ipv6.conf.all.disable_ipv6=0
+    timeout-minutes: 240
+    steps:
+      - name: Install the prerequisites of .ci/run
+        run: |
+          apt-get update
+          apt-get install --yes --no-install-recommends ca-certificates curl gcc git libc6-dev
+          curl --proto '=https' --tlsv1.2 --silent --show-error --fail https://sh.rustup.rs |
+            sh -s -- -y --profile minimal
+          echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
+      - uses: actions/checkout@v4
+      # The random runs of `soak` start at another seed each time. A failed run prints its seed.
+      - run: SOAK_SEED=$((GITHUB_RUN_NUMBER * 1000)) .ci/run ${{ matrix.step }}
+        shell: bash
