@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -13,7 +13,7 @@ use replication::transport::identity;
 use replication::{
     AdmissionState, Bootstrap, Node, NodeConfig, NodeId, Observer, Settings, StoreConfig, StoreEvent,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -21,7 +21,6 @@ use crate::cluster::network::bind_addresses;
 use crate::cluster::{Address, Cluster, ClusterFile, Local, Log};
 use crate::http::{self, Endpoint};
 use crate::jobs::{self, Jobs, Readiness};
-use crate::lock;
 
 /// The daemon's settings for the learning plane. The request size limit is chosen for Flower messages, which
 /// are the largest requests. Their model arrays are transferred separately and do not count.
@@ -171,6 +170,7 @@ impl Daemon {
         tasks.spawn(
             async move { match tokio::join!(leases.maintain_leases(), joins.complete_joins(&own)).0 {} },
         );
+        tasks.spawn(log_problems(jobs.problems(), log.clone(), readiness.clone()));
         let mut ended = tokio::select! {
             biased;
             ended = ending => ended,
@@ -199,13 +199,8 @@ impl Daemon {
         // peers' real addresses later.
         network.hosts = roster.hosts.iter().map(|host| (host.node, bind)).collect();
         (network.learning, network.bulk_unused_after) = (LEARNING_PLANE, Some(BULK_UNUSED_AFTER));
-        let (readiness, disk_trouble) = (Readiness::default(), Arc::default());
-        let events = Events {
-            node,
-            log: log.clone(),
-            readiness: readiness.clone(),
-            disk_trouble: Arc::clone(&disk_trouble),
-        };
+        let readiness = Readiness::default();
+        let events = Events { node, log: log.clone(), readiness: readiness.clone() };
         let members =
             roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
         // Keep two records per slot. In practice this applies only to the roster (the list of hosts), because
@@ -225,16 +220,25 @@ impl Daemon {
             node,
             settings: self.settings.clone(),
             file_path: self.file_path.clone(),
-            store_dir: self.store_dir.clone(),
             bind,
             jobs: readiness.clone(),
-            disk_trouble,
             log,
         };
         let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
         cluster.connect()?;
         starting.planes.learning.serve(cluster.clone());
         Ok((starting, cluster, readiness))
+    }
+}
+
+/// Logs when this host becomes unable to store checkpoints, and when it recovers.
+async fn log_problems(mut problems: watch::Receiver<Option<String>>, log: Log, readiness: Readiness) {
+    while problems.changed().await.is_ok() {
+        log(match &*problems.borrow_and_update() {
+            Some(problem) => format!("this host cannot store checkpoints: {problem}"),
+            None => "this host can store checkpoints again".into(),
+        });
+        readiness.notify();
     }
 }
 
@@ -280,7 +284,6 @@ struct Events {
     node: NodeId,
     log: Log,
     readiness: Readiness,
-    disk_trouble: Arc<Mutex<Option<String>>>,
 }
 
 impl Observer for Events {
@@ -296,11 +299,6 @@ impl Observer for Events {
             StoreEvent::Admission { state } => {
                 self.readiness.wait_for(with_remedy(&state));
                 with_remedy(&state)
-            }
-            StoreEvent::Disk { trouble } => {
-                lock(&self.disk_trouble).clone_from(&trouble);
-                self.readiness.notify();
-                trouble.unwrap_or_else(|| "the disk has recovered".into())
             }
             _ => return,
         });

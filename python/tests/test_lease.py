@@ -13,6 +13,8 @@ from functools import partial
 from unittest.mock import patch
 
 from checkpoint_store import JobFinished, Lease, Leased, LeaseLost, OldRound, Refused, Store
+from checkpoint_store.store import _error_of
+from checkpoint_store.transport import Transport
 from daemon import BINARY, TIMEOUT_S, Cluster, DaemonTest, stop, wait_until
 
 
@@ -88,6 +90,13 @@ class LeaseTest(DaemonTest):
         with store.acquire() as again:
             self.assertGreater(again.token, lease.token)
             store.put(1, b"one")
+
+    def test_a_lease_beyond_the_limit_of_its_host_is_refused(self) -> None:
+        cluster = self.enterContext(Cluster(1))
+        for _ in range(256):
+            self.enterContext(Transport(cluster.url(), TIMEOUT_S, _error_of).open("POST", "/v1/jobs/cups/lease", {}, TIMEOUT_S))
+        with self.assertRaisesRegex(Refused, "limit of 256 clients"):
+            cluster.store("plates").acquire()
 
     def test_progress_keeps_a_lease_and_a_hung_holder_loses_it(self) -> None:
         with self.store.acquire(progress_timeout_s=1.5):

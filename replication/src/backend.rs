@@ -349,8 +349,8 @@ pub fn open(config: StoreConfig, site: Site) -> Opening<AnyStore> {
 }
 
 async fn start(config: StoreConfig, site: Site) -> Result<AnyStore, ConfigError> {
-    let failure = site.supervisor.failure();
-    let disk = site.storage.as_ref().map(Storage::disk);
+    let (failure, supervisor) = (site.supervisor.failure(), site.supervisor.clone());
+    let (node, disk) = (site.transport.local(), site.storage.as_ref().map(Storage::disk));
     let (observer, timeout) = (site.observer.clone(), Duration::from_millis(config.min_put_timeout_ms));
     let store: AnyStore = match config.settings.scheme {
         Scheme::None | Scheme::Local => LocalStore::open_with(config.resolve(local::Alone), site).await?,
@@ -360,7 +360,7 @@ async fn start(config: StoreConfig, site: Site) -> Result<AnyStore, ConfigError>
         Scheme::Ledger => LedgerStore::open_with(config.resolve(ledger::LedgerRules), site).await?,
     };
     if let Some(disk) = disk {
-        tokio::spawn(watchdog::run(disk, Arc::downgrade(&store), observer, timeout));
+        tokio::spawn(watchdog::run(node, disk, Arc::downgrade(&store), observer, supervisor, timeout));
     }
     let supervised = Arc::downgrade(&store);
     tokio::spawn(async move {

@@ -6,6 +6,7 @@
 
 use std::cell::Cell;
 use std::panic::{self, AssertUnwindSafe};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::FutureExt;
 use tokio::sync::watch;
@@ -19,9 +20,21 @@ thread_local! {
     static LOCATION: Cell<Option<String>> = const { Cell::new(None) };
 }
 
-/// Holds the first fatal failure of a node. Clones share it.
+/// Holds the first fatal failure of a node, and the state of its disk. Clones share both.
 #[derive(Debug, Clone, Default)]
-pub struct Supervisor(watch::Sender<Option<String>>);
+pub struct Supervisor {
+    failure: watch::Sender<Option<String>>,
+    disk: Arc<Mutex<DiskState>>,
+}
+
+/// What the watchdog has found out about a node's disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskState {
+    /// Why the disk cannot be written now, with the remedy.
+    pub(crate) trouble: Option<String>,
+    /// Grows while a slow disk works on a write.
+    pub(crate) progress: u64,
+}
 
 impl Supervisor {
     /// Returns the supervisor of the calling task, if it has one.
@@ -31,16 +44,20 @@ impl Supervisor {
 
     /// Records a failure. Later failures are ignored, because they usually result from the first.
     pub(crate) fn fail(&self, reason: &str) {
-        self.0.send_if_modified(|failure| {
+        self.failure.send_if_modified(|failure| {
             let first = failure.is_none();
             failure.get_or_insert_with(|| reason.split_whitespace().collect::<Vec<_>>().join(" "));
             first
         });
     }
 
+    pub(crate) fn disk(&self) -> MutexGuard<'_, DiskState> {
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Waits for a failure and returns its reason, in one line. Returns `None` once all clones are dropped.
     pub fn failure(&self) -> impl Future<Output = Option<String>> + Send + use<> {
-        let mut failure = self.0.subscribe();
+        let mut failure = self.failure.subscribe();
         async move { failure.wait_for(Option::is_some).await.ok()?.clone() }
     }
 

@@ -68,12 +68,9 @@ pub(crate) struct Local {
     pub(crate) node: NodeId,
     pub(crate) settings: Settings,
     pub(crate) file_path: PathBuf,
-    pub(crate) store_dir: PathBuf,
     /// The local socket addresses that the daemon binds.
     pub(crate) bind: Addresses,
     pub(crate) jobs: Readiness,
-    /// The current disk problem, if any.
-    pub(crate) disk_trouble: Arc<Mutex<Option<String>>>,
     pub(crate) log: Log,
 }
 
@@ -171,12 +168,25 @@ impl Cluster {
         .await
     }
 
+    /// Like [`adopt`](Self::adopt), for status polls, which must not queue behind a write of the cluster file
+    /// to a frozen disk. A later poll brings the roster again.
+    async fn adopt_from_poll(&self, roster: Roster) -> Result<(), Error> {
+        let is_newer = roster.position() > self.file.borrow().roster.position();
+        let is_stuck =
+            || self.saving.try_lock().is_err() && self.jobs().is_ok_and(|jobs| jobs.problem().is_some());
+        if is_newer && !is_stuck() {
+            self.adopt(roster).await
+        } else {
+            roster.check().map_err(Error::Invalid)
+        }
+    }
+
     async fn answer(&self, from: NodeId, request: Request) -> Reply {
         let is_member = self.file.borrow().roster.host(from).is_some();
         match request {
             Request::Survey(roster) => {
                 if !self.file.borrow().roster.removed.contains(&from) {
-                    self.adopt(roster).await?;
+                    self.adopt_from_poll(roster).await?;
                 }
                 reply(self.report())
             }

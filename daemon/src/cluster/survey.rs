@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::admission::ClusterId;
-use replication::storage::RESERVED_BYTES;
 use replication::transport::identity::Plane;
 use replication::transport::quic::ConnectFailure;
-use replication::{MAX_CHUNK_BYTES, NodeId, Settings, Timers};
+use replication::{NodeId, Settings, Timers};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::health::Quorum;
 use super::{Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status};
 use crate::jobs::Catalog;
-use crate::{lock, rpc};
+use crate::rpc;
 
 /// How long a connected host may take to answer a status poll. The timeout is extended on links with long
 /// round-trip times.
@@ -32,11 +31,11 @@ const UNHEALTHY_INTERVAL: Duration = Duration::from_secs(5);
 /// elections.
 const LOG_AFTER: Duration = Duration::from_secs(2);
 
-/// Minimum time between two leadership transfers by a leader that cannot store checkpoints. The limit is
-/// needed because the next leader may have the same problem.
-const TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
-
 const OTHER_CLUSTER: &str = "its store belongs to a different cluster; stop the host whose checkpoints you do not want, move its store away and start it again";
+
+const CLONED: &str = "so this host's disk is a clone of that host's, or --node is wrong. Run only one of the two. To use \
+                      this host as well, move its store away, run `checkpoint-store member add ADDRESS` on a member \
+                      unless it is one already, copy that member's cluster file here, and start it without --node";
 
 /// The status that a host reports about itself.
 #[derive(Debug, Serialize, Deserialize)]
@@ -72,25 +71,15 @@ impl Cluster {
                 contents.filter(|content| !store.holds(content.digest)).map(|content| content.bytes).sum();
             rounds.extend(catalogs.into_iter().filter_map(held));
         }
-        // Treat the free space as unknown if the file system reports a total size of zero, as some do.
-        let space = rustix::fs::statvfs(&self.local.store_dir).ok().filter(|space| space.f_blocks > 0);
-        let free_disk_bytes = space.map(|space| space.f_bavail.saturating_mul(space.f_frsize));
-        let is_full = free_disk_bytes.is_some_and(|free| free < RESERVED_BYTES + MAX_CHUNK_BYTES as u64);
-        let full = is_full
-            .then(|| format!("the disk of {} is full: free some space", self.local.store_dir.display()));
         Report {
             roster: self.roster(),
             version: env!("CARGO_PKG_VERSION").into(),
             settings: self.local.settings.clone(),
             cluster: self.cluster_id(),
-            problem: jobs
-                .err()
-                .map(|error| error.to_string())
-                .or(full)
-                .or_else(|| lock(&self.local.disk_trouble).clone()),
+            problem: jobs.as_ref().map_or_else(|error| Some(error.to_string()), |jobs| jobs.problem()),
             rounds,
             missing_bytes,
-            free_disk_bytes,
+            free_disk_bytes: jobs.as_ref().ok().and_then(|jobs| jobs.node().free_disk_bytes()),
         }
     }
 
@@ -107,7 +96,7 @@ impl Cluster {
         let sent = rpc::send(&**transport, peer, rpc::encode(REQUEST_TAG, &Request::Survey(self.roster())));
         let reply = Timers::new(transport.clone()).reply(REPLY_TIMEOUT, sent).await.ok()?.ok()?;
         let report: Report = rpc::typed(reply).ok()?;
-        self.adopt(report.roster.clone()).await.ok().map(|()| report)
+        self.adopt_from_poll(report.roster.clone()).await.ok().map(|()| report)
     }
 
     /// Explains why `host` does not answer on `plane`.
@@ -127,6 +116,17 @@ impl Cluster {
             }
             ConnectFailure::Refused(reason) => {
                 format!("the connection was refused ({reason}); give both hosts the current cluster file")
+            }
+            ConnectFailure::AlreadyRunning(reason) => reason,
+        })
+    }
+
+    /// Returns a peer's report that this host's node id is in use on another host.
+    fn original(&self) -> Option<String> {
+        self.roster().hosts.iter().find_map(|host| {
+            match self.planes.failure(Plane::Replication, host.node)? {
+                ConnectFailure::AlreadyRunning(reason) => Some(reason),
+                _ => None,
             }
         })
     }
@@ -203,46 +203,20 @@ impl Cluster {
         Status::new(local, self.local.settings.name(), hosts, quorum)
     }
 
-    /// Transfers leadership if this leader cannot store checkpoints, because its disk is full or other
-    /// daemons cannot send it requests. Such a leader still sends heartbeats, so no election would replace
-    /// it. Returns whether a transfer was attempted.
-    async fn step_down_if_unfit(&self, status: &Status) -> bool {
-        let Some(jobs) =
-            self.jobs().ok().filter(|jobs| jobs.own_epoch().is_ok() && status.health == Health::Unavailable)
-        else {
-            return false;
-        };
-        let connected = self.planes.replication.connected().borrow().clone();
-        let may_work = |host: &&HostStatus| {
-            host.role == Role::Follower
-                && (host.problem.is_none() || (!host.reachable && connected.contains(&host.node)))
-        };
-        let successors: Vec<&HostStatus> = status.hosts.iter().filter(may_work).collect();
-        let Some(successor) =
-            successors.iter().max_by_key(|host| host.reachable).filter(|_| successors.len() >= jobs.quorum())
-        else {
-            return false;
-        };
-        if jobs.step_down(Some(successor.node)).await.is_ok() {
-            (self.local.log)(format!(
-                "transferred leadership, because this host cannot store checkpoints: {}",
-                status.obstacle().unwrap_or_default()
-            ));
-        }
-        true
-    }
-
     /// Polls the hosts in a loop, and logs when this host becomes ready, when redundancy is lost or restored,
     /// and why a host does not work. Returns only if this host must shut down, with the reason.
     pub(crate) async fn monitor(&self) -> String {
         let (mut learning, mut replication) =
             (self.planes.learning.connected(), self.planes.replication.connected());
         let (mut file, mut readiness) = (self.file.subscribe(), self.local.jobs.subscribe());
-        let (mut journal, mut changed_at, mut transferred_at) = (Journal::default(), Instant::now(), None);
+        let (mut journal, mut changed_at) = (Journal::default(), Instant::now());
         loop {
             let mut epochs = self.jobs().ok().map(|jobs| jobs.store().aggregator());
             epochs.iter_mut().for_each(|epochs| epochs.mark_unchanged());
             let status = self.status().await;
+            if let Some(reason) = self.original() {
+                return format!("{reason}, {CLONED}");
+            }
             journal.update(&status, Instant::now()).into_iter().for_each(&*self.local.log);
             // Stop if most hosts belong to a different cluster than this host. This happens when this host
             // lost its store, restarted with an old single-host cluster file, and formed a cluster of its
@@ -251,12 +225,6 @@ impl Cluster {
                 status.hosts.iter().filter(|host| host.problem.as_deref() == Some(OTHER_CLUSTER)).count();
             if 2 * strangers > status.hosts.len() {
                 return "this host's store belongs to a different cluster than the stores of most hosts; move it away and start again".into();
-            }
-            if transferred_at.is_none_or(|at: Instant| at.elapsed() > TRANSFER_INTERVAL)
-                && journal.is_lasting(Instant::now())
-                && self.step_down_if_unfit(&status).await
-            {
-                transferred_at = Some(Instant::now());
             }
             let is_settled = status.is_settled();
             let pause = if is_settled {

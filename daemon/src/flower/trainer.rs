@@ -144,6 +144,9 @@ async fn dial(
             // error (above) is the exception: after a secret rotation, existing connections stay open but no
             // new one can be made.
             _ if !transport.connected().borrow().is_empty() => None,
+            Some(ConnectFailure::AlreadyRunning(_)) => Some(
+                "another machine uses this credential file; get one for each with `checkpoint-store trainer add`",
+            ),
             Some(ConnectFailure::Protocol) => {
                 Some("the hosts run an incompatible version; install the same one here")
             }

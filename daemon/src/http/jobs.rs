@@ -2,20 +2,24 @@
 
 use std::convert::Infallible;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, BodyDataStream};
+use axum::Extension;
+use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt, stream};
 use replication::{Epoch, NodeId, PinnedBlob};
 use serde::{Deserialize, Serialize};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::extract::{Code, Empty, Json, LeaderInfo, Path, Problem, Query, Ready, has_content_type};
+use super::server::MAX_CONNECTIONS;
 use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
@@ -25,6 +29,9 @@ use crate::jobs::{
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
 /// from a hung daemon.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Maximum number of streaming responses. The other connections remain for checkpoints and status requests.
+const MAX_STREAMS: usize = MAX_CONNECTIONS / 2;
 
 type Answer<T> = Result<Json<T>, Problem>;
 
@@ -46,6 +53,23 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(pin, unpin))
         .routes(routes!(files))
         .routes(routes!(download_file))
+        .layer(Extension(Streams(Arc::new(Semaphore::new(MAX_STREAMS)))))
+}
+
+/// Limits the responses that stay open indefinitely, so that they cannot take all of the server's
+/// connections.
+#[derive(Clone)]
+struct Streams(Arc<Semaphore>);
+
+impl Streams {
+    fn reserve(self) -> Result<OwnedSemaphorePermit, Error> {
+        self.0.try_acquire_owned().map_err(|_| {
+            Error::Refused(format!(
+                "this host already serves its limit of {MAX_STREAMS} clients that hold a lease, wait for one or \
+                 follow the leader; stop some of them, or run this job on another host"
+            ))
+        })
+    }
 }
 
 /// A retained checkpoint.
@@ -88,8 +112,15 @@ impl CheckpointInfo {
     }
 }
 
-fn json_lines<T: Serialize>(lines: impl Stream<Item = T> + Send + 'static) -> Response {
-    let line = |value: T| Ok::<_, Infallible>(serde_json::to_string(&value).unwrap_or_default() + "\n");
+/// Streams `lines`, and holds `place` until the response ends.
+fn json_lines<T: Serialize>(
+    place: OwnedSemaphorePermit,
+    lines: impl Stream<Item = T> + Send + 'static,
+) -> Response {
+    let line = move |value: T| {
+        let _held = &place;
+        Ok::<_, Infallible>(serde_json::to_string(&value).unwrap_or_default() + "\n")
+    };
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(lines.map(line))).into_response()
 }
 
@@ -104,23 +135,30 @@ struct Follow {
 
 /// Get the cluster's current leader.
 #[utoipa::path(get, path = "/v1/leader", params(Follow), responses((status = 200, body = LeaderInfo), (status = "default", body = Problem)))]
-async fn leader(Ready(jobs): Ready, Query(Follow { follow }): Query<Follow>) -> Response {
+async fn leader(
+    Ready(jobs): Ready,
+    Extension(streams): Extension<Streams>,
+    Query(Follow { follow }): Query<Follow>,
+) -> Result<Response, Problem> {
     if !follow {
-        return Json(LeaderInfo::new(&jobs, jobs.leader())).into_response();
+        return Ok(Json(LeaderInfo::new(&jobs, jobs.leader())).into_response());
     }
     let (mut epochs, connected) = (jobs.store().aggregator(), jobs.connected());
     epochs.mark_changed();
-    json_lines(stream::unfold((jobs, epochs, connected), |(jobs, mut epochs, mut connected)| async {
-        let changed = async {
-            tokio::select! {
-                changed = epochs.changed() => changed,
-                Ok(()) = connected.changed() => Ok(()),
-            }
-        };
-        // The stream ends when the store is closed.
-        timeout(HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(())).ok()?;
-        Some((LeaderInfo::new(&jobs, jobs.leader()), (jobs, epochs, connected)))
-    }))
+    Ok(json_lines(
+        streams.reserve()?,
+        stream::unfold((jobs, epochs, connected), |(jobs, mut epochs, mut connected)| async {
+            let changed = async {
+                tokio::select! {
+                    changed = epochs.changed() => changed,
+                    Ok(()) = connected.changed() => Ok(()),
+                }
+            };
+            // The stream ends when the store is closed.
+            timeout(HEARTBEAT_INTERVAL, changed).await.unwrap_or(Ok(())).ok()?;
+            Some((LeaderInfo::new(&jobs, jobs.leader()), (jobs, epochs, connected)))
+        }),
+    ))
 }
 
 /// Make this node the leader.
@@ -148,12 +186,12 @@ struct TransferProgress {
     progress: u64,
 }
 
-/// Get a counter that changes while this node sends or receives checkpoint data.
+/// Get a counter that changes while this node sends or receives checkpoint data, or its slow disk writes it.
 ///
 /// A client can poll it to tell a slow upload from a stuck one.
 #[utoipa::path(get, path = "/v1/progress", responses((status = 200, body = TransferProgress), (status = "default", body = Problem)))]
 async fn transfer_progress(Ready(jobs): Ready) -> Json<TransferProgress> {
-    Json(TransferProgress { progress: jobs.store().progress() })
+    Json(TransferProgress { progress: jobs.node().progress() })
 }
 
 /// List the newest checkpoint of every job.
@@ -180,7 +218,7 @@ async fn delete(Ready(jobs): Ready, Path(OfJob { job }): Path<OfJob>) -> Result<
 #[serde(deny_unknown_fields)]
 struct LeaseRequest {
     /// End the lease if its holder neither stores a checkpoint, reads one nor reports progress for this many
-    /// seconds.
+    /// seconds. A slow request counts as progress while it moves bytes; one that hangs or keeps failing does not.
     progress_timeout_s: Option<f64>,
 }
 
@@ -188,26 +226,33 @@ struct LeaseRequest {
 ///
 /// The response is a stream of JSON lines with the lease's state: one for every change, and at least one
 /// every 5 s. The stream ends after the state `lost` or `finished`.
+///
+/// A host serves at most 256 such streams, and answers further requests with the error `refused`.
 #[utoipa::path(post, path = "/v1/jobs/{job}/lease", params(OfJob), request_body = LeaseRequest,
     responses((status = 200, body = LeaseState, content_type = "application/x-ndjson"), (status = "default", body = Problem)))]
 async fn lease(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
+    Extension(streams): Extension<Streams>,
     Json(request): Json<LeaseRequest>,
 ) -> Result<Response, Problem> {
     let positive = |seconds| Duration::try_from_secs_f64(seconds).ok().filter(|limit| !limit.is_zero());
     let limit = request.progress_timeout_s.map(|seconds| {
         positive(seconds).ok_or(Problem::bad("progress_timeout_s must be above 0 and below 1e19"))
     });
+    let place = streams.reserve()?;
     let mut claim = jobs.claim(job, limit.transpose()?);
     claim.state.mark_changed();
-    Ok(json_lines(stream::unfold(Some(claim), |claim: Option<LeaseClaim>| async {
-        let mut claim = claim?;
-        let _ = timeout(HEARTBEAT_INTERVAL, claim.state.changed()).await;
-        let state = claim.state.borrow_and_update().clone();
-        let next = (!state.is_final()).then_some(claim);
-        Some((state, next))
-    })))
+    Ok(json_lines(
+        place,
+        stream::unfold(Some(claim), |claim: Option<LeaseClaim>| async {
+            let mut claim = claim?;
+            let _ = timeout(HEARTBEAT_INTERVAL, claim.state.changed()).await;
+            let state = claim.state.borrow_and_update().clone();
+            let next = (!state.is_final()).then_some(claim);
+            Some((state, next))
+        }),
+    ))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -226,7 +271,7 @@ async fn progress(
     Query(LeaseQuery { lease }): Query<LeaseQuery>,
     _: Json<Empty>,
 ) -> Result<StatusCode, Problem> {
-    jobs.begin(&job, Fence::Lease(lease))?;
+    jobs.begin(&job, Fence::Lease(lease))?.succeeded();
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -312,8 +357,12 @@ impl OfRound {
     }
 
     async fn open(&self, jobs: &Jobs, lease: Option<u64>) -> Result<Opened, Problem> {
-        let activity = jobs.begin(&self.job, lease.map_or(Fence::Unleased, Fence::Lease))?;
-        let (stored, blob) = jobs.open(&self.job, self.round("latest")?, lease).await?;
+        let mut activity = jobs.begin(&self.job, lease.map_or(Fence::Unleased, Fence::Lease))?;
+        let opened = jobs.open(&self.job, self.round("latest")?, lease).await;
+        if matches!(opened, Ok(_) | Err(Error::NoCheckpoint(_))) {
+            activity.succeeded();
+        }
+        let (stored, blob) = opened?;
         Ok(Opened { stored, blob, activity })
     }
 }
@@ -409,21 +458,20 @@ async fn download_file(
 struct Opened {
     stored: Stored,
     blob: PinnedBlob,
-    activity: Option<Activity>,
+    activity: Activity,
 }
 
 impl Opened {
     fn respond(self, content: Response) -> Response {
-        let Self { stored, activity, .. } = self;
+        let Self { stored, mut activity, .. } = self;
         let headers = [
             ("checkpoint-round", stored.round.to_string()),
             ("checkpoint-epoch", stored.epoch.to_string()),
             ("checkpoint-digest", stored.content.digest.to_hex()),
         ];
-        // Keep the activity guard alive until the download ends, so that the lease's progress timeout does
-        // not expire.
-        let hold = move |_: &_| _ = &activity;
-        (headers, content.map(|body| Body::from_stream(body.into_data_stream().inspect(hold))))
+        // A download is progress under the lease for as long as the client keeps reading.
+        let advance = move |_: &_| activity.succeeded();
+        (headers, content.map(|body| Body::from_stream(body.into_data_stream().inspect(advance))))
             .into_response()
     }
 }
@@ -528,9 +576,10 @@ async fn upload(
         let (Ready(jobs), Path(selected), Query(writer)) = (ready?, selected?, writer?);
         let (job, round, fence) = (&selected.job, selected.round("next")?, writer.fence()?);
         let stored = async {
-            let _activity = jobs.begin(job, fence)?;
-            let blob = receive(&jobs, &headers, &mut body).await?;
-            jobs.commit(job, round, fence, &blob, writer.metric).await
+            let mut activity = jobs.begin(job, fence)?;
+            let blob =
+                receive(&jobs, &headers, &mut body.by_ref().inspect(|_| activity.moved_bytes())).await?;
+            jobs.commit(job, round, fence, &blob, writer.metric).await.inspect(|_| activity.succeeded())
         };
         let stored = stored.await.map_err(|error| Problem::of(&jobs, error))?;
         Ok(Json(CheckpointInfo::new(job, &stored)))
@@ -545,7 +594,11 @@ async fn upload(
 }
 
 /// Streams a request's body into the chunk store.
-async fn receive(jobs: &Jobs, headers: &HeaderMap, body: &mut BodyDataStream) -> Result<PinnedBlob, Error> {
+async fn receive(
+    jobs: &Jobs,
+    headers: &HeaderMap,
+    body: &mut (impl Stream<Item = Result<Bytes, axum::Error>> + Unpin),
+) -> Result<PinnedBlob, Error> {
     if has_content_type(headers, TAR) {
         return archive::read(body, jobs.store().blobs().upload_folder()).await;
     }

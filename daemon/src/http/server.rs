@@ -36,7 +36,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Maximum number of HTTP connections that the daemon serves at once. Further clients wait. Every client that
 /// holds or waits for a lease occupies one connection.
-const MAX_CONNECTIONS: usize = 512;
+pub(super) const MAX_CONNECTIONS: usize = 512;
 
 /// A TCP or Unix socket connection.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}

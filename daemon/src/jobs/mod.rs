@@ -11,12 +11,15 @@
 //!   catalog   a job's retained checkpoints              lease      who may write them
 //!   leader    manages both, during one epoch            claims     this host's requests for leases
 //!   register  one value in one slot of the store        readiness  whether the store is open yet
+//!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
 //! ```
 
 mod catalog;
 mod claims;
+mod fitness;
 mod leader;
 mod lease;
+mod monitor;
 mod name;
 mod readiness;
 mod register;
@@ -36,12 +39,13 @@ use replication::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use self::catalog::{Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, Retention, Stored};
 use self::claims::LocalClaims;
 pub(crate) use self::claims::NO_PROGRESS;
 pub use self::claims::{Activity, LeaseClaim};
+use self::fitness::Fitness;
 use self::leader::Leader;
 use self::lease::Claims;
 pub use self::lease::LeaseState;
@@ -101,11 +105,13 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader.
+/// A request to the leader, except for `Condition`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
     Lead,
+    /// Asks any host whether it can store checkpoints.
+    Condition,
     List,
     Catalog {
         job: JobName,
@@ -173,6 +179,9 @@ pub struct Jobs {
     leader: Mutex<Option<Arc<Leader>>>,
     /// The most recent leader other than this node.
     followed: Mutex<Option<NodeId>>,
+    fitness: Mutex<Fitness>,
+    /// The problem in `fitness`, for subscribers.
+    problem: watch::Sender<Option<String>>,
 }
 
 impl std::fmt::Debug for Jobs {
@@ -194,6 +203,8 @@ impl Jobs {
             claims: Arc::new(LocalClaims::new(nonce)),
             leader: Mutex::default(),
             followed: Mutex::default(),
+            fitness: Mutex::default(),
+            problem: watch::Sender::default(),
         }
     }
 
@@ -217,12 +228,14 @@ impl Jobs {
         epoch.is_some_and(|epoch| epoch.node == self.node.id())
     }
 
-    /// Returns the current epoch. Returns `None` if this node is the leader but cannot reach a quorum: the
-    /// others may already follow a new leader.
+    /// Returns the current epoch. Returns `None` if this node is the leader but cannot reach a quorum, so
+    /// that the others may already follow a new leader, or if they are known to do so.
     #[must_use]
     pub fn leader(&self) -> Option<Epoch> {
         let current = *self.store().aggregator().borrow();
-        current.filter(|epoch| epoch.node != self.node.id() || self.reaches_quorum())
+        current.filter(|epoch| {
+            epoch.node != self.node.id() || (self.reaches_quorum() && !lock(&self.fitness).is_replaced())
+        })
     }
 
     /// How many nodes it takes to acknowledge a write.
@@ -276,14 +289,20 @@ impl Jobs {
     }
 
     async fn answer(&self, from: NodeId, request: Request) -> Reply {
-        let leader = self.as_leader().map_err(|_| Error::NotLeader { current: self.leader() })?;
+        let leader = || self.as_leader().map_err(|_| Error::NotLeader { current: self.leader() });
         match request {
-            Request::Lead => reply(self.step_down(Some(from)).await?),
-            Request::List => reply(leader.list().await?),
-            Request::Catalog { job, token } => reply(leader.catalog(from, &job, token).await?),
-            Request::Change { job, token, change } => reply(leader.change(from, &job, token, change).await?),
-            Request::Claims(claims) => reply(leader.claims(from, claims).await),
-            Request::Finish { job, token } => reply(leader.finish(from, &job, token).await?),
+            Request::Condition => reply(self.condition()),
+            Request::Lead => {
+                leader()?;
+                reply(self.step_down(Some(from)).await?)
+            }
+            Request::List => reply(leader()?.list().await?),
+            Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
+            Request::Change { job, token, change } => {
+                reply(leader()?.change(from, &job, token, change).await?)
+            }
+            Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
+            Request::Finish { job, token } => reply(leader()?.finish(from, &job, token).await?),
         }
     }
 
@@ -309,23 +328,22 @@ impl Jobs {
     }
 
     /// Requests the lease of `job`. The returned claim reports when the lease is granted. With a
-    /// `progress_timeout`, the lease ends if its holder makes no request (see [`Activity`]) for that long.
+    /// `progress_timeout`, the lease ends if its holder makes no progress (see [`Activity`]) for that long.
     #[must_use]
     pub fn claim(&self, job: JobName, progress_timeout: Option<Duration>) -> LeaseClaim {
         self.claims.add(job, progress_timeout)
     }
 
     /// Checks `fence` against this node's local state, so that a request can fail before a long transfer. The
-    /// caller must keep the returned guard until the request ends; the guard counts as progress under the
-    /// lease.
+    /// caller must report the request's progress and success to the returned [`Activity`].
     ///
     /// # Errors
     /// [`Error::LeaseLost`], or the errors of [`own_epoch`](Self::own_epoch).
-    pub fn begin(&self, job: &JobName, fence: Fence) -> Result<Option<Activity>, Error> {
+    pub fn begin(&self, job: &JobName, fence: Fence) -> Result<Activity, Error> {
         match fence {
-            Fence::Lease(token) => self.claims.activity(job, token).map(Some),
-            Fence::Epoch(epoch) => self.as_leader_of(epoch).map(|_| None),
-            Fence::Unleased => Ok(None),
+            Fence::Lease(token) => self.claims.activity(job, token),
+            Fence::Epoch(epoch) => self.as_leader_of(epoch).map(|_| Activity::default()),
+            Fence::Unleased => Ok(Activity::default()),
         }
     }
 
@@ -338,9 +356,19 @@ impl Jobs {
         self.call(Request::Finish { job: job.clone(), token }).await
     }
 
-    /// Runs forever, periodically reporting this host's lease claims to the leader. A host without claims
-    /// reports only once to each new leader.
+    /// Runs forever. Renews this host's leases, and gives up leases and leadership while the host has a
+    /// [problem](Self::problem).
     pub async fn maintain_leases(&self) -> Infallible {
+        tokio::select! {
+            biased;
+            never = Box::pin(self.monitor()) => never,
+            never = self.report_claims() => never,
+        }
+    }
+
+    /// Periodically reports this host's lease claims to the leader. A host without claims reports only once
+    /// to each new leader.
+    async fn report_claims(&self) -> Infallible {
         let mut epochs = self.store().aggregator();
         loop {
             let current = *epochs.borrow_and_update();
@@ -351,9 +379,10 @@ impl Jobs {
             // starts the period in which lease holders must report to it. If this node is no longer the
             // leader, the call drops its leader state and so frees the blobs that were pinned there.
             let _ = self.as_leader();
-            let report = self.claims.report();
+            let takes_new = lock(&self.fitness).is_fit(Instant::now());
+            let report = self.claims.report(takes_new);
             let mut is_idle = false;
-            let has_claims = !report.claims.is_empty();
+            let has_claims = !report.claims.is_empty() || !self.claims.is_empty();
             let asked = self.try_call::<BTreeMap<u64, LeaseState>>(Request::Claims(report));
             if let Ok(Some(Ok(answers))) = timeout(CLAIM_TIMEOUT, asked).await {
                 self.claims.update(answers);
@@ -374,10 +403,11 @@ impl Jobs {
     /// # Errors
     /// See [`Error`].
     pub async fn put(&self, job: &JobName, round: u64, fence: Fence, bytes: Bytes) -> Result<Stored, Error> {
-        let _activity = self.begin(job, fence)?;
+        let mut activity = self.begin(job, fence)?;
         let mut upload = self.store().blobs().upload_file();
         upload.write(&bytes).await?;
-        self.commit(job, Some(round), fence, &upload.finish().await?, None).await
+        let stored = self.commit(job, Some(round), fence, &upload.finish().await?, None).await;
+        stored.inspect(|_| activity.succeeded())
     }
 
     /// Stores `blob` as the checkpoint of `round`, or of the next round if that is `None`. The blob is a file

@@ -2,6 +2,7 @@
 //! changes.
 
 use std::fs;
+use std::io::Read as _;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 
@@ -91,7 +92,7 @@ fn a_leader_with_a_full_disk_is_reported_and_replaced() {
     wait_for("a put beyond the leader's disk", || {
         (hosts.run(2, "checkpoint-store put --job a two").0 == 0).then_some(())
     });
-    hosts.exits(2, "checkpoint-store status", 1, "node 1: the disk of store is full");
+    hosts.exits(2, "checkpoint-store status", 1, "node 1: the disk of store/node-1.redb is full");
     assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
 }
 
@@ -157,6 +158,84 @@ fn a_host_reinstalled_with_its_first_cluster_file_does_not_continue_alone() {
     hosts.ok(1, "rm -r store");
     hosts.start(1, "--node 1");
     hosts.ok(1, "checkpoint-store status --wait 60 && checkpoint-store get --job a out && cmp out first");
+}
+
+#[test]
+fn a_cloned_disk_is_named_and_does_not_displace_its_original() {
+    let mut hosts = Hosts::running("");
+    // Host 2 gets a copy of host 3's disk, and so starts as node 3.
+    (2..=3).for_each(|host| hosts.stop(host));
+    hosts.ok(2, "rm -r store serve.log && cp -r ../host3/store .");
+    hosts.start(3, "");
+    hosts.ok(3, "checkpoint-store put --job a cluster.toml");
+    hosts.start(2, &format!("--bind {}2", hosts.network));
+    assert_eq!(hosts.daemons.get_mut(&2).unwrap().wait().code(), Some(1));
+    let log = hosts.read(2, "serve.log");
+    assert!(
+        log.contains(&format!(
+            "already runs as node 3 at {}3, so this host's disk is a clone",
+            hosts.network
+        )),
+        "{log}"
+    );
+    assert!((1..=3).all(|host| !hosts.read(host, "serve.log").contains("--recover")));
+    hosts.ok(3, "checkpoint-store put --job a --round 2 cluster.toml");
+}
+
+#[test]
+fn leases_beyond_the_limit_are_refused_and_the_host_keeps_answering() {
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {}1", hosts.network));
+    hosts.start(1, "");
+    hosts.logs(1, "ready for jobs");
+    let claim = || {
+        let (mut socket, mut status) = (hosts.request(1, "POST", "/v1/jobs/a/lease"), [0; 12]);
+        socket.read_exact(&mut status).unwrap();
+        status.ends_with(b"200").then_some(socket)
+    };
+    let mut claims: Vec<_> = (0..600).filter_map(|_| claim()).collect();
+    assert_eq!(claims.len(), 256);
+    hosts.exits(1, "checkpoint-store run --job b --dir ckpt -- true", 1, "limit of 256 clients");
+    hosts.ok(1, "checkpoint-store status && checkpoint-store put --job b cluster.toml");
+    claims.pop();
+    wait_for("a free place", claim);
+}
+
+/// A file system on a loop device, mounted as a host's store folder.
+struct Volume<'a>(&'a Hosts, u8);
+
+impl Drop for Volume<'_> {
+    fn drop(&mut self) {
+        // The loop device is detached once the host's daemon has exited.
+        self.0.run(self.1, "fsfreeze --unfreeze store; umount --lazy store");
+    }
+}
+
+#[test]
+#[ignore = "needs root and a loop device"]
+fn a_leader_with_a_frozen_file_system_gives_up_leadership_and_its_lease() {
+    let hosts = Hosts::three("");
+    hosts.ok(1, "truncate -s 64M image && mkfs.ext4 -q image && mkdir store && mount -o loop image store");
+    let serve = |host| format!("checkpoint-store serve --listen $CHECKPOINT_STORE_URL --node {host}");
+    let _daemons = [1, 2, 3].map(|host| hosts.spawn(host, &serve(host), "serve.log"));
+    // Dropped before the daemons, because a process that waits for a frozen file system cannot be killed.
+    let _volume = Volume(&hosts, 1);
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    hosts.lead(1);
+    let _run = hosts.spawn(1, "checkpoint-store run --job a --dir ckpt -- sleep 600", "run.log");
+    wait_for("the lease", || hosts.read(1, "run.log").contains("starting").then_some(()));
+
+    hosts.ok(1, "fsfreeze --freeze store");
+    let trouble = "the disk of store/node-1.redb does not respond";
+    hosts.logs(1, &format!("this host cannot store checkpoints: {trouble}"));
+    assert!(hosts.http(1, "GET", "/health").starts_with("HTTP/1.1 503"));
+    wait_for("the end of the lease", || hosts.read(1, "run.log").contains(trouble).then_some(()));
+    hosts.ok(2, "checkpoint-store put --job b cluster.toml");
+    hosts.exits(2, "checkpoint-store status", 1, &format!("node 1: {trouble}"));
+
+    hosts.ok(1, "fsfreeze --unfreeze store");
+    hosts.logs(1, "this host can store checkpoints again");
+    hosts.ok(1, "checkpoint-store status --wait 60");
 }
 
 /// Returns a UDP port P such that both P and P + 1 are free, as a host needs.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -159,17 +161,20 @@ impl Hosts {
         });
     }
 
-    /// Sends an HTTP request to the daemon of `host`, and returns the raw response with its headers.
-    pub(crate) fn http(&self, host: u8, method: &str, path: &str) -> String {
-        use std::io::{Read as _, Write as _};
-        let (mut socket, mut response) = (
-            std::os::unix::net::UnixStream::connect(self.dir(host).join("api.sock")).unwrap(),
-            String::new(),
-        );
+    /// Sends an HTTP request to the daemon of `host`, and returns the connection.
+    pub(crate) fn request(&self, host: u8, method: &str, path: &str) -> UnixStream {
+        let mut socket = UnixStream::connect(self.dir(host).join("api.sock")).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let headers =
             "host: localhost\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: 2";
         socket.write_all(format!("{method} {path} HTTP/1.1\r\n{headers}\r\n\r\n{{}}").as_bytes()).unwrap();
-        socket.read_to_string(&mut response).unwrap();
+        socket
+    }
+
+    /// Sends an HTTP request to the daemon of `host`, and returns the raw response with its headers.
+    pub(crate) fn http(&self, host: u8, method: &str, path: &str) -> String {
+        let mut response = String::new();
+        self.request(host, method, path).read_to_string(&mut response).unwrap();
         response
     }
 

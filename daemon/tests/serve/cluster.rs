@@ -60,7 +60,7 @@ pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     pub(crate) nodes: Vec<NodeId>,
     /// The replication plane and the learning plane.
-    planes: [ChannelNetwork; 2],
+    pub(crate) planes: [ChannelNetwork; 2],
     hosts: Arc<BTreeMap<NodeId, Mutex<Host>>>,
     seed: u64,
     begun: Instant,

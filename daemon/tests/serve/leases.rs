@@ -13,27 +13,32 @@ use crate::cluster::{BOUND, Cluster, STORES, job, read, value};
 
 const FAILOVER: Duration = Duration::from_secs(3);
 
-struct Trainer {
-    jobs: Arc<Jobs>,
+pub(crate) struct Trainer {
+    pub(crate) jobs: Arc<Jobs>,
     job: JobName,
-    claim: LeaseClaim,
+    pub(crate) claim: LeaseClaim,
 }
 
 impl Trainer {
-    async fn on(cluster: &Cluster, node: NodeId) -> Self {
+    pub(crate) async fn on(cluster: &Cluster, node: NodeId) -> Self {
         Self::of(cluster, node, job(), None).await
     }
 
-    async fn of(cluster: &Cluster, node: NodeId, job: JobName, progress_timeout: Option<Duration>) -> Self {
+    pub(crate) async fn of(
+        cluster: &Cluster,
+        node: NodeId,
+        job: JobName,
+        progress_timeout: Option<Duration>,
+    ) -> Self {
         let jobs = cluster.ready(node).await;
         Self { claim: jobs.claim(job.clone(), progress_timeout), jobs, job }
     }
 
-    async fn until(&mut self, wanted: impl Fn(&LeaseState) -> bool) -> LeaseState {
+    pub(crate) async fn until(&mut self, wanted: impl Fn(&LeaseState) -> bool) -> LeaseState {
         timeout(BOUND, self.claim.state.wait_for(wanted)).await.unwrap().unwrap().clone()
     }
 
-    async fn token(&mut self) -> u64 {
+    pub(crate) async fn token(&mut self) -> u64 {
         match self.until(|state| *state != LeaseState::Waiting).await {
             LeaseState::Held { token } => token,
             state => panic!("{state:?}"),
@@ -41,7 +46,7 @@ impl Trainer {
     }
 
     /// Writes `round`, and retries after failures as a real client would.
-    async fn put(&self, token: u64, round: u64) -> Result<(), Error> {
+    pub(crate) async fn put(&self, token: u64, round: u64) -> Result<(), Error> {
         loop {
             match self.jobs.put(&self.job, round, Fence::Lease(token), value(round)).await {
                 Err(Error::Unavailable(_)) => sleep(Duration::from_millis(250)).await,
@@ -52,7 +57,7 @@ impl Trainer {
 }
 
 /// Runs `test` once per backend, passing a running cluster and the IDs of its leader and two followers.
-fn on_every_store(test: impl AsyncFn(&Cluster, [NodeId; 3])) {
+pub(crate) fn on_every_store(test: impl AsyncFn(&Cluster, [NodeId; 3])) {
     for store in STORES {
         simulate(1, async {
             let cluster = Cluster::running(store).await;

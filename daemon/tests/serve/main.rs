@@ -8,6 +8,7 @@ mod chunks;
 mod cluster;
 mod disks;
 mod fencing;
+mod health;
 mod http;
 mod jobs;
 mod leases;

@@ -396,6 +396,7 @@ _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
     "leased": Leased,
     "no_checkpoint": NoCheckpoint,
     "not_ready": NotReady,
+    "refused": Refused,
     "too_large": TooLarge,
     "unavailable": Unavailable,
 }

@@ -40,7 +40,7 @@ use crate::refill::{Donor, Donors, Seed, includes_leader};
 use crate::storage::{Batch, StorageError};
 use crate::timers::Timers;
 use crate::transfer::{PullError, Transfers, stall_timeout};
-use crate::transport::{Class, Frame};
+use crate::transport::{Class, Frame, Transport};
 use crate::wire;
 
 /// How long a starting node waits for running peers to connect, and for each reply. The timeout is extended
@@ -110,6 +110,14 @@ pub fn admit(config: &StoreConfig, site: Site, bootstrap: Bootstrap, nonce: u64)
         tasks.spawn(node.check_with_late_peers());
         Ok(Site { observer: gate.clone(), transport: gated(tasks), ..site })
     })
+}
+
+/// Returns whether `peer` answers on `transport` and is admitted to a cluster. The request is that of a
+/// starting node, so the peer answers it without its backend or its disk.
+pub(crate) async fn ping(transport: &dyn Transport, peer: NodeId) -> bool {
+    let head = wire::encode(&(None::<gate::Stamp>, None::<AdmissionState>));
+    let response = transport.request(peer, Class::Heartbeat, Frame::new(wire::ADMISSION_SURVEY, head)).await;
+    response.is_ok_and(|response| matches!(gate::unstamp(response), Ok((Some(_), _))))
 }
 
 /// A starting node that is trying to be admitted to its cluster.

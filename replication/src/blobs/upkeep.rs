@@ -82,9 +82,8 @@ impl Blobs {
             // Wait for any running sync before freeing the ranges. Otherwise a new chunk could be written to
             // one of the ranges, and the sync would record it as durable in place of the old chunk.
             let _syncing = blobs.0.syncing.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut index = blobs.index();
-            garbage.into_iter().for_each(|range| index.space.free(range));
-            file.truncate(index.space.end());
+            garbage.into_iter().for_each(|range| blobs.index().space.free(range));
+            file.truncate(|| blobs.index().space.end());
         };
         self.offload_write(free).await;
         true

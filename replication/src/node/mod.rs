@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 pub use self::network::{Addresses, Faults, LearningPlane, Network, Planes, QuicNetwork};
-use crate::admission::{Bootstrap, ClusterId, admit, cluster_of};
+use crate::admission::{Bootstrap, ClusterId, admit, cluster_of, ping};
 use crate::backend::{StoreConfig, open};
 use crate::blobs::PinnedBlob;
 use crate::checkpoint::{NodeId, Record, Slot};
@@ -235,7 +235,49 @@ impl Node {
     /// closed, and the process should exit.
     pub async fn failure(&self) -> String {
         // `None` would mean that all supervisors were dropped, which cannot happen while `self` holds one.
-        self.supervisor.failure().await.unwrap_or_default()
+        let reason = self.supervisor.failure().await.unwrap_or_default();
+        self.disk_failure().unwrap_or(reason)
+    }
+
+    /// A failed disk also stops the backend, whose own error does not name the cause.
+    fn disk_failure(&self) -> Option<String> {
+        Some(self.storage.as_ref()?.disk().failure()?.to_string())
+    }
+
+    /// Returns why this node cannot write to its disk now, with the remedy. Never waits for the disk.
+    #[must_use]
+    pub fn disk_trouble(&self) -> Option<String> {
+        self.disk_failure().or_else(|| self.supervisor.disk().trouble.clone())
+    }
+
+    /// Makes a small test write, so that [`disk_trouble`](Self::disk_trouble) is also current while the store
+    /// is idle. Stays pending while the disk hangs. Do not cancel it, or run two at once.
+    pub async fn probe_disk(&self) {
+        if let Some(storage) = &self.storage {
+            storage.disk().probe().await;
+        }
+    }
+
+    /// Returns the free space on the disk in bytes, as of the last [probe](Self::probe_disk).
+    #[must_use]
+    pub fn free_disk_bytes(&self) -> Option<u64> {
+        self.storage.as_ref()?.disk().free_bytes()
+    }
+
+    /// Returns a counter that changes while checkpoint bytes are being transferred, or a slow disk is writing
+    /// them.
+    #[must_use]
+    pub fn progress(&self) -> u64 {
+        self.store.progress().wrapping_add(self.supervisor.disk().progress)
+    }
+
+    /// Returns whether the store of `peer` answers on the replication plane. There is no timeout.
+    pub async fn ping(&self, peer: NodeId) -> bool {
+        match self.cluster_id {
+            Some(_) => ping(&*self.planes.replication, peer).await,
+            // Such a cluster has no admission, and so no request that every backend answers.
+            None => self.planes.replication.connected().borrow().contains(&peer),
+        }
     }
 
     /// Checks that the disk still works, by flushing it. A store stops when its disk fails, so call this to

@@ -6,10 +6,11 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 
 use redb::StorageBackend;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
@@ -21,6 +22,11 @@ use super::simulated::Gate;
 /// Free disk space that is kept for the database, in bytes. Chunks must not use it: even deleting a
 /// checkpoint writes to the database, so a completely full disk could not be cleaned up.
 pub const RESERVED_BYTES: u64 = 8 * 1024 * 1024;
+
+/// Size of the pieces in which a sync hands its data to the device. The kernel would otherwise submit many
+/// megabytes as one request. Under a cgroup's I/O limit that request is held back as a whole, so the device
+/// would seem to complete nothing, and the watchdog would report it as hung.
+const WRITEBACK_BYTES: u64 = 1024 * 1024;
 
 #[derive(Debug)]
 enum Backing {
@@ -40,7 +46,13 @@ pub(crate) struct ChunkFile {
     /// If set, all further changes to the file fail with this error. Each change holds the read lock while it
     /// runs, so setting the error waits for running changes.
     unwritable: RwLock<Option<StorageError>>,
+    /// The first I/O error of a write. The watchdog then stops the node, as after a failed database write.
+    failure: OnceLock<StorageError>,
     full: AtomicBool,
+    /// The ranges written since the last sync began, of at most [`WRITEBACK_BYTES`] each.
+    unsynced: Mutex<Vec<Range<u64>>>,
+    /// Bytes that the sync in progress has to write.
+    syncing_bytes: AtomicU64,
     /// Start times of the writes and syncs in progress, from which the watchdog detects an unresponsive disk.
     running: Mutex<Vec<Instant>>,
     /// Set if the file is on a simulated disk, which can hang.
@@ -65,7 +77,10 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 fn explain(file: &str, error: &io::Error) -> StorageError {
     match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::Full { file: file.into() },
+        // A file that has reached its maximum size, such as 4 GiB on FAT, is no fault of the disk.
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
+            StorageError::Full { file: file.into() }
+        }
         _ => StorageError::Io { file: file.into(), reason: error.to_string() },
     }
 }
@@ -75,6 +90,13 @@ fn require_reserve(file: &File) -> io::Result<()> {
     // Some file systems report a total size of 0. Do not treat them as full.
     let is_full = space.f_blocks > 0 && space.f_bavail.saturating_mul(space.f_frsize) < RESERVED_BYTES;
     if is_full { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+}
+
+/// Starts writing `range` to the device. Errors are left to the sync that follows.
+fn start_writeback(file: &File, range: &Range<u64>) {
+    let (offset, bytes) = (range.start as _, (range.end - range.start) as _);
+    // SAFETY: the call takes no pointers, and `file` keeps the descriptor open.
+    unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes, libc::SYNC_FILE_RANGE_WRITE) };
 }
 
 impl ChunkFile {
@@ -112,8 +134,19 @@ impl ChunkFile {
             Backing::Absent => Ok(0),
         };
         let length = Mutex::new(length.map_err(|error| explain(&name, &error))?);
-        let (unwritable, full, running) = Default::default();
-        Ok(Self { name, backing, length, unwritable, full, running, gate: None })
+        let (unwritable, failure, full, unsynced, syncing_bytes, running) = Default::default();
+        Ok(Self {
+            name,
+            backing,
+            length,
+            unwritable,
+            failure,
+            full,
+            unsynced,
+            syncing_bytes,
+            running,
+            gate: None,
+        })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -137,6 +170,14 @@ impl ChunkFile {
         let space = require_reserve(file).map_err(|error| explain(&self.name, &error));
         self.full.store(matches!(space, Err(StorageError::Full { .. })), Ordering::Relaxed);
         space
+    }
+
+    pub(super) fn failure(&self) -> Option<&StorageError> {
+        self.failure.get()
+    }
+
+    pub(super) fn syncing_bytes(&self) -> u64 {
+        self.syncing_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the start time of the oldest change in progress.
@@ -179,6 +220,17 @@ impl ChunkFile {
             }
             Backing::Absent => Err(ErrorKind::NotFound.into()),
         });
+        if written.is_ok() {
+            let mut unsynced = locked(&self.unsynced);
+            match unsynced.last_mut().filter(|last| last.end <= offset && end - last.start <= WRITEBACK_BYTES)
+            {
+                Some(last) => last.end = end,
+                None => unsynced.push(offset..end),
+            }
+        }
+        if let Err(error @ StorageError::Io { .. }) = &written {
+            self.failure.get_or_init(|| error.clone());
+        }
         let is_full = matches!(written, Err(StorageError::Full { .. }));
         if !self.full.swap(is_full, Ordering::Relaxed) && is_full {
             tracing::warn!(
@@ -192,14 +244,20 @@ impl ChunkFile {
     /// Makes all writes durable. After a failed sync all further changes are refused, because the kernel may
     /// have dropped the unsynced writes.
     pub(super) fn sync(&self) -> Result<(), StorageError> {
+        let ranges = std::mem::take(&mut *locked(&self.unsynced));
+        self.syncing_bytes.store(ranges.iter().map(|range| range.end - range.start).sum(), Ordering::Relaxed);
         let synced = self.change(|| {
             let synced = match &self.backing {
-                Backing::File(file) => file.sync_data(),
+                Backing::File(file) => {
+                    ranges.iter().for_each(|range| start_writeback(file, range));
+                    file.sync_data()
+                }
                 Backing::Simulated(backend) => backend.sync_data(),
                 Backing::Absent => Ok(()),
             };
             synced.map_err(io::Error::other)
         });
+        self.syncing_bytes.store(0, Ordering::Relaxed);
         synced.inspect_err(|error| self.refuse_changes(error.clone()))
     }
 
@@ -212,19 +270,26 @@ impl ChunkFile {
         }
     }
 
-    /// Shortens the file to at most `bytes`. Nothing beyond that may be in use.
-    pub(crate) fn truncate(&self, bytes: u64) {
+    /// Shortens the file to `end()`, the offset from which nothing is in use. No write runs between that call
+    /// and the truncation, so the caller need not hold a lock, which could stay locked on a frozen disk.
+    pub(crate) fn truncate(&self, end: impl Fn() -> u64) {
+        if end() >= self.len() {
+            return;
+        }
+        let unwritable = self.unwritable.write().unwrap_or_else(PoisonError::into_inner);
+        let (_running, bytes) = (self.begin(), end());
+        if unwritable.is_some() || bytes >= self.len() {
+            return;
+        }
+        let truncated = match &self.backing {
+            Backing::File(file) => file.set_len(bytes),
+            Backing::Simulated(backend) => backend.set_len(bytes),
+            Backing::Absent => return,
+        };
         // Failure is harmless: it only affects the apparent size of the file.
-        let _ = self.change(|| {
-            let mut length = locked(&self.length);
-            match &self.backing {
-                Backing::File(file) if bytes < *length => file.set_len(bytes)?,
-                Backing::Simulated(backend) if bytes < *length => backend.set_len(bytes)?,
-                _ => return Ok(()),
-            }
-            *length = bytes;
-            Ok(())
-        });
+        if truncated.is_ok() {
+            *locked(&self.length) = bytes;
+        }
     }
 
     /// Waits for running changes and refuses later ones, so that the next owner of the store has the file to

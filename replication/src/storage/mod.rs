@@ -7,6 +7,7 @@
 //!   database    one redb file: integrity check on opening, translation of redb's errors
 //!   medium      the file itself, which allocates disk space when it grows
 //!   overlay     opens a file without changing it
+//!   probe       test writes and device statistics, for the watchdog
 //!   simulated   an in-memory disk with power cuts and faults
 //! ```
 //!
@@ -22,6 +23,7 @@ mod database;
 mod error;
 mod medium;
 mod overlay;
+mod probe;
 mod simulated;
 mod writer;
 
@@ -43,6 +45,7 @@ pub(crate) use self::database::Tables;
 use self::database::{Database, META};
 pub use self::error::StorageError;
 use self::medium::SharedBackend;
+use self::probe::Probe;
 use self::simulated::Gate;
 pub use self::simulated::{DiskFault, SimulatedDisk};
 use self::writer::{Lane, Mode, WhenFull, Writer};
@@ -110,13 +113,16 @@ pub struct Storage(Arc<Handle>);
 struct Handle(Arc<Writer>);
 
 /// The writes that are waiting for a disk.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
-    /// Whether the disk is full.
-    pub(crate) full: bool,
-    /// Start time of the oldest pending flush.
+    /// Why the disk refuses writes for now: it is full, or the last probe has failed.
+    pub(crate) refusal: Option<StorageError>,
+    /// Start time of the oldest pending write, flush or probe.
     pub(crate) since: Option<Instant>,
     pub(crate) bytes: u64,
+    /// While a write is pending: a counter that changes whenever the device completes any write, if the
+    /// kernel keeps one.
+    pub(crate) device_writes: Option<u64>,
 }
 
 /// A handle with which the watchdog monitors the pending writes of a [`Storage`]. It does not keep the file
@@ -132,6 +138,21 @@ impl Disk {
 
     pub(crate) fn file(&self) -> &str {
         self.0.file()
+    }
+
+    /// Returns the error that has stopped all writes permanently.
+    pub(crate) fn failure(&self) -> Option<StorageError> {
+        self.0.failure()
+    }
+
+    /// Makes a test write. Its outcome appears in the [backlog](Self::backlog).
+    pub(crate) async fn probe(&self) {
+        self.0.probe.run(self.file()).await;
+    }
+
+    /// Returns the free space as of the last probe.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.0.probe.findings().free_bytes
     }
 }
 
@@ -174,6 +195,7 @@ impl Storage {
             database,
             medium,
             ChunkFile::open(&chunks)?,
+            Probe::beside(path),
             path.display().to_string(),
             Mode::Thread,
         ))
@@ -191,6 +213,7 @@ impl Storage {
             database,
             medium,
             ChunkFile::inspect(&chunks)?,
+            Probe::without_files(None),
             path.display().to_string(),
             Mode::Thread,
         ))
@@ -236,7 +259,8 @@ impl Storage {
         let medium = SharedBackend::of(database);
         let database = Database::on(medium.clone(), file.clone())?;
         database.require_current_format()?;
-        Self::start(Writer::new(database, medium, ChunkFile::on(chunks, gate)?, file, mode))
+        let chunks = ChunkFile::on(chunks, gate.clone())?;
+        Self::start(Writer::new(database, medium, chunks, Probe::without_files(gate), file, mode))
     }
 
     fn start(writer: Writer) -> Result<Self, StorageError> {

@@ -22,6 +22,9 @@ pub enum DiskFault {
     ReadOnly,
     /// Writes and flushes stay pending, as on a frozen file system. Reads work.
     Hung,
+    /// Like [`Hung`](Self::Hung), but the device keeps completing earlier writes, as an SD card does during a
+    /// long sync.
+    Busy,
 }
 
 /// An in-memory disk that outlives the node that uses it. Clones share the disk.
@@ -113,7 +116,18 @@ impl Gate {
     /// After a power cut the gate is open, so that the pending writes of the crashed node fail.
     pub(super) fn is_closed(&self) -> bool {
         let state = self.disk.state();
-        state.fault == Some(DiskFault::Hung) && state.power_cuts == self.power_cuts
+        matches!(state.fault, Some(DiskFault::Hung | DiskFault::Busy)) && state.power_cuts == self.power_cuts
+    }
+
+    pub(super) async fn probe(&self) -> io::Result<()> {
+        self.pass().await;
+        Handle { disk: self.disk.clone(), file: 0, power_cuts: self.power_cuts }.writable().map(drop)
+    }
+
+    pub(super) fn device_writes(&self) -> u64 {
+        let mut state = self.disk.state();
+        state.device_writes += u64::from(state.fault != Some(DiskFault::Hung));
+        state.device_writes
     }
 
     pub(crate) async fn pass(&self) {
@@ -134,6 +148,7 @@ struct State {
     power_cuts: u64,
     fail_next_sync: bool,
     fault: Option<DiskFault>,
+    device_writes: u64,
     /// The writer of the storage that was opened last.
     writer: Weak<Writer>,
 }

@@ -22,6 +22,7 @@ use super::chunks::ChunkFile;
 use super::database::{Changes, Database, META};
 use super::error::StorageError;
 use super::medium::SharedBackend;
+use super::probe::Probe;
 use super::simulated::Gate;
 
 /// Backpressure limit: [`Writer::room`] waits while more than this many bytes are queued.
@@ -29,11 +30,6 @@ const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
 /// If more than this many bytes are queued, they are committed even though no flush was requested.
 const AUTO_COMMIT_BYTES: usize = 4 * 1024 * 1024;
-
-/// Approximate upper bound on the bytes that one sync of the chunk file writes. The watchdog, which detects
-/// stalled disks, allows more time for a larger backlog. This amount is therefore added to the backlog while
-/// the chunk file is busy, so that a long sync is not mistaken for a stall.
-const SYNCED_CHUNK_BYTES: u64 = 32 * 1024 * 1024;
 
 /// Estimated overhead of a queued row, in bytes. It is added to the size of the row's key and value.
 const ROW_BYTES: usize = 64;
@@ -158,6 +154,7 @@ pub(super) struct Writer {
     /// The underlying file, from which the database is reopened. `None` once the file is released.
     medium: Mutex<Option<SharedBackend>>,
     pub(super) chunks: ChunkFile,
+    pub(super) probe: Probe,
     file: String,
     mode: Mode,
     /// Number of durable transactions since the file was created.
@@ -178,6 +175,7 @@ impl Writer {
         database: Database,
         medium: SharedBackend,
         chunks: ChunkFile,
+        probe: Probe,
         file: String,
         mode: Mode,
     ) -> Self {
@@ -185,6 +183,7 @@ impl Writer {
             database: Mutex::new(Some(Arc::new(database))),
             medium: Mutex::new(Some(medium)),
             chunks,
+            probe,
             file,
             mode,
             commits: AtomicU64::new(0),
@@ -247,18 +246,29 @@ impl Writer {
         self.queue().full || self.chunks.is_full()
     }
 
-    /// Returns the writes that are waiting for the disk. `None` after a permanent error or once the file is
-    /// released.
+    /// Returns the error that has stopped all writes, unless that is only the closing of the file. A failed
+    /// write to the chunk file stops the database too.
+    pub(super) fn failure(&self) -> Option<StorageError> {
+        if let Some(error) = self.chunks.failure() {
+            self.fail(error.clone());
+        }
+        self.queue().failed.clone().filter(|error| !matches!(error, StorageError::Closed { .. }))
+    }
+
+    /// Returns the writes that are waiting for the disk, or `None` once the file is released.
     pub(super) fn backlog(&self) -> Option<Backlog> {
+        let probed = self.probe.findings().clone();
+        let is_full = probed.is_full() || self.is_full();
         let queue = self.queue();
-        let (since, committing) = queue.committing;
-        let chunks_since = self.chunks.busy_since();
-        let backlog = Backlog {
-            full: queue.full || self.chunks.is_full(),
-            since: since.or_else(|| queue.oldest_waiter()).into_iter().chain(chunks_since).min(),
-            bytes: (queue.bytes + committing) as u64 + chunks_since.map_or(0, |_| SYNCED_CHUNK_BYTES),
-        };
-        queue.failed.is_none().then_some(backlog)
+        let (committing_since, committing) = queue.committing;
+        let pending = [committing_since, queue.oldest_waiter(), self.chunks.busy_since(), probed.since];
+        let since = pending.into_iter().flatten().min();
+        (!queue.released).then(|| Backlog {
+            refusal: probed.error.or_else(|| is_full.then(|| StorageError::Full { file: self.file.clone() })),
+            since,
+            bytes: (queue.bytes + committing) as u64 + self.chunks.syncing_bytes(),
+            device_writes: since.and_then(|_| self.probe.device_writes()),
+        })
     }
 
     /// Queues changes behind everything queued before.

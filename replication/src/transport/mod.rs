@@ -296,6 +296,10 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 
     fn traffic(&self) -> Traffic;
 
+    /// Gives up on the connection to `peer`, which has stopped answering, without waiting for its idle
+    /// timeout. A new connection is made once the peer is reachable.
+    fn disconnect(&self, _peer: NodeId) {}
+
     /// Closes all connections and the socket. Peers notice it at once. Idempotent.
     async fn close(&self);
 }

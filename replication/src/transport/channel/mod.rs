@@ -744,6 +744,10 @@ impl Transport for ChannelTransport {
         model.connected(self.endpoint.id).into_iter().map(trip).collect()
     }
 
+    fn disconnect(&self, peer: NodeId) {
+        self.net.change(Scope::Of(peer), |model| model.disconnect(Pair::new(self.endpoint.id, peer)));
+    }
+
     fn progress(&self, peer: Option<NodeId>) -> u64 {
         let (model, local) = (lock(&self.net.model), self.endpoint.id);
         self.net.flows.progress(local, peer, |peer| model.carries(local, peer) && model.carries(peer, local))

@@ -351,6 +351,14 @@ impl Model {
         }
     }
 
+    /// Ends the connection of `pair` before its idle timeout, if its link is down.
+    pub(super) fn disconnect(&mut self, pair: Pair) {
+        if let Some(connection) = self.connections.get_mut(&pair).filter(|it| it.up && !it.reachable) {
+            connection.lose();
+            self.changed.insert(pair);
+        }
+    }
+
     /// Returns, for each node, the peers whose connection changed since the last call, and whether each is
     /// connected now.
     pub(super) fn take_changed(&mut self) -> BTreeMap<NodeId, Vec<(NodeId, bool)>> {

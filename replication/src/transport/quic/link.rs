@@ -19,10 +19,12 @@
 //! send ([`Shared::connection`]), and closed when unused ([`super::demand`]).
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::rustls::pki_types::CertificateDer;
 use quinn::{Connection, ConnectionError, Endpoint, Incoming, SendStream, VarInt};
@@ -84,6 +86,14 @@ pub const RETIREMENT: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent incoming handshakes. Further ones are refused, and their diallers retry.
 pub const MAX_HANDSHAKES: usize = 256;
+
+/// How often, and at which minimum interval, a node's connected process is pinged before it counts as dead
+/// and a process at another address may replace it.
+const FIRST_PROCESS_PINGS: u32 = 4;
+const FIRST_PROCESS_PING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Prefix of the reason with which a second process of a node is refused.
+const ALREADY_RUNNING: &str = "another process already runs as node";
 
 /// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
@@ -420,12 +430,40 @@ async fn accept_connection(
     if peer == CLIENT {
         return Ok((Admitted::Client(link, counting), send));
     }
+    refuse_second_process(shared, &link).await.inspect_err(|failure| close_on(&link.connection, failure))?;
     let (entry, replaced) = shared.pool.admit(link, counting).map_err(|Duplicate(entry)| {
         // Closing immediately is safe: the dialling node sends no requests until its greeting is answered.
         entry.link.connection.close(code::DUPLICATE, b"");
         Failure::Duplicate
     })?;
     Ok((Admitted::Peer(entry, replaced), send))
+}
+
+/// Refuses `link` if another process with the same node id is connected and still answers, for example
+/// because the host's disk was cloned. The two would replace each other's connections, and vote twice.
+///
+/// The process at the node's configured address is never refused, so an ordinary restart does not wait.
+async fn refuse_second_process(shared: &Shared, link: &Link) -> Result<(), Failure> {
+    let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
+    let Some(first) = shared.pool.of_other_process(link) else { return Ok(()) };
+    let [here, there] = [&link.connection, &first].map(|connection| canonical(connection.remote_address()));
+    let configured = shared.route_to(link.peer, link.lane).map(|(addr, _)| canonical(addr));
+    if here == there || Some(here) == configured {
+        return Ok(());
+    }
+    let received = || first.stats().udp_rx.datagrams;
+    let (before, pause) = (received(), first.rtt().max(FIRST_PROCESS_PING_INTERVAL));
+    for _ in 0..FIRST_PROCESS_PINGS {
+        // The peer acknowledges a datagram. Sending fails once the connection is closed.
+        if first.send_datagram(Bytes::from_static(&[0])).is_err() {
+            break;
+        }
+        sleep(pause).await;
+        if received() != before && first.close_reason().is_none() {
+            return Err(Failure::Refused(format!("{ALREADY_RUNNING} {} at {}", link.peer, there.ip())));
+        }
+    }
+    Ok(())
 }
 
 /// Identifies the peer by its certificate, and the lane by the application protocol.
@@ -554,6 +592,9 @@ impl Shared {
         let cause = match failure {
             Failure::Tls { alert: NO_APPLICATION_PROTOCOL, .. } => Some(ConnectFailure::Protocol),
             Failure::Tls { .. } => Some(ConnectFailure::Certificate),
+            Failure::RefusedByPeer(reason) if reason.starts_with(ALREADY_RUNNING) => {
+                Some(ConnectFailure::AlreadyRunning(reason.clone()))
+            }
             Failure::Refused(reason) | Failure::RefusedByPeer(reason) => {
                 Some(ConnectFailure::Refused(reason.clone()))
             }

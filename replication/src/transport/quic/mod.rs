@@ -228,6 +228,8 @@ pub enum ConnectFailure {
     Protocol,
     /// The certificates are valid, but one node refused the other for the given reason.
     Refused(String),
+    /// The peer is connected to another process with this node's id. The text says where that process runs.
+    AlreadyRunning(String),
 }
 
 /// Maximum number of refused connections that are remembered, so that a repeated refusal is logged only once.
@@ -583,6 +585,13 @@ impl Transport for QuicTransport {
 
     fn round_trips(&self) -> Vec<(NodeId, Duration)> {
         self.shared.pool.round_trips()
+    }
+
+    fn disconnect(&self, peer: NodeId) {
+        // The pool then closes the bulk connection too.
+        if let Some(connection) = self.shared.pool.live(peer, Lane::Control) {
+            connection.close(link::code::CLOSING, b"");
+        }
     }
 
     fn progress(&self, peer: Option<NodeId>) -> u64 {

@@ -145,6 +145,13 @@ impl Pool {
         lock(&self.state).live(peer, lane).map(|link| link.connection.clone())
     }
 
+    /// Returns the live control connection to the peer of `link`, if it leads to another process of that node.
+    pub(super) fn of_other_process(&self, link: &Link) -> Option<Connection> {
+        let state = lock(&self.state);
+        let current = state.live(link.peer, Lane::Control)?;
+        (current.origin.peer_incarnation != link.origin.peer_incarnation).then(|| current.connection.clone())
+    }
+
     /// Returns the tracker of the open requests to `peer`, or `None` if the peer is not connected.
     pub(super) fn requests(&self, peer: NodeId) -> Option<Arc<Requests>> {
         lock(&self.state).links.get(&(peer, Lane::Control)).map(|link| link.requests.clone())

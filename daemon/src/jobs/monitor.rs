@@ -1,0 +1,140 @@
+//! Checks this host's disk and its connections, and carries out the decisions of [`Fitness`](super::Fitness).
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use replication::transport::{Class, TransportError};
+use replication::{NodeId, Timers};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::claims::Circumstances;
+use super::fitness::{Condition, Contact, Problem, Survey};
+use super::{CLAIM_INTERVAL, Jobs, REQUEST_TAG, Request};
+use crate::{lock, rpc};
+
+/// Pause between two test writes to the disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval of surveys, and the time that a peer has to answer one. The latter is extended on links with
+/// long round trips.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Jobs {
+    /// Returns why this host cannot store checkpoints now, with the remedy: its disk has failed, hangs or is
+    /// full, or one of its ports is blocked. A cluster without a quorum is not a problem of this host.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        self.node.disk_trouble().or_else(|| self.problem.borrow().clone())
+    }
+
+    /// Subscribes to changes of the [problem](Self::problem).
+    pub(crate) fn problems(&self) -> watch::Receiver<Option<String>> {
+        self.problem.subscribe()
+    }
+
+    pub(super) fn condition(&self) -> Condition {
+        let progress = self.node.progress();
+        lock(&self.fitness).condition(progress, Instant::now())
+    }
+
+    /// Runs forever. Each activity has its own loop, because all but the decisions may wait for a long time.
+    pub(super) async fn monitor(&self) -> Infallible {
+        let probing = async {
+            loop {
+                self.node.probe_disk().await;
+                sleep(PROBE_INTERVAL).await;
+            }
+        };
+        let surveying = async {
+            let timers = [&self.node.planes.learning, &self.node.planes.replication]
+                .map(|plane| Timers::new(plane.clone()));
+            loop {
+                let next = Instant::now() + SURVEY_INTERVAL;
+                let [learning, replication] =
+                    timers.each_ref().map(|timers| timers.reply_timeout(SURVEY_INTERVAL));
+                let survey = self.survey(learning.max(replication)).await;
+                lock(&self.fitness).record(survey);
+                sleep_until(next).await;
+            }
+        };
+        let deciding = async {
+            let mut progress = 0;
+            loop {
+                self.decide(&mut progress);
+                sleep(CLAIM_INTERVAL).await;
+            }
+        };
+        let transferring = async {
+            let mut problems = self.problems();
+            loop {
+                // Waiting cannot fail, because `self` owns the sender.
+                let _ = problems.wait_for(Option::is_some).await;
+                let successor = lock(&self.fitness).successor();
+                if successor.is_some() && self.step_down(successor).await.is_ok() {
+                    lock(&self.fitness).transferred_leadership();
+                }
+                sleep(SURVEY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = probing => never,
+            never = surveying => never,
+            never = deciding => never,
+            never = transferring => never,
+        }
+    }
+
+    /// Updates this host's problem, and ends leases. `progress` is the last value of the transfer counters.
+    fn decide(&self, progress: &mut u64) {
+        let (disk, leads, now) = (self.node.disk_trouble(), self.own_epoch().is_ok(), Instant::now());
+        let own_progress = if self.claims.is_empty() { 0 } else { self.node.progress() };
+        let mut fitness = lock(&self.fitness);
+        fitness.update(disk, leads, now);
+        // Once the leader has fetched a checkpoint from this host, only the leader sees its bytes move.
+        let total = own_progress.wrapping_add(fitness.leader().map_or(0, |(_, leader)| leader.progress));
+        let circumstances = Circumstances {
+            problem: fitness.ends_leases(now).map(ToString::to_string),
+            has_quorum: fitness.cluster_has_quorum(),
+            has_moved_bytes: std::mem::replace(progress, total) != total,
+        };
+        let is_cut_off = fitness.problem() == Some(&Problem::NoReplication);
+        let problem = fitness.problem().map(ToString::to_string);
+        drop(fitness);
+        let is_new = self.problem.send_if_modified(|old| std::mem::replace(old, problem.clone()) != problem);
+        if is_new && is_cut_off && leads {
+            // A firewall usually blocks only incoming packets. The followers then still get this leader's
+            // heartbeats, and would elect no successor until the connections time out.
+            let transport = &self.node.planes.replication;
+            transport.peers().into_iter().for_each(|peer| transport.disconnect(peer));
+        }
+        self.claims.expire(&circumstances, now);
+    }
+
+    async fn survey(&self, timeout: Duration) -> Survey {
+        let (begun, peers) = (Instant::now(), self.node.planes.replication.peers());
+        let leader = self.store().aggregator().borrow().map(|epoch| epoch.node);
+        // As long as all is well, a follower asks only the leader, so that the traffic grows linearly with
+        // the number of hosts.
+        let is_well = |leader: &NodeId| lock(&self.fitness).reached(*leader);
+        let peers = leader.filter(is_well).map_or(peers, |leader| vec![leader]);
+        let candidates = self.store().candidates();
+        let contact = async |peer| {
+            (peer, Contact { is_candidate: candidates.contains(&peer), ..self.contact(peer, timeout).await })
+        };
+        let contacts = BTreeMap::from_iter(join_all(peers.into_iter().map(contact)).await);
+        Survey { begun, timeout, quorum: self.quorum(), contacts }
+    }
+
+    async fn contact(&self, peer: NodeId, within: Duration) -> Contact {
+        let request = rpc::encode(REQUEST_TAG, &Request::Condition);
+        let asked = self.node.planes.learning.request(peer, Class::LearningControl, request);
+        let (pinged, answer) = tokio::join!(timeout(within, self.node.ping(peer)), timeout(within, asked));
+        let on_learning = matches!(answer, Ok(Ok(_) | Err(TransportError::Refused { .. })));
+        let reply = answer.ok().and_then(|answer| rpc::decode(answer.ok()?).ok());
+        let condition = reply.and_then(|reply| rpc::typed(reply).ok());
+        Contact { is_candidate: false, on_replication: pinged == Ok(true), on_learning, condition }
+    }
+}

@@ -1,0 +1,131 @@
+//! Finds out whether a disk works while the store has nothing to write, and whether a disk that keeps a write
+//! waiting is busy or hung.
+//!
+//! The probe writes to a file of its own. A failed write to the database or the chunk file stops the store,
+//! but a failed probe loses nothing, so the node can continue when the disk works again.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::fs::{major, minor, statvfs};
+use tokio::time::Instant;
+
+use super::RESERVED_BYTES;
+use super::error::StorageError;
+use super::simulated::Gate;
+use crate::checkpoint::MAX_CHUNK_BYTES;
+
+/// One page, so that the kernel need not read the old content first.
+const PROBE_BYTES: usize = 4096;
+
+/// Position of the number of sectors written in a block device's statistics (Linux,
+/// `Documentation/block/stat.rst`).
+const SECTORS_WRITTEN: usize = 6;
+
+#[derive(Debug)]
+enum Target {
+    File {
+        path: PathBuf,
+        /// The statistics of the block device under the file system. Some file systems, such as btrfs and
+        /// NFS, have no such device.
+        statistics: Option<File>,
+    },
+    Simulated(Gate),
+    /// A [`Device`](super::Device) that has no file system.
+    Nothing,
+}
+
+/// What the probes have found.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Findings {
+    /// Start time of the probe in progress.
+    pub(super) since: Option<Instant>,
+    /// The error of the last probe.
+    pub(super) error: Option<StorageError>,
+    pub(super) free_bytes: Option<u64>,
+}
+
+impl Findings {
+    /// Returns whether the disk has no room for another chunk.
+    pub(super) fn is_full(&self) -> bool {
+        self.free_bytes.is_some_and(|free| free < RESERVED_BYTES + MAX_CHUNK_BYTES as u64)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Probe {
+    target: Target,
+    findings: Mutex<Findings>,
+}
+
+impl Probe {
+    /// Creates the probe for the disk of the database at `path`. Blocks.
+    pub(super) fn beside(path: &Path) -> Self {
+        let open = |device| File::open(format!("/sys/dev/block/{}:{}/stat", major(device), minor(device)));
+        let statistics = path.metadata().and_then(|file| open(file.dev())).ok();
+        let target = Target::File { path: path.with_extension("probe"), statistics };
+        Self { target, findings: Mutex::default() }
+    }
+
+    pub(super) fn without_files(gate: Option<Gate>) -> Self {
+        Self { target: gate.map_or(Target::Nothing, Target::Simulated), findings: Mutex::default() }
+    }
+
+    pub(super) fn findings(&self) -> MutexGuard<'_, Findings> {
+        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes and syncs one page, and records the outcome. Stays pending while the disk hangs. `file` names
+    /// the store in an error.
+    pub(super) async fn run(&self, file: &str) {
+        self.findings().since = Some(Instant::now());
+        let (written, free_bytes) = match &self.target {
+            Target::File { path, .. } => {
+                let path = path.clone();
+                let probed = tokio::task::spawn_blocking(move || (write(&path), free_bytes(&path))).await;
+                // The task fails only if the runtime is shutting down.
+                probed.unwrap_or((Ok(()), None))
+            }
+            Target::Simulated(gate) => (gate.probe().await, None),
+            Target::Nothing => (Ok(()), None),
+        };
+        let error = written.err().map(|error| match error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StorageError::Full { file: file.into() },
+            _ => StorageError::Io { file: file.into(), reason: error.to_string() },
+        });
+        *self.findings() = Findings { since: None, error, free_bytes };
+    }
+
+    /// Returns a counter that changes whenever the device completes a write of any process, or `None` if the
+    /// kernel keeps no such counter. Does not access the disk.
+    pub(super) fn device_writes(&self) -> Option<u64> {
+        match &self.target {
+            Target::File { statistics, .. } => {
+                let mut text = [0; 512];
+                let length = statistics.as_ref()?.read_at(&mut text, 0).ok()?;
+                let sectors =
+                    str::from_utf8(&text[..length]).ok()?.split_whitespace().nth(SECTORS_WRITTEN)?;
+                // The counter stays at zero if the device's statistics are switched off.
+                sectors.parse().ok().filter(|sectors| *sectors > 0)
+            }
+            Target::Simulated(gate) => Some(gate.device_writes()),
+            Target::Nothing => None,
+        }
+    }
+}
+
+fn write(path: &Path) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+    file.write_all_at(&[1; PROBE_BYTES], 0)?;
+    file.sync_data()
+}
+
+fn free_bytes(path: &Path) -> Option<u64> {
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    // Some file systems report a total size of 0. Their free space is unknown.
+    let space = statvfs(folder).ok().filter(|space| space.f_blocks > 0)?;
+    Some(space.f_bavail.saturating_mul(space.f_frsize))
+}
