@@ -165,8 +165,9 @@ fn a_cloned_disk_is_named_and_does_not_displace_its_original() {
     let mut hosts = Hosts::running("");
     // Host 2 gets a copy of host 3's disk, and so starts as node 3.
     (2..=3).for_each(|host| hosts.stop(host));
-    hosts.ok(2, "rm -r store serve.log && cp -r ../host3/store .");
+    hosts.ok(2, "rm -r store serve.log ../host3/serve.log && cp -r ../host3/store .");
     hosts.start(3, "");
+    hosts.logs(3, "ready for jobs");
     hosts.ok(3, "checkpoint-store put --job a cluster.toml");
     hosts.start(2, &format!("--bind {}2", hosts.network));
     assert_eq!(hosts.daemons.get_mut(&2).unwrap().wait().code(), Some(1));
@@ -220,7 +221,7 @@ fn a_leader_with_a_frozen_file_system_gives_up_leadership_and_its_lease() {
     let _daemons = [1, 2, 3].map(|host| hosts.spawn(host, &serve(host), "serve.log"));
     // Dropped before the daemons, because a process that waits for a frozen file system cannot be killed.
     let _volume = Volume(&hosts, 1);
-    hosts.ok(1, "checkpoint-store status --wait 60");
+    (1..=3).for_each(|host| hosts.logs(host, "healthy"));
     hosts.lead(1);
     let _run = hosts.spawn(1, "checkpoint-store run --job a --dir ckpt -- sleep 600", "run.log");
     wait_for("the lease", || hosts.read(1, "run.log").contains("starting").then_some(()));
