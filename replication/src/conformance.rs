@@ -21,6 +21,7 @@ use crate::checkpoint::{
     Slot,
 };
 use crate::error::{Outcome, StoreError};
+pub use crate::limit::with_random_limits;
 use crate::store::{AnyStore, Carrier, Receipt};
 
 /// How long the suite waits for a condition. After this time, the test fails and prints the last observed

@@ -5,6 +5,7 @@
 //! bytes.
 
 use crate::acknowledged::Query;
+use crate::blobs::Promise;
 use crate::checkpoint::{Epoch, Manifest, Record};
 use crate::error::StoreError;
 use crate::store::Receipt;
@@ -41,6 +42,7 @@ pub fn request(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_PIECE => stable(frame, again::<Piece>),
         wire::BLOB_AWAIT => stable(frame, again::<Await>),
         wire::BLOB_PULL => stable(frame, again::<Pull>),
+        wire::BLOB_ABANDONED => stable(frame, again::<Vec<Promise>>),
         wire::LOCAL_EPOCH => stable(frame, again::<Epoch>),
         wire::LOCAL_READ => stable(frame, again::<Query>),
 
@@ -66,6 +68,7 @@ pub fn response(frame: &Frame) -> Result<(), Refusal> {
         wire::BLOB_OFFER | wire::BLOB_MISSING => stable(frame, again::<Holding>),
         wire::BLOB_PIECE => stable(frame, again::<bool>),
         wire::BLOB_PULL => stable(frame, again::<Pulled>),
+        wire::BLOB_ABANDONED => stable(frame, again::<Vec<bool>>),
         wire::MEMBERSHIP => stable(frame, again::<members::Answer>).or_else(|_| raft::fuzz::response(frame)),
         1..=10 => raft::fuzz::response(frame),
         24..=25 => admission::decode(frame, false),

@@ -131,6 +131,7 @@ pub mod fuzz;
 pub mod gossip;
 mod handover;
 pub mod ledger;
+mod limit;
 pub mod liveness;
 pub mod local;
 mod members;

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use crate::admission;
 use crate::archive::{CHECKPOINTS, NODE_STATE, Row, copy_blobs};
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{CheckpointId, Digest, HeldCheckpoint, NodeId, Record, Slot};
+use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
 use crate::members;
 use crate::raft;
+use crate::refill::Salvaged;
 use crate::storage::{Batch, Storage, StorageError};
 
 /// The state of a cluster as found in the storage of one surviving node.
@@ -32,7 +33,7 @@ pub struct Replica {
     /// Checkpoints whose bytes are available, by slot, oldest first.
     rows: Vec<Row>,
     bytes: BTreeMap<Digest, PinnedBlob>,
-    lacking: Vec<CheckpointId>,
+    lacking: Vec<Record>,
     /// The election state of the survivor: the epochs that it promised to support, and the last epoch. It is
     /// copied unchanged to the new nodes, so that their epochs continue to increase.
     node_state: Vec<(Bytes, Bytes)>,
@@ -118,7 +119,7 @@ impl Survivor {
 
     /// Returns the known checkpoints whose bytes are missing. The new cluster starts without them.
     #[must_use]
-    pub fn lacking(&self) -> &[CheckpointId] {
+    pub fn lacking(&self) -> &[Record] {
         match self {
             Self::Raft(survivor) => survivor.lacking(),
             Self::Replica(replica) => &replica.lacking,
@@ -138,20 +139,14 @@ impl Survivor {
 
 impl Replica {
     fn read(storage: &Storage, blobs: &Blobs) -> Result<Option<Self>, StorageError> {
-        let mut bytes = BTreeMap::new();
         let node_state = storage.load(NODE_STATE)?;
-        let (mut rows, mut lacking) = (Vec::<Row>::new(), Vec::new());
-        for (slot, records) in storage.load(CHECKPOINTS)? {
-            let (slot, mut records): Row = (storage.decode(&slot)?, storage.decode(&records)?);
-            bytes
-                .extend(records.iter().filter_map(|record| Some((record.digest, blobs.get(record.digest)?))));
-            lacking.extend(
-                records.iter().filter(|record| !bytes.contains_key(&record.digest)).map(|record| record.id),
-            );
-            records.retain(|record| bytes.contains_key(&record.digest));
-            rows.push((slot, records));
+        let mut records = Vec::new();
+        for (_, row) in storage.load(CHECKPOINTS)? {
+            records.extend(storage.decode::<Vec<Record>>(&row)?);
         }
-        let empty = rows.is_empty() && node_state.is_empty();
+        let empty = records.is_empty() && node_state.is_empty();
+        let Salvaged { slots, bytes, lacking } = Salvaged::of(records, blobs.fallbacks(), blobs);
+        let rows = slots.into_iter().collect();
         Ok((!empty).then_some(Self { rows, bytes, lacking, node_state }))
     }
 
@@ -161,7 +156,7 @@ impl Replica {
         }
         copy_blobs(self.bytes.values(), storage).await?;
         let mut batch = Batch::default();
-        for (slot, records) in self.rows.iter().filter(|(_, records)| !records.is_empty()) {
+        for (slot, records) in &self.rows {
             batch.put(CHECKPOINTS, Storage::encode(slot), Storage::encode(records));
         }
         storage.write(batch);

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::acknowledged::discard_before;
 use crate::archive::NODE_STATE;
+use crate::blobs::{Blobs, FALLBACKS, PinnedBlob};
 use crate::checkpoint::{Digest, Epoch, NodeId, Record, Slot};
 use crate::members::{self, Members};
 use crate::storage::{Batch, Tables};
@@ -50,14 +51,68 @@ impl Donor {
         let slots = self.rows(table).map(|(_, records)| wire::decode::<Vec<Record>>(records));
         Ok(slots.collect::<Result<Vec<_>, _>>()?.concat())
     }
+
+    /// Removes the checkpoints with `lost` bytes from `table`, and adds the older ones that the donor has
+    /// kept in their place.
+    pub(crate) fn salvage(&mut self, table: &str, lost: &BTreeSet<Digest>) -> Result<(), Refusal> {
+        let fallbacks = self.rows(FALLBACKS).map(|(_, record)| wire::decode(record));
+        let fallbacks: Vec<Record> = fallbacks.collect::<Result<_, _>>()?;
+        let slots = salvage(self.records(table)?, fallbacks, |digest| !lost.contains(&digest));
+        let rows = slots.iter().map(|(slot, records)| (wire::encode(slot), wire::encode(records)));
+        self.tables.insert(table.into(), rows.collect());
+        Ok(())
+    }
+}
+
+/// Returns the checkpoints that survive a disaster, by slot and oldest first: those of `records` whose bytes
+/// are available. If one of the `fallbacks` is available and newer than these, it becomes its slot's newest
+/// checkpoint.
+fn salvage(
+    records: impl IntoIterator<Item = Record>,
+    mut fallbacks: Vec<Record>,
+    is_available: impl Fn(Digest) -> bool,
+) -> BTreeMap<Slot, VecDeque<Record>> {
+    fallbacks.sort_by_key(|record| std::cmp::Reverse(record.id));
+    let mut slots: BTreeMap<Slot, VecDeque<Record>> = BTreeMap::new();
+    for record in records.into_iter().chain(fallbacks).filter(|record| is_available(record.digest)) {
+        let slot = slots.entry(record.id.slot).or_default();
+        if slot.back().is_none_or(|newest| newest.id < record.id) {
+            slot.push_back(record);
+        }
+    }
+    slots
+}
+
+/// What is left of a cluster's checkpoints in the store of one surviving node.
+#[derive(Debug, Clone)]
+pub(crate) struct Salvaged {
+    /// The checkpoints whose bytes are available, by slot, oldest first.
+    pub(crate) slots: BTreeMap<Slot, VecDeque<Record>>,
+    pub(crate) bytes: BTreeMap<Digest, PinnedBlob>,
+    /// The acknowledged checkpoints whose bytes are missing or damaged.
+    pub(crate) lacking: Vec<Record>,
+}
+
+impl Salvaged {
+    /// Looks up the survivor's acknowledged `records` and its `fallbacks` in its chunk store, `blobs`.
+    pub(crate) fn of(records: Vec<Record>, fallbacks: Vec<Record>, blobs: &Blobs) -> Self {
+        let lacking = records.iter().filter(|record| !blobs.is_intact(record.digest));
+        let lacking = lacking.cloned().collect();
+        let slots = salvage(records, fallbacks, |digest| blobs.is_intact(digest));
+        let digests = slots.values().flatten().map(|record| record.digest);
+        let bytes = digests.filter_map(|digest| Some((digest, blobs.get(digest)?))).collect();
+        Self { slots, bytes, lacking }
+    }
 }
 
 /// The content of a rebuilt store.
 #[derive(Debug, Default)]
 pub(crate) struct Seed {
     pub(crate) rows: Batch,
-    /// The checkpoints whose bytes the store needs.
+    /// The acknowledged checkpoints.
     pub(crate) records: Vec<Record>,
+    /// The writes in the rebuilt log that are not applied yet. The store must promise to keep their bytes.
+    pub(crate) unapplied: Vec<Record>,
     /// Whether every quorum includes at least one donor. If not, the rebuilt store may lack acknowledged
     /// writes.
     pub(crate) complete: bool,
@@ -66,6 +121,11 @@ pub(crate) struct Seed {
 }
 
 impl Seed {
+    /// Returns all checkpoints whose bytes the store needs, oldest first within a slot.
+    pub(crate) fn needed(&self) -> impl DoubleEndedIterator<Item = &Record> {
+        self.records.iter().chain(&self.unapplied)
+    }
+
     /// Copies all rows of the donor's `table` into the rebuilt store.
     pub(crate) fn copy(&mut self, donor: &Donor, table: &'static str) {
         donor.rows(table).for_each(|(key, value)| self.rows.put(table, key.clone(), value.clone()));
@@ -144,6 +204,16 @@ pub(crate) trait Refill: Send + Sync {
     /// store was rolled back, only if more than this many peers make it.
     fn byzantine_nodes(&self) -> usize {
         0
+    }
+
+    /// For a disaster recovery, removes the checkpoints with `lost` bytes from `donor`, so that each slot
+    /// continues from the newest checkpoint that still exists. Backends that store a record only together
+    /// with its bytes have nothing to remove.
+    ///
+    /// # Errors
+    /// The donor's rows are malformed.
+    fn salvage(&self, _donor: &mut Donor, _lost: &BTreeSet<Digest>) -> Result<(), Refusal> {
+        Ok(())
     }
 
     /// Computes the content of the rebuilt store of node `local` from the stores of `donors`. `lacking` lists

@@ -26,12 +26,13 @@ pub(crate) const RECORDS: u8 = 12;
 /// A deposed aggregator offers its successor a checkpoint that it acknowledged.
 pub(crate) const HANDOVER: u8 = 13;
 
-// The five messages of the blob transfer protocol; see `transfer::protocol`.
+// The messages of the blob transfer protocol; see `transfer::protocol`.
 pub(crate) const BLOB_OFFER: u8 = 16;
 pub(crate) const BLOB_PULL: u8 = 17;
 pub(crate) const BLOB_AWAIT: u8 = 18;
 pub(crate) const BLOB_PIECE: u8 = 19;
 pub(crate) const BLOB_MISSING: u8 = 20;
+pub(crate) const BLOB_ABANDONED: u8 = 21;
 
 /// A starting node asks whether the receiver's store is empty or belongs to a cluster. It also asks for the
 /// latest state of its own store that the receiver has seen, to find out whether that store was restored from

@@ -189,7 +189,7 @@ fn describe(old: &Old, node: NodeId, survivor: &Survivor) -> String {
         }
         Survivor::Replica(_) => writeln!(text, "node {node} has {newest}"),
     };
-    for id in survivor.lacking() {
+    for id in survivor.lacking().iter().map(|record| record.id) {
         let _ = writeln!(text, "checkpoint {id} is lost: its data is missing from this store");
     }
     let missing = match survivor {

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::standing::{Cluster, ClusterId, Mark, Report, Standing, Ticket};
+use crate::blobs::FALLBACKS;
 use crate::changes::Changes;
 use crate::checkpoint::{Epoch, NodeId};
 use crate::config::Site;
@@ -226,7 +227,8 @@ impl Gate {
     /// its own store.
     pub(super) async fn donor(&self) -> Result<Donor, StorageError> {
         self.storage.flush().await?;
-        Ok(Donor { tables: self.storage.dump(self.backend.tables())?, leads: self.state().leads })
+        let tables = self.storage.dump(&[self.backend.tables(), &[FALLBACKS]].concat())?;
+        Ok(Donor { tables, leads: self.state().leads })
     }
 
     fn on_survey(&self, from: NodeId, waiting: Option<AdmissionState>) -> Frame {

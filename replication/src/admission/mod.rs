@@ -120,6 +120,14 @@ pub(crate) async fn ping(transport: &dyn Transport, peer: NodeId) -> bool {
     response.is_ok_and(|response| matches!(gate::unstamp(response), Ok((Some(_), _))))
 }
 
+/// Whether a rebuilt store may give up acknowledged checkpoints whose bytes no peer has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Loss {
+    Refused,
+    /// The operator has asked for a disaster recovery.
+    Accepted,
+}
+
 /// A starting node that is trying to be admitted to its cluster.
 struct Applicant {
     gate: Arc<Gate>,
@@ -195,7 +203,7 @@ impl Applicant {
                 let Some(donors) = self.donors(survey, cluster.id).await else { return Ok(false) };
                 match self.obstacle(survey, cluster.id, &donors).filter(|_| needs_quorum) {
                     Some(obstacle) => obstacle,
-                    None => return self.refill(survey, &donors, cluster).await,
+                    None => return self.refill(survey, &donors, cluster, Loss::Refused).await,
                 }
             }
             Step::Recover { old, new } => return self.recover(survey, old, new).await,
@@ -216,14 +224,16 @@ impl Applicant {
         let Some(mut donors) = self.donors(survey, old).await else { return Ok(false) };
         let is_intact = survey.standing.cluster().is_some();
         if !is_intact && self.obstacle(survey, old, &donors).is_none() {
-            return self.refill(survey, &donors, Cluster { id: old, invited: BTreeMap::new() }).await;
+            return self
+                .refill(survey, &donors, Cluster { id: old, invited: BTreeMap::new() }, Loss::Refused)
+                .await;
         }
         donors.insert(survey.local, self.gate.donor().await?);
         let has_quorum = self.seed(&donors, &BTreeSet::new()).is_some_and(|seed| seed.complete);
         if is_intact && (has_quorum || new.invited.is_empty()) {
             return Ok(true);
         }
-        let recovered = self.refill(survey, &donors, new).await?;
+        let recovered = self.refill(survey, &donors, new, Loss::Accepted).await?;
         if recovered {
             self.gate.observe(StoreEvent::Admission { state: AdmissionState::Recovered });
         }
@@ -257,11 +267,17 @@ impl Applicant {
         survey: &Survey<'_>,
         donors: &Donors,
         cluster: Cluster,
+        loss: Loss,
     ) -> Result<bool, StorageError> {
         self.gate.report(AdmissionState::Refilling { from: donors.keys().copied().collect() });
-        let Some(seed) = self.download(donors).await? else { return Ok(false) };
+        let Some(seed) = self.download(donors.clone(), loss).await? else { return Ok(false) };
         let storage = &self.gate.storage;
         self.fetched.values().for_each(PinnedBlob::stage_as_recovered);
+        for record in &seed.unapplied {
+            if let Some(blob) = self.fetched.get(&record.digest) {
+                blob.promise(record.id);
+            }
+        }
         let mut rows = Batch::default();
         for table in self.gate.backend.tables() {
             storage.load(table)?.into_iter().for_each(|(key, _)| rows.remove(table, key));
@@ -278,16 +294,20 @@ impl Applicant {
     ///
     /// A checkpoint is skipped if no peer has its bytes any more. That happens when a newer checkpoint has
     /// replaced it since the peers' tables were read.
-    async fn download(&mut self, donors: &Donors) -> Result<Option<Seed>, StorageError> {
+    async fn download(&mut self, mut donors: Donors, loss: Loss) -> Result<Option<Seed>, StorageError> {
         let mut lacking = BTreeSet::new();
         loop {
-            let Some(seed) = self.seed(donors, &lacking) else { return Ok(None) };
-            self.fetched.retain(|digest, _| seed.records.iter().any(|record| record.digest == *digest));
+            let salvage = |donor| self.gate.backend.salvage(donor, &lacking);
+            if loss == Loss::Accepted && donors.values_mut().try_for_each(salvage).is_err() {
+                return Ok(None);
+            }
+            let Some(seed) = self.seed(&donors, &lacking) else { return Ok(None) };
+            self.fetched.retain(|digest, _| seed.needed().any(|record| record.digest == *digest));
             let lacked = lacking.len();
-            for record in seed.records.iter().rev() {
+            for record in seed.needed().rev() {
                 let known = self.fetched.contains_key(&record.digest) || lacking.contains(&record.digest);
                 if !known {
-                    match self.fetch(record, donors).await {
+                    match self.fetch(record, &donors).await {
                         Ok(blob) => drop(self.fetched.insert(record.digest, blob)),
                         Err(PullError::NotHere) => lacking.extend([record.digest]),
                         Err(PullError::Storage(error)) => return Err(error),
@@ -296,6 +316,11 @@ impl Applicant {
                 }
             }
             if lacking.len() == lacked {
+                if loss == Loss::Accepted && lacked > 0 {
+                    tracing::warn!(
+                        "the recovery gives up {lacked} checkpoints of which no node has an intact copy"
+                    );
+                }
                 return Ok(Some(seed));
             }
         }

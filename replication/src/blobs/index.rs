@@ -2,10 +2,16 @@
 //! The index does no I/O itself: it queues the database rows to write and the ranges of the chunk file to
 //! free.
 //!
-//! A blob is kept while a checkpoint refers to it or while it is pinned. Three things pin a blob: an open
-//! handle, a write in progress (the blob is then "staged"), and being a slot's "fallback". A fallback is an
-//! older blob that is kept until the slot's newest blob has arrived, so that its chunks can be reused. A
-//! chunk is kept while a blob or an upload refers to it.
+//! A blob is kept while a checkpoint refers to it or while it is pinned. These pin a blob:
+//!
+//! | pin | ends |
+//! |---|---|
+//! | an open handle | when the handle is dropped |
+//! | a [promise](super::promises) to a leader | when its write is applied or can no longer commit |
+//! | the newest complete checkpoint of a slot | when a newer one is complete |
+//! | staging, which only saves traffic | also after [`GRACE`], or under memory pressure |
+//!
+//! A chunk is kept while a blob or an upload refers to it.
 
 use std::collections::btree_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,8 +22,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
+use super::promises::{Promise, Promises};
 use super::space::{Space, extent};
-use crate::checkpoint::{CheckpointId, Chunk, Digest, Manifest, Slot};
+use crate::checkpoint::{CheckpointId, Chunk, Digest, Manifest, Record, Slot};
+use crate::limit::Limit;
 use crate::storage::{Batch, Storage};
 
 /// Name of the table that holds small blobs, which fit into one chunk and have no manifest. The key is the
@@ -29,13 +37,18 @@ pub(super) const MANIFESTS: &str = "manifests";
 /// big-endian); the value is its digest and size.
 pub(super) const CHUNKS: &str = "chunks";
 
-/// How long a blob that no checkpoint refers to is kept after its last use, in case a write or a resumed
-/// transfer still needs it.
-pub(crate) const GRACE: Duration = Duration::from_secs(600);
+/// Name of the table that lists this node's promises. The key is the [`Promise`], and the value is empty.
+pub(super) const PROMISES: &str = "blob_promises";
+/// Name of the table that holds a slot's *fallback*: the record of its newest complete checkpoint, for as
+/// long as this node knows a newer checkpoint whose bytes it lacks. The key is the slot.
+pub(crate) const FALLBACKS: &str = "blob_fallbacks";
 
-/// Limit on the total size of staged blobs, which are kept for writes that are not acknowledged yet. Above
-/// the limit the oldest are dropped, but never the blob of the newest write to a slot.
-const MAX_STAGED_BYTES: u64 = 64 * 1024 * 1024;
+/// How long a staged blob is kept after its last use, in case a write or a resumed transfer still needs it.
+const GRACE: Limit<Duration> = Limit::new("staging grace", 600_000, 2000);
+
+/// Limit on the total size of staged blobs. Above the limit the oldest are dropped, but never the blob of the
+/// newest write to a slot.
+const MAX_STAGED_BYTES: Limit<u64> = Limit::new("staged bytes", 64 * 1024 * 1024, 1);
 
 #[derive(Debug)]
 pub(super) enum Content {
@@ -84,16 +97,34 @@ struct StoredChunk {
     checked: u64,
 }
 
-/// The reason for keeping (staging) a blob that no checkpoint refers to yet.
+/// The reason for keeping (staging) a blob that no checkpoint refers to yet. No other node relies on a staged
+/// blob: dropping it only costs another transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     /// The blob belongs to this write, which has been neither acknowledged nor superseded yet.
     Write(CheckpointId),
     /// The application supplied the blob in advance, and expects a write that refers to it.
     Provided,
-    /// The blob was found on disk at start-up. It is kept because, before the restart, this node may have
-    /// told a leader that it stores the blob.
+    /// The blob was found on disk at start-up. It does not expire before the backend has loaded its records,
+    /// which may refer to it. A node can wait for days before that, for example for a recovery.
     Recovered,
+}
+
+/// Why a stored chunk cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Damage {
+    #[error("it does not match its digest")]
+    Changed,
+    #[error(transparent)]
+    Unreadable(std::io::Error),
+}
+
+/// The newest checkpoint of a slot whose bytes are all on this node.
+#[derive(Debug)]
+struct Complete {
+    record: Record,
+    /// Whether the record is in the table [`FALLBACKS`].
+    is_saved: bool,
 }
 
 #[derive(Debug)]
@@ -107,6 +138,8 @@ struct Staged {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     on_disk: bool,
+    /// Whether the backend has referred to the blobs of all its stored records.
+    is_loaded: bool,
     blobs: BTreeMap<Digest, Entry>,
     chunks: BTreeMap<Digest, StoredChunk>,
     /// The digests that retained checkpoints refer to, each with the id of the last such checkpoint. Includes
@@ -114,11 +147,19 @@ pub(super) struct Index {
     referred: BTreeMap<Digest, CheckpointId>,
     /// The newest checkpoint of each slot.
     newest: BTreeMap<Slot, (CheckpointId, Digest)>,
-    /// The blobs that are kept for writes that are not acknowledged yet, oldest first.
+    /// The staged blobs, oldest first.
     staged: VecDeque<Staged>,
-    /// For each slot whose newest blob has not arrived yet, the last blob that this node has completely. That
-    /// blob is kept because the newest one probably reuses most of its chunks.
-    fallbacks: BTreeMap<Slot, Digest>,
+    pub(super) promises: Promises,
+    /// For each slot of a backend with a log, the newest complete checkpoint. It stays even if retention has
+    /// dropped it, so that a node that lags behind can still be used for a disaster recovery.
+    complete: BTreeMap<Slot, Complete>,
+    /// The applied checkpoints whose bytes have not arrived yet, by digest.
+    awaited: BTreeMap<Digest, Vec<Record>>,
+    /// The chunks of complete blobs that were found damaged, and are not repaired yet.
+    damaged: BTreeSet<Digest>,
+    /// The damaged chunks that could not be read, with their offsets. The error may pass, so such a chunk
+    /// keeps its place in the file until a copy has replaced it.
+    unreadable: BTreeMap<Digest, (Chunk, u64)>,
     /// Chunks of the last abandoned transfer, and until when they are kept for reuse.
     leftovers: Option<(Vec<Chunk>, Instant)>,
     /// The number of calls of [`due_for_check`](Self::due_for_check). It serves as a logical clock that tells
@@ -167,6 +208,9 @@ impl Index {
         index.garbage.push(end..index.space.end());
         index.garbage.retain(|range| !range.is_empty());
         for (digest, manifest, content) in blobs {
+            let chunks = manifest.iter().flat_map(|manifest| manifest.chunks());
+            let damaged: Vec<_> = chunks.filter(|chunk| index.offset_of(chunk).is_none()).collect();
+            index.damaged.extend(damaged.into_iter().map(|chunk| chunk.digest));
             index.add(digest, manifest, content).saved = true;
             index.stage(digest, Purpose::Recovered, now);
             index.unpin(digest, now);
@@ -174,8 +218,25 @@ impl Index {
         let (unused, used): (Vec<Chunk>, Vec<Chunk>) =
             found.into_iter().partition(|chunk| index.chunks[&chunk.digest].references == 1);
         index.release_chunks(&used);
-        index.leftovers = Some((unused, now + GRACE));
+        index.leftovers = Some((unused, now + GRACE.get()));
         index
+    }
+
+    /// Restores the rows of the tables [`PROMISES`] and [`FALLBACKS`] at start-up.
+    pub(super) fn restore(&mut self, promises: Vec<Promise>, fallbacks: Vec<Record>) {
+        for promise in promises {
+            match self.pin(promise.digest).map(Entry::size) {
+                Some(bytes) => _ = self.promises.insert(promise, bytes),
+                // The blob was still arriving, so this node never acknowledged it.
+                None => self.rows.remove(PROMISES, Storage::encode(&promise)),
+            }
+        }
+        for record in fallbacks {
+            match self.pin(record.digest) {
+                Some(_) => _ = self.complete.insert(record.id.slot, Complete { record, is_saved: true }),
+                None => self.rows.remove(FALLBACKS, Storage::encode(&record.id.slot)),
+            }
+        }
     }
 
     /// Pins the blob `digest`, and adds it with `content` if it is new. If the blob is still being received
@@ -211,6 +272,11 @@ impl Index {
 
     pub(super) fn holds(&self, digest: Digest) -> bool {
         self.blobs.get(&digest).is_some_and(Entry::is_complete)
+    }
+
+    /// Like [`holds`](Self::holds), but false while one of the blob's chunks is known to be damaged.
+    pub(super) fn is_intact(&self, digest: Digest) -> bool {
+        self.holds(digest) && (self.damaged.is_empty() || self.missing(digest).is_empty())
     }
 
     /// The complete blobs.
@@ -260,14 +326,90 @@ impl Index {
         self.completed(digest, now);
     }
 
-    /// Called when all bytes of the blob `digest` have arrived. If a checkpoint refers to the blob, saves it
-    /// and releases the slot's previous blob, which was kept only so that its chunks could be reused.
+    /// Called when all bytes of the blob `digest` have arrived.
     pub(super) fn completed(&mut self, digest: Digest, now: Instant) {
-        let Some(id) = self.referred.get(&digest).copied() else { return };
-        self.save(digest);
-        if let Some(fallback) = self.fallbacks.remove(&id.slot) {
-            self.unpin(fallback, now);
+        let awaited = self.awaited.remove(&digest).unwrap_or_default();
+        if !awaited.is_empty() || self.referred.contains_key(&digest) {
+            self.save(digest);
         }
+        awaited.into_iter().for_each(|record| self.replace_complete(record, now));
+    }
+
+    /// Like [`refer`](Self::refer), for a checkpoint whose bytes may not have arrived yet. Until they have,
+    /// the slot's newest complete checkpoint is kept.
+    pub(super) fn apply(&mut self, record: &Record, now: Instant) {
+        self.refer(record.id, record.digest, now);
+        if self.holds(record.digest) {
+            self.replace_complete(record.clone(), now);
+        } else {
+            self.awaited.entry(record.digest).or_default().push(record.clone());
+            self.save_fallback(record.id.slot, false);
+        }
+    }
+
+    /// Makes `record` the newest complete checkpoint of its slot, unless a newer one is complete.
+    fn replace_complete(&mut self, record: Record, now: Instant) {
+        let slot = record.id.slot;
+        if self.newest_complete(slot).is_some_and(|known| known.id > record.id) {
+            return;
+        }
+        self.pin(record.digest);
+        let replaced = self.complete.insert(slot, Complete { record, is_saved: false });
+        self.save_fallback(slot, replaced.as_ref().is_some_and(|replaced| replaced.is_saved));
+        replaced.into_iter().for_each(|replaced| self.unpin(replaced.record.digest, now));
+    }
+
+    /// Brings the row of `slot` in the table [`FALLBACKS`] up to date. `has_old_row` says whether the table
+    /// holds a checkpoint that has just been replaced.
+    fn save_fallback(&mut self, slot: Slot, has_old_row: bool) {
+        let Some(complete) = self.complete.get_mut(&slot).filter(|_| self.on_disk) else { return };
+        let is_behind = self.newest.get(&slot).is_some_and(|(newest, _)| *newest > complete.record.id);
+        if is_behind && !complete.is_saved {
+            self.rows.put(FALLBACKS, Storage::encode(&slot), Storage::encode(&complete.record));
+            complete.is_saved = true;
+        } else if has_old_row {
+            self.rows.remove(FALLBACKS, Storage::encode(&slot));
+        }
+    }
+
+    pub(super) fn newest_complete(&self, slot: Slot) -> Option<&Record> {
+        self.complete.get(&slot).map(|complete| &complete.record)
+    }
+
+    pub(super) fn fallbacks(&self) -> impl Iterator<Item = &Record> {
+        self.complete.values().filter(|complete| complete.is_saved).map(|complete| &complete.record)
+    }
+
+    /// Keeps a blob until its write is decided, also across restarts. Returns the promise's renewal if the
+    /// promise is new.
+    pub(super) fn promise(&mut self, promise: Promise) -> Option<super::Renewal> {
+        let Promise { write, digest } = promise;
+        if self.is_decided(write) || self.promises.has_ended(write.epoch) {
+            return None;
+        }
+        let renewal = self.promises.insert(promise, self.blobs.get(&digest)?.size())?;
+        self.pin(digest);
+        self.save(digest);
+        if self.on_disk {
+            self.rows.put(PROMISES, Storage::encode(&promise), Bytes::new());
+        }
+        Some(renewal)
+    }
+
+    /// Releases the blobs of the promises that `end` removes.
+    pub(super) fn end_promises(&mut self, now: Instant, end: impl FnOnce(&mut Promises) -> Vec<Promise>) {
+        for promise in end(&mut self.promises) {
+            if self.on_disk {
+                self.rows.remove(PROMISES, Storage::encode(&promise));
+            }
+            self.unpin(promise.digest, now);
+        }
+    }
+
+    /// Returns whether this node, as the leader, has given up a write without proposing it.
+    pub(super) fn has_abandoned(&self, promise: Promise) -> bool {
+        let Promise { write, .. } = promise;
+        !self.promises.contains(promise) && !self.is_decided(write) && !self.promises.has_ended(write.epoch)
     }
 
     /// Keeps a blob until a checkpoint refers to it, its write is superseded, or it was unused for [`GRACE`].
@@ -282,7 +424,7 @@ impl Index {
         self.touch(digest, now);
         if !self.staged.iter().any(|staged| (staged.digest, staged.purpose) == (digest, purpose)) {
             let Some(bytes) = self.pin(digest).map(Entry::size) else { return };
-            self.staged.push_back(Staged { digest, purpose, bytes, until: now + GRACE });
+            self.staged.push_back(Staged { digest, purpose, bytes, until: now + GRACE.get() });
             self.save(digest);
             self.evict(now);
         }
@@ -293,7 +435,7 @@ impl Index {
         self.staged
             .iter_mut()
             .filter(|staged| staged.digest == digest)
-            .for_each(|staged| staged.until = now + GRACE);
+            .for_each(|staged| staged.until = now + GRACE.get());
     }
 
     pub(super) fn unstage(&mut self, digest: Digest, now: Instant) {
@@ -306,13 +448,21 @@ impl Index {
         }
     }
 
+    /// Records that the backend has loaded its records, so that the other blobs on disk may expire.
+    pub(super) fn loaded(&mut self) {
+        self.is_loaded = true;
+    }
+
     /// Drops expired entries, and staged blobs in excess of [`MAX_STAGED_BYTES`].
     pub(super) fn evict(&mut self, now: Instant) {
-        self.unstage_where(now, |staged| staged.until <= now);
+        let is_loaded = self.is_loaded;
+        self.unstage_where(now, |staged| {
+            staged.until <= now && (is_loaded || staged.purpose != Purpose::Recovered)
+        });
         if let Some((chunks, _)) = self.leftovers.take_if(|(_, until)| *until <= now) {
             self.release_chunks(&chunks);
         }
-        while self.staged.iter().map(|staged| staged.bytes).sum::<u64>() > MAX_STAGED_BYTES {
+        while self.staged.iter().map(|staged| staged.bytes).sum::<u64>() > MAX_STAGED_BYTES.get() {
             let has_successor = |at: &usize| {
                 self.staged.iter().enumerate().any(|(later, other)| {
                     match (self.staged[*at].purpose, other.purpose) {
@@ -339,7 +489,9 @@ impl Index {
             Purpose::Write(id) if id.slot == slot => Some((id, staged.digest)),
             _ => None,
         });
-        undecided.chain(self.newest.get(&slot).copied()).max_by_key(|(id, _)| *id).map(|(_, digest)| digest)
+        let promised = self.promises.all().filter(|promise| promise.write.slot == slot);
+        let writes = undecided.chain(promised.map(|promise| (promise.write, promise.digest)));
+        writes.chain(self.newest.get(&slot).copied()).max_by_key(|(id, _)| *id).map(|(_, digest)| digest)
     }
 
     fn is_decided(&self, write: CheckpointId) -> bool {
@@ -357,9 +509,7 @@ impl Index {
         if !self.is_decided(id) {
             self.newest.insert(id.slot, (id, digest));
         }
-        if self.holds(digest) {
-            self.completed(digest, now);
-        }
+        self.save(digest);
         self.unstage_where(now, |staged| match staged.purpose {
             Purpose::Write(write) => write.slot == id.slot && write <= id,
             Purpose::Provided | Purpose::Recovered => staged.digest == digest,
@@ -367,11 +517,11 @@ impl Index {
     }
 
     pub(super) fn release(&mut self, digest: Digest, now: Instant) {
-        let Some(CheckpointId { slot, .. }) = self.referred.remove(&digest) else { return };
-        let is_behind = self.newest.get(&slot).is_some_and(|(_, newest)| !self.holds(*newest));
-        if self.on_disk && is_behind && self.is_chunked(digest) && self.base(slot, digest).is_none() {
-            self.pin(digest);
-            self.fallbacks.insert(slot, digest);
+        self.referred.remove(&digest);
+        // A blob that is still arriving stays awaited. On a slow link, retention may drop every checkpoint
+        // before its transfer ends.
+        if !self.blobs.contains_key(&digest) {
+            self.awaited.remove(&digest);
         }
         self.collect(digest, now);
     }
@@ -385,7 +535,10 @@ impl Index {
     pub(super) fn base(&self, slot: Slot, digest: Digest) -> Option<Digest> {
         let others = self.referred.iter().filter(|(other, id)| id.slot == slot && **other != digest);
         let newest = others.filter(|(other, _)| self.is_chunked(**other)).max_by_key(|(_, id)| **id);
-        newest.map(|(other, _)| *other).or_else(|| self.fallbacks.get(&slot).copied())
+        let fallback = self.newest_complete(slot).map(|record| record.digest);
+        newest
+            .map(|(other, _)| *other)
+            .or(fallback.filter(|other| *other != digest && self.is_chunked(*other)))
     }
 
     /// Removes the blob if it is neither pinned nor referred to.
@@ -394,6 +547,7 @@ impl Index {
         if entry.get().pins > 0 || self.referred.contains_key(&digest) {
             return;
         }
+        self.awaited.remove(&digest);
         match entry.remove() {
             Entry { manifest: Some(manifest), content: Content::Chunks { .. }, saved: true, .. } => {
                 self.rows.remove(MANIFESTS, Storage::encode(&digest));
@@ -410,7 +564,7 @@ impl Index {
                     received.extract_if(.., |chunk| self.chunks[&chunk.digest].references > 1).collect();
                 self.release_chunks(&shared);
                 if !received.is_empty() {
-                    let (earlier, _) = self.leftovers.replace((received, now + GRACE)).unzip();
+                    let (earlier, _) = self.leftovers.replace((received, now + GRACE.get())).unzip();
                     self.release_chunks(&earlier.unwrap_or_default());
                 }
             }
@@ -496,10 +650,11 @@ impl Index {
         for chunk in chunks {
             let MapEntry::Occupied(mut stored) = self.chunks.entry(chunk.digest) else { continue };
             stored.get_mut().references -= 1;
-            if stored.get().references == 0
-                && let StoredChunk { offset: Some(offset), bytes, .. } = stored.remove()
-            {
-                self.discard(offset, bytes);
+            if stored.get().references == 0 {
+                match stored.remove() {
+                    StoredChunk { offset: Some(offset), bytes, .. } => self.discard(offset, bytes),
+                    _ => self.forget_damage(chunk.digest),
+                }
             }
         }
     }
@@ -512,6 +667,7 @@ impl Index {
                 (stored.offset, stored.bytes) = (Some(offset), chunk.bytes);
                 stored.checked = self.checks;
                 self.unsynced.push((chunk, offset));
+                self.forget_damage(chunk.digest);
             }
             _ => self.garbage.push(extent(offset, chunk.bytes.into())),
         }
@@ -526,14 +682,40 @@ impl Index {
         }
     }
 
-    /// Discards the damaged copy of `chunk` at `offset`. Returns false if it was already discarded.
-    pub(super) fn damaged(&mut self, chunk: &Chunk, offset: u64) -> bool {
+    /// Marks the copy of `chunk` at `offset` as missing. Returns false if that was already known.
+    pub(super) fn damaged(&mut self, chunk: &Chunk, offset: u64, damage: &Damage) -> bool {
         let stored = self.chunks.get_mut(&chunk.digest);
         let is_news = stored.and_then(|stored| stored.offset.take_if(|known| *known == offset)).is_some();
         if is_news {
-            self.discard(offset, chunk.bytes);
+            self.damaged.insert(chunk.digest);
+            match damage {
+                Damage::Changed => self.discard(offset, chunk.bytes),
+                Damage::Unreadable(_) => _ = self.unreadable.insert(chunk.digest, (*chunk, offset)),
+            }
         }
         is_news
+    }
+
+    /// Returns the chunks that could not be read, with their offsets.
+    pub(super) fn unreadable(&self) -> Vec<(Chunk, u64)> {
+        self.unreadable.values().copied().collect()
+    }
+
+    /// Records that the unreadable copy of `chunk` at `offset` has been read and is intact.
+    pub(super) fn readable(&mut self, chunk: Chunk, offset: u64) {
+        if self.unreadable.get(&chunk.digest) == Some(&(chunk, offset)) {
+            self.unreadable.remove(&chunk.digest);
+            // This also writes its row again, which is missing if the read failed before the first sync.
+            self.written(chunk, offset);
+        }
+    }
+
+    /// Called when a damaged chunk has been replaced or is no longer needed.
+    fn forget_damage(&mut self, digest: Digest) {
+        self.damaged.remove(&digest);
+        if let Some((chunk, offset)) = self.unreadable.remove(&digest) {
+            self.discard(offset, chunk.bytes);
+        }
     }
 
     fn discard(&mut self, offset: u64, bytes: u32) {
@@ -579,7 +761,7 @@ mod tests {
         let staged = [(1, id("a", 2)), (2, id("b", 1)), (3, id("a", 1))];
         let digests = staged.map(|(seed, write)| stage(&mut index, seed, write, now));
         assert_eq!(digests.map(|digest| index.holds(digest)), [true, true, false]);
-        index.evict(now + GRACE);
+        index.evict(now + GRACE.get());
         assert_eq!(index.complete().count(), 0);
     }
 

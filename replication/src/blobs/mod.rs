@@ -5,6 +5,7 @@
 //!   pinned   reads a blob and keeps it from being collected
 //!   upload   imports a file or a folder as a stream
 //!   index    blobs, chunks and their references (no I/O)
+//!   promises blobs that a leader relies on (no I/O)
 //!   space    free ranges of the chunk file (no I/O)
 //!   chunker  chunk boundaries (no I/O)
 //!   layout   positions of tensors in a file (no I/O)
@@ -25,6 +26,7 @@ mod chunker;
 mod index;
 mod layout;
 mod pinned;
+mod promises;
 mod space;
 mod upkeep;
 mod upload;
@@ -38,26 +40,28 @@ use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-pub(crate) use self::index::GRACE;
-use self::index::{CHUNKS, Content, Index, MANIFESTS, PLAIN};
-pub(crate) use self::pinned::Incoming;
+pub(crate) use self::index::FALLBACKS;
+use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES};
 pub use self::pinned::PinnedBlob;
+pub(crate) use self::pinned::{Attempt, Incoming};
+pub(crate) use self::promises::{Promise, Renewal};
 pub(crate) use self::upkeep::Repairs;
 pub use self::upload::{Upload, UploadError};
 use crate::changes::Changes;
 use crate::checkpoint::{
-    Blob, CheckpointId, Chunk, Digest, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Manifest, Slot,
+    Blob, CheckpointId, Chunk, Digest, Epoch, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Manifest, Record, Slot,
 };
 use crate::error::StoreError;
+use crate::limit::Limit;
 use crate::storage::{Storage, StorageError};
 
 /// Number of unsynced chunks that triggers a background sync. It bounds how much a peer must resend after
 /// this node restarts.
-const SYNC_AFTER_CHUNKS: usize = 64;
+const SYNC_AFTER_CHUNKS: Limit<usize> = Limit::new("chunks per sync", 64, 1);
 
 /// Number of unsynced chunks at which a writer stops to sync them. This keeps the final sync of a transfer
 /// short.
-const MAX_UNSYNCED_CHUNKS: usize = 256;
+const MAX_UNSYNCED_CHUNKS: Limit<usize> = Limit::new("unsynced chunks", 256, 1);
 
 /// Number of threads that hash, compress, read and write chunks. They form a small fixed pool because the
 /// allocator caches freed buffers per thread. Tokio's blocking pool starts more threads under load, and using
@@ -67,7 +71,7 @@ const CHUNK_THREADS: usize = 4;
 /// Limit on the stored bytes that a replica re-reads to check for damage when a new checkpoint reuses its
 /// chunks. A slow SD card reads this much in three seconds. The chunks that have gone unchecked the longest
 /// are read first, so successive checkpoints cover all chunks.
-const MAX_RECHECKED_BYTES: u64 = 64 * 1024 * 1024;
+const MAX_RECHECKED_BYTES: Limit<u64> = Limit::new("rechecked bytes", 64 * 1024 * 1024, 1024);
 
 /// The data that a blob's digest is computed from: the bytes of a small blob, or the manifest of a large one.
 #[derive(Debug, Clone)]
@@ -78,6 +82,14 @@ pub(crate) enum Root {
 }
 
 impl Root {
+    /// Returns the size of the blob in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        match self {
+            Self::Plain(blob) => blob.bytes().len() as u64,
+            Self::Manifest(manifest) => manifest.size(),
+        }
+    }
+
     /// Parses `bytes` as either a small blob or a manifest. Returns `None` if the result does not match
     /// `digest`.
     pub(crate) fn verified(digest: Digest, bytes: Bytes) -> Option<Self> {
@@ -152,8 +164,11 @@ impl Blobs {
             let offset = key[..].try_into().map_err(|_| storage.damaged("a chunk has no offset".into()))?;
             chunks.push((Chunk { digest, bytes, anchor: [0; 4] }, u64::from_be_bytes(offset)));
         }
-        let index = Mutex::new(Index::recovered(storage.chunks().len(), chunks, blobs, Instant::now()));
-        Ok(Self(Arc::new(Shared { index, storage: Some(storage), ..Shared::default() })))
+        let mut index = Index::recovered(storage.chunks().len(), chunks, blobs, Instant::now());
+        let promises = storage.load(PROMISES)?.into_iter().map(|(key, _)| storage.decode(&key));
+        let fallbacks = storage.load(FALLBACKS)?.into_iter().map(|(_, record)| storage.decode(&record));
+        index.restore(promises.collect::<Result<_, _>>()?, fallbacks.collect::<Result<_, _>>()?);
+        Ok(Self(Arc::new(Shared { index: Mutex::new(index), storage: Some(storage), ..Shared::default() })))
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -169,7 +184,7 @@ impl Blobs {
             if !index.rows.is_empty() {
                 storage.write(std::mem::take(&mut index.rows));
             }
-            if !index.garbage.is_empty() || index.unsynced.len() >= SYNC_AFTER_CHUNKS {
+            if !index.garbage.is_empty() || index.unsynced.len() >= SYNC_AFTER_CHUNKS.get() {
                 self.0.upkeep.notify_one();
             }
         }
@@ -192,6 +207,13 @@ impl Blobs {
     #[must_use]
     pub fn holds(&self, digest: Digest) -> bool {
         self.index().holds(digest)
+    }
+
+    /// Like [`holds`](Self::holds), but false while a part of the blob is known to be damaged. Damage becomes
+    /// known when a read or the daily scrub finds it.
+    #[must_use]
+    pub fn is_intact(&self, digest: Digest) -> bool {
+        self.index().is_intact(digest)
     }
 
     /// Returns a handle that protects the blob `digest` from deletion, or `None` if this node does not have
@@ -286,7 +308,7 @@ impl Blobs {
                 let blobs = self.clone();
                 let begin = move || {
                     let incoming = blobs.begin(manifest.clone());
-                    let due = blobs.index().due_for_check(&manifest, MAX_RECHECKED_BYTES);
+                    let due = blobs.index().due_for_check(&manifest, MAX_RECHECKED_BYTES.get());
                     due.iter().for_each(|chunk| drop(blobs.read_chunk(chunk)));
                     incoming
                 };
@@ -364,7 +386,7 @@ impl Blobs {
         if written.is_err() {
             self.0.changes.notify();
         }
-        written.and_then(|()| if unsynced >= MAX_UNSYNCED_CHUNKS { self.sync() } else { Ok(()) })
+        written.and_then(|()| if unsynced >= MAX_UNSYNCED_CHUNKS.get() { self.sync() } else { Ok(()) })
     }
 
     /// Reads a chunk from the chunk file and verifies it. Returns `None` if it is missing or damaged. Blocks
@@ -378,10 +400,10 @@ impl Blobs {
         let offset = self.index().offset_of(chunk)?;
         let problem = match file.read(offset, chunk.bytes as usize) {
             Ok(bytes) if is_intact(&bytes) => return Some(bytes.into()),
-            Ok(_) => "it does not match its digest".to_owned(),
-            Err(error) => error.to_string(),
+            Ok(_) => Damage::Changed,
+            Err(error) => Damage::Unreadable(error),
         };
-        if self.update(|index, _| index.damaged(chunk, offset)) {
+        if self.update(|index, _| index.damaged(chunk, offset, &problem)) {
             tracing::warn!(
                 file = file.name(),
                 offset,
@@ -390,6 +412,18 @@ impl Blobs {
             self.request_repair();
         }
         None
+    }
+
+    /// Tries again to read the chunks whose reads have failed. Blocks on disk I/O.
+    fn reread_chunks(&self) {
+        let Some(storage) = &self.0.storage else { return };
+        let unreadable = self.index().unreadable();
+        for (chunk, offset) in unreadable {
+            if storage.chunks().read(offset, chunk.bytes as usize).is_ok_and(|bytes| chunk.matches(&bytes)) {
+                self.update(|index, _| index.readable(chunk, offset));
+                self.0.changes.notify();
+            }
+        }
     }
 
     /// Syncs the chunk file, and then queues the database rows of the chunks that have become durable. Blocks
@@ -406,9 +440,67 @@ impl Blobs {
     }
 
     /// Records that checkpoint `id` refers to the blob `digest`, so that the blob is kept until it is
-    /// [released](Self::release). The blob need not have arrived yet.
+    /// [released](Self::release). For backends that accept a record only together with its bytes.
     pub(crate) fn refer(&self, id: CheckpointId, digest: Digest) {
         self.update(|index, now| index.refer(id, digest, now));
+    }
+
+    /// Like [`refer`](Self::refer), for backends with a log, where a record can arrive before its bytes. The
+    /// slot's newest complete checkpoint is kept until a newer one is complete, even if it is released.
+    pub(crate) fn apply(&self, record: &Record) {
+        self.update(|index, now| index.apply(record, now));
+    }
+
+    /// Returns the newest [applied](Self::apply) checkpoint of `slot` whose bytes are on this node.
+    pub(crate) fn newest_complete(&self, slot: Slot) -> Option<Record> {
+        self.index().newest_complete(slot).cloned()
+    }
+
+    /// Returns the checkpoints that are kept because the bytes of newer ones are missing. At start-up, these
+    /// are the rows of the table [`FALLBACKS`].
+    pub(crate) fn fallbacks(&self) -> Vec<Record> {
+        self.index().fallbacks().cloned().collect()
+    }
+
+    /// Ends the promises for the applied checkpoint `id`, and for earlier writes of its slot. The caller must
+    /// first queue the database row that refers to the checkpoint.
+    pub(crate) fn settle(&self, id: CheckpointId) {
+        self.update(|index, now| index.end_promises(now, |promises| promises.end_up_to(id)));
+        self.0.changes.notify();
+    }
+
+    /// Ends the promises of the epochs before the one with this `counter`. The caller must have applied an
+    /// entry of that epoch, and must first queue the database rows of all applied checkpoints.
+    pub(crate) fn settle_epochs_before(&self, counter: u64) {
+        self.update(|index, now| index.end_promises(now, |promises| promises.end_epochs_before(counter)));
+    }
+
+    /// Ends a promise whose write the leader has abandoned, unless the promise was renewed after `renewal`.
+    pub(crate) fn withdraw(&self, renewal: Renewal) {
+        self.update(|index, now| index.end_promises(now, |promises| promises.withdraw(renewal)));
+        self.0.changes.notify();
+    }
+
+    /// Returns this node's promises to the leader of `epoch`, oldest first.
+    pub(crate) fn promises(&self, epoch: Epoch) -> Vec<(Promise, Renewal)> {
+        self.index().promises.of(epoch).collect()
+    }
+
+    /// Returns whether the disk is full, or `promise` for a blob of size `bytes` would exceed the limit on
+    /// promised bytes.
+    pub(crate) fn is_under_pressure(&self, promise: Promise, bytes: u64) -> bool {
+        self.is_full() || self.index().promises.exceeds_limit(promise, bytes)
+    }
+
+    /// Returns whether this node may accept the blob of `promise`, which has the size `bytes`.
+    pub(crate) fn may_promise(&self, promise: Promise, bytes: u64) -> bool {
+        self.index().promises.has_room(promise, bytes)
+    }
+
+    /// Returns whether the write of `promise` was given up before it was proposed. Only the process that
+    /// leads the write's epoch knows the answer.
+    pub(crate) fn has_abandoned(&self, promise: Promise) -> bool {
+        self.index().has_abandoned(promise)
     }
 
     /// Records that no retained checkpoint refers to the blob `digest` any more, so that it can be deleted.

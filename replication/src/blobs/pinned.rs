@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
 use super::index::{Content, Entry, Purpose};
-use super::{Blobs, offload};
+use super::{Blobs, Promise, Renewal, offload};
 use crate::checkpoint::{
     Blob, Checkpoint, CheckpointId, Digest, FileEntry, MAX_PARAMETER_BYTES, Manifest, Metadata, Record,
 };
@@ -190,8 +190,31 @@ impl PinnedBlob {
         }
     }
 
-    /// Keeps the blob after this handle is dropped, because the unacknowledged `write` needs it. Pass `None`
-    /// if a write is expected but its id is not known yet. The blob is durable after the next flush.
+    /// Waits until the chunks that are known to be damaged have been fetched from peers.
+    ///
+    /// # Errors
+    /// [`StoreError::Missing`] if no reachable peer has an intact copy.
+    pub async fn repair(&self) -> Result<(), StoreError> {
+        while !self.0.blobs.is_intact(self.digest()) {
+            let damaged = self.0.blobs.index().missing(self.digest());
+            self.chunks(damaged.into_iter().take(1).collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the blob until `write` is applied or can no longer commit. Call this before telling a leader
+    /// that this node stores the blob. The promise and the blob are durable after the next flush.
+    pub(crate) fn promise(&self, write: CheckpointId) -> Option<Renewal> {
+        self.0.blobs.update(|index, _| index.promise(Promise { write, digest: self.digest() }))
+    }
+
+    /// Makes the leader's own [promise](Self::promise) for one attempt to commit `write`.
+    pub(crate) fn attempt(&self, write: CheckpointId) -> Attempt {
+        Attempt { blobs: self.0.blobs.clone(), promise: self.promise(write), is_proposed: false }
+    }
+
+    /// Keeps the blob for a while after this handle is dropped, because the unacknowledged `write` may need
+    /// it. Pass `None` if a write is expected but its id is not known yet.
     pub(crate) fn stage(&self, write: Option<CheckpointId>) {
         let purpose = write.map_or(Purpose::Provided, Purpose::Write);
         self.0.blobs.update(|index, now| index.stage(self.digest(), purpose, now));
@@ -226,6 +249,26 @@ impl PinnedBlob {
     }
 }
 
+/// The leader's attempt to commit a write. Dropping it abandons the write unless it is proposed, so that no
+/// node needs to keep its bytes.
+#[derive(Debug)]
+pub(crate) struct Attempt {
+    blobs: Blobs,
+    /// The promise that this attempt has made. `None` if an earlier attempt made it, which may have been
+    /// proposed.
+    promise: Option<Renewal>,
+    /// Whether the write may be in the log. It can then commit even if its caller stops waiting.
+    pub(crate) is_proposed: bool,
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        if let Some(renewal) = self.promise.filter(|_| !self.is_proposed) {
+            self.blobs.withdraw(renewal);
+        }
+    }
+}
+
 /// A handle to a blob that may lack chunks, because it is still being received or because some chunks were
 /// damaged.
 #[derive(Debug, Clone)]
@@ -244,6 +287,11 @@ impl Incoming {
     /// can reuse the chunks received so far.
     pub(crate) fn stage(&self, write: Option<CheckpointId>) {
         self.0.stage(write);
+    }
+
+    /// Keeps the blob for `write`, as [`PinnedBlob::promise`] does.
+    pub(crate) fn promise(&self, write: CheckpointId) {
+        self.0.promise(write);
     }
 
     /// Returns the indices of the missing chunks, in ascending order.

@@ -8,15 +8,16 @@ use tokio::time::{sleep, timeout};
 
 use super::{Blobs, Incoming, offload};
 use crate::checkpoint::Chunk;
+use crate::limit::Limit;
 
-/// Interval for evicting expired blobs, and for retrying garbage collection on a full disk.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval for evicting expired blobs, for flushing queued rows, and for retrying garbage collection on a full disk.
+const UPKEEP_INTERVAL: Limit<Duration> = Limit::new("upkeep interval", 5000, 1000);
 
 /// Delay from start-up to the first scrub, which reads and verifies all chunks. By then the node has usually
 /// caught up with its peers.
-const FIRST_SCRUB_AFTER: Duration = Duration::from_secs(300);
+const FIRST_SCRUB_AFTER: Limit<Duration> = Limit::new("first scrub", 300_000, 1000);
 
-const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const SCRUB_INTERVAL: Limit<Duration> = Limit::new("scrub interval", 24 * 3_600_000, 20_000);
 
 /// Rate at which the scrub reads chunks to verify them. It is a fifth of the read rate of a slow SD card, so
 /// that most of the disk's bandwidth remains for checkpoints.
@@ -33,8 +34,9 @@ pub(crate) struct Repairs {
 
 impl Blobs {
     /// Syncs new chunks, collects garbage and checks stored chunks for damage. Runs until the future is
-    /// dropped.
+    /// dropped. The backend must have loaded its records.
     pub(crate) async fn maintain(&self) {
+        self.index().loaded();
         tokio::join!(self.collect_garbage(), self.scrub());
     }
 
@@ -43,13 +45,14 @@ impl Blobs {
         loop {
             self.update(|index, now| index.evict(now));
             let blobs = self.clone();
-            // Flush the database too, so that the chunks of an unfinished transfer survive a restart.
-            let synced = self.index().unsynced.is_empty()
-                || (self.offload_write(move || blobs.sync()).await.is_ok() && self.flush().await.is_ok());
-            if synced && self.free_garbage().await {
-                let _ = timeout(UPKEEP_INTERVAL, self.0.upkeep.notified()).await;
+            let synced =
+                self.index().unsynced.is_empty() || self.offload_write(move || blobs.sync()).await.is_ok();
+            // Also flush the rows that no write waits for, so that a power cut loses only seconds of catching
+            // up: the chunks of an unfinished transfer, fetched checkpoints, and applied log entries.
+            if synced && self.flush().await.is_ok() && self.free_garbage().await {
+                let _ = timeout(UPKEEP_INTERVAL.get(), self.0.upkeep.notified()).await;
             } else {
-                sleep(UPKEEP_INTERVAL).await;
+                sleep(UPKEEP_INTERVAL.get()).await;
             }
         }
     }
@@ -91,7 +94,7 @@ impl Blobs {
 
     /// Reads every chunk once a day, so that damage is repaired while other copies are intact.
     async fn scrub(&self) {
-        sleep(FIRST_SCRUB_AFTER).await;
+        sleep(FIRST_SCRUB_AFTER.get()).await;
         loop {
             let mut after = None;
             while let Some(chunk) = self.update(|index, _| index.chunk_after(after)) {
@@ -100,7 +103,7 @@ impl Blobs {
                 sleep(Duration::from_micros(u64::from(chunk.bytes) * 1_000_000 / SCRUB_BYTES_PER_S)).await;
                 after = Some(chunk.digest);
             }
-            sleep(SCRUB_INTERVAL).await;
+            sleep(SCRUB_INTERVAL.get()).await;
         }
     }
 
@@ -141,6 +144,10 @@ impl Blobs {
         self.0.repairs.send_modify(|repairs| repairs.attempted = Some(0));
         loop {
             let request = repairs.borrow().requested;
+            if !self.index().unreadable().is_empty() {
+                let blobs = self.clone();
+                offload(true, move || blobs.reread_chunks()).await;
+            }
             let chunked =
                 |(digest, entry): (_, &super::index::Entry)| entry.manifest.as_ref().map(|_| digest);
             let digests: Vec<_> = self.index().complete().filter_map(chunked).collect();
@@ -153,7 +160,7 @@ impl Blobs {
             }
             self.0.repairs.send_modify(|repairs| repairs.attempted = Some(request));
             let requested = repairs.wait_for(|repairs| repairs.requested > request);
-            let _ = timeout(if is_intact { SCRUB_INTERVAL } else { interval }, requested).await;
+            let _ = timeout(if is_intact { SCRUB_INTERVAL.get() } else { interval }, requested).await;
         }
     }
 }

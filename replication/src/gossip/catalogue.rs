@@ -173,6 +173,13 @@ impl Catalogue {
         }
     }
 
+    /// Records that `node` does not know the checkpoint `id`, and so is no replica of it.
+    pub(super) fn unknown_to(&mut self, id: CheckpointId, node: NodeId) {
+        if let Some(entry) = self.find_mut(id) {
+            entry.replicas.remove(&node);
+        }
+    }
+
     pub(super) fn acknowledged_by(&mut self, id: CheckpointId, digest: Digest, node: NodeId) {
         if let Some(entry) = self.find_mut(id).filter(|entry| entry.announced.digest == digest) {
             entry.replicas.insert(node);

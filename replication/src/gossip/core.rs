@@ -445,7 +445,7 @@ impl Core {
 
     pub(super) fn rumour(&self, announced: Announcement, carried: bool) -> Rumour {
         let metadata = self.state().catalogue.find(announced.id).and_then(|entry| entry.metadata.clone());
-        let small = |metadata: &Metadata| wire::encode(metadata).len() <= MAX_RUMOUR_METADATA_BYTES;
+        let small = |metadata: &Metadata| wire::encode(metadata).len() <= MAX_RUMOUR_METADATA_BYTES.get();
         Rumour { announced, metadata: metadata.filter(small), carried }
     }
 

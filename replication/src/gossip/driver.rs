@@ -23,13 +23,14 @@ use super::detector::fingerprint;
 use super::network::{Addresses, Bridge};
 use super::probe::StateSync;
 use crate::checkpoint::{CheckpointId, Epoch, NodeId};
+use crate::limit::Limit;
 
 /// How often chitchat removes the state of nodes that stopped long ago.
 const HOUSEKEEPING: Duration = Duration::from_secs(3600);
 
 /// Interval at which a node exchanges state with a random peer even if nothing has changed. The exchange
 /// carries chitchat's heartbeats, without which chitchat would remove live nodes.
-const REFRESH: Duration = Duration::from_secs(300);
+const REFRESH: Limit<Duration> = Limit::new("gossip refresh", 300_000, 2000);
 
 /// How long the state of a dead node is kept.
 const DEAD_NODE_GRACE: Duration = Duration::from_secs(24 * 60 * 60);
@@ -112,7 +113,7 @@ impl Driver {
         let mut connected = self.core.transport.connected();
         connected.mark_changed();
         let mut next = Instant::now();
-        let mut next_refresh = next + REFRESH;
+        let mut next_refresh = next + REFRESH.get();
         // `was_read` is when the peers' gossip states were last read. `due` is when to read them next, and is
         // set only if a gossip message has arrived since then.
         let (mut was_read, mut due) = (next, None::<Instant>);
@@ -129,7 +130,7 @@ impl Driver {
                 () = tokio::time::sleep_until(next) => {
                     next = Instant::now() + self.core.config.interval();
                     if Instant::now() >= next_refresh {
-                        next_refresh = Instant::now() + REFRESH;
+                        next_refresh = Instant::now() + REFRESH.get();
                         self.refresh();
                     }
                     self.write().await;

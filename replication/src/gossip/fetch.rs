@@ -14,6 +14,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 
 use crate::checkpoint::{Digest, NodeId};
+use crate::limit::Limit;
 
 /// Maximum number of concurrent uploads per node.
 pub(super) const MAX_UPLOADS: usize = 2;
@@ -28,7 +29,7 @@ const UPLOAD_LEASE: Duration = Duration::from_secs(2);
 
 /// A node counts its uploaded bytes per checkpoint to enforce [`MAX_SERVED_TENTHS`]. It keeps these counts
 /// for this many recent checkpoints.
-const DIGESTS_REMEMBERED: usize = 64;
+const DIGESTS_REMEMBERED: Limit<usize> = Limit::new("remembered uploads", 64, 1);
 
 /// After this many "busy" responses, a download asks replicas to ignore their upload limit for the
 /// checkpoint, so that it cannot be turned away forever.
@@ -129,7 +130,7 @@ impl Uploads {
                 Some(at) => self.served[at].1 = served,
                 None => self.served.push((digest, served, now)),
             }
-            if self.served.len() > DIGESTS_REMEMBERED {
+            if self.served.len() > DIGESTS_REMEMBERED.get() {
                 self.served.remove(0);
             }
         }

@@ -6,11 +6,12 @@ use serde::{Deserialize, Serialize};
 use super::announce::Announcement;
 use super::detector::Incarnations;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata};
+use crate::limit::Limit;
 use crate::members::{Members, Place};
 
 /// Maximum size of the checkpoint metadata in a [`Rumour`], in bytes. Receivers request larger metadata
 /// separately.
-pub(super) const MAX_RUMOUR_METADATA_BYTES: usize = 1024;
+pub(super) const MAX_RUMOUR_METADATA_BYTES: Limit<usize> = Limit::new("rumour metadata", 1024, 16);
 
 /// Maximum number of other replicas that a busy node suggests when it turns down a download.
 pub(super) const MAX_REFERRALS: usize = 16;

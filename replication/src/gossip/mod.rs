@@ -59,6 +59,7 @@ use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Blob, Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
+use crate::limit::Limit;
 use crate::liveness::Follower;
 use crate::members;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
@@ -75,7 +76,7 @@ const MAX_ANNOUNCED: usize = 64;
 const LEADERSHIP_TRANSFER_GRACE: Duration = Duration::from_secs(2);
 
 /// Capacity of the queue of peers with which this node still has to exchange gossip state.
-const MAX_EXCHANGES: usize = 16;
+const MAX_EXCHANGES: Limit<usize> = Limit::new("queued exchanges", 16, 2);
 
 /// The gossip backend on one node. Opened by [`crate::open`] with the settings in [`Gossip`].
 pub struct GossipStore {
@@ -123,7 +124,7 @@ impl GossipStore {
         let id = network::Addresses::id(local, recovered.life);
         let rng = ChaCha8Rng::seed_from_u64(config.seed ^ local.0.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let chitchat = driver::chitchat_config(id);
-        let (to_exchange, exchanges) = mpsc::channel(MAX_EXCHANGES);
+        let (to_exchange, exchanges) = mpsc::channel(MAX_EXCHANGES.get());
         let score = resources.score();
         let core = Arc::new(Core::new(
             config,

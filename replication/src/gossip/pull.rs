@@ -111,8 +111,11 @@ impl Core {
             let answer =
                 self.unless_suspected(peer, self.timers.transfer(Some(peer), MESSAGE_TIMEOUT, request)).await;
             let Some(Ok(Ok(response))) = answer else { continue };
-            if let Ok(Some(metadata)) = wire::decode::<Option<Metadata>>(&response.head) {
-                self.state().catalogue.describe(announced.id, metadata);
+            match wire::decode::<Option<Metadata>>(&response.head) {
+                Ok(Some(metadata)) => _ = self.state().catalogue.describe(announced.id, metadata),
+                // The peer has announced the checkpoint, but lost it in a power cut before it was durable.
+                Ok(None) => self.state().catalogue.unknown_to(announced.id, peer),
+                Err(_) => {}
             }
         }
         true

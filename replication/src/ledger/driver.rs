@@ -213,7 +213,7 @@ impl Driver {
             return self.core.step(checked(proposal, false));
         }
 
-        let here = self.node.stage(&proposal.value.block().content);
+        let here = self.node.promise(&proposal.value.block().content);
         if here && !self.node.journal.is_durable() {
             return self.core.step(checked(proposal, true));
         }

@@ -12,14 +12,15 @@ use serde::{Deserialize, Serialize};
 use super::chain::Chain;
 use super::message::Certified;
 use crate::checkpoint::Digest;
+use crate::limit::Limit;
 use crate::wire;
 
 /// A snapshot is taken whenever the chain's height is a multiple of this number.
-const SNAPSHOT_BLOCKS: u64 = 64;
+const SNAPSHOT_BLOCKS: Limit<u64> = Limit::new("blocks per snapshot", 64, 4);
 
 /// Size limit of a response to a member that is catching up, in bytes. The last block may exceed the limit,
 /// so that even a very large block can be sent.
-const MAX_ANSWER_BYTES: usize = 512 * 1024;
+const MAX_ANSWER_BYTES: Limit<usize> = Limit::new("catch-up bytes", 512 * 1024, 256);
 
 /// The encoded [`Chain`] at one height. A member installs it if its peers no longer have the blocks that it
 /// lacks.
@@ -54,12 +55,12 @@ impl History {
     pub(super) fn add(&mut self, block: Certified, chain: &Chain) -> (Vec<u64>, Option<Snapshot>) {
         let height = block.height();
         self.blocks.insert(height, block);
-        if !height.is_multiple_of(SNAPSHOT_BLOCKS) {
+        if !height.is_multiple_of(SNAPSHOT_BLOCKS.get()) {
             return (Vec::new(), None);
         }
         self.snapshot = Some(Snapshot::of(chain));
         // Keep the blocks just before the snapshot for members that lag only slightly.
-        let kept = self.blocks.split_off(&(height + 1).saturating_sub(SNAPSHOT_BLOCKS));
+        let kept = self.blocks.split_off(&(height + 1).saturating_sub(SNAPSHOT_BLOCKS.get()));
         let discarded = std::mem::replace(&mut self.blocks, kept);
         (discarded.into_keys().collect(), self.snapshot.clone())
     }
@@ -82,7 +83,7 @@ impl History {
         let next =
             next.take_while(|((height, _), expected)| *height == expected).map(|((_, block), _)| block);
         next.take_while(|block| {
-            let fits = bytes < MAX_ANSWER_BYTES;
+            let fits = bytes < MAX_ANSWER_BYTES.get();
             bytes += wire::encode(block).len();
             fits
         })

@@ -20,7 +20,6 @@ use super::history::{History, Snapshot};
 use super::message::{Certified, Entry};
 use crate::acknowledged::Acknowledged;
 use crate::archive::{CHECKPOINTS, NODE_STATE};
-use crate::blobs::Blobs;
 use crate::checkpoint::{Epoch, NodeId, Record, Slot};
 use crate::storage::{Batch, Storage, StorageError};
 
@@ -57,7 +56,7 @@ impl Journal {
     /// # Errors
     /// [`StorageError`]: the file belongs to another node, or its content is invalid.
     pub(super) async fn open(
-        (storage, blobs): (Option<Storage>, &Blobs),
+        storage: Option<Storage>,
         node: NodeId,
         initial_members: BTreeSet<NodeId>,
         retained: usize,
@@ -74,7 +73,6 @@ impl Journal {
         };
         let rows = storage.load(CHECKPOINTS)?.into_iter().map(row).collect::<Result<Vec<_>, _>>()?;
         let acknowledged = Acknowledged::of_rows(retained, rows);
-        acknowledged.records().for_each(|record| blobs.refer(record.id, record.digest));
         let positions: BTreeMap<Bytes, Bytes> = storage.load(POSITION)?.into_iter().collect();
         let chain = match positions.get(POSITION_KEY) {
             Some(position) => Chain::at(storage.decode::<Position>(position)?, acknowledged),

@@ -116,7 +116,7 @@ impl LedgerStore {
 
     async fn start(mut config: LedgerConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let transfers = Transfers::open(&site)?;
+        let transfers = Transfers::open_for_log(&site)?;
         let timers = transfers.timers().clone();
         let Site { transport, supervisor, observer, storage, liveness, joins, replaces, .. } = site;
         let local = transport.local();
@@ -128,7 +128,7 @@ impl LedgerStore {
             config.nodes.remove(&local);
         }
         let Opened { journal, chain, history, log } =
-            Journal::open((storage, transfers.blobs()), local, config.nodes.clone(), config.retained).await?;
+            Journal::open(storage, local, config.nodes.clone(), config.retained).await?;
         let signer = transport.signer();
         let core = Core::new(local, chain.turns(), signer.clone());
         let pause = Duration::from_millis(config.heartbeat_ms);
@@ -154,6 +154,7 @@ impl LedgerStore {
             flushing: AtomicBool::new(false),
             background: Mutex::default(),
         });
+        node.resume();
         transport.serve(Arc::new(network::Inbox(node.clone())));
         let mut tasks = JoinSet::new();
         let driver = Driver::new(node.clone(), core, (said, caught_up), Follower::new(liveness, local));
@@ -231,10 +232,9 @@ impl CheckpointStore for LedgerStore {
     }
 
     fn held(&self) -> Option<HeldCheckpoint> {
-        let (state, blobs) = (self.node.state(), self.node.transfers.blobs());
-        let mut newest = state.chain.acknowledged().newest_first(Slot::Global);
-        let held = newest.find(|record| blobs.holds(record.digest))?;
-        Some(HeldCheckpoint { id: held.id, digest: held.digest })
+        self.blobs()
+            .newest_complete(Slot::Global)
+            .map(|Record { id, digest, .. }| HeldCheckpoint { id, digest })
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {

@@ -18,7 +18,7 @@ use super::history::{History, Snapshot};
 use super::journal::Journal;
 use super::message::{CONSENSUS, Certified, Message};
 use crate::acknowledged::Admission;
-use crate::blobs::PinnedBlob;
+use crate::blobs::{Attempt, PinnedBlob};
 use crate::checkpoint::{Epoch, NodeId, Record};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
@@ -49,6 +49,7 @@ pub(super) enum Caught {
 /// A pending write, which waits until a block with its checkpoint is decided.
 pub(super) struct Waiting {
     pub(super) record: Record,
+    pub(super) attempt: Attempt,
     pub(super) outcome: oneshot::Sender<Admission>,
 }
 
@@ -165,12 +166,13 @@ impl State {
         }
         // Drop writes whose callers have stopped waiting.
         self.waiting.retain(|waiting| !waiting.outcome.is_closed());
-        for waiting in &self.waiting {
+        for waiting in &mut self.waiting {
             content.puts.push(waiting.record.clone());
             if content.puts.len() > 1 && !fits(&content.puts) {
                 content.puts.pop();
                 break;
             }
+            waiting.attempt.is_proposed = true;
         }
         let is_due = !content.puts.is_empty() || self.renew || round != Round::ZERO;
         is_due.then_some(content)
@@ -246,6 +248,29 @@ impl Node {
         }
     }
 
+    /// Tells the chunk store about the checkpoints that were loaded from disk, and fetches their missing
+    /// bytes.
+    pub(super) fn resume(self: &Arc<Self>) {
+        let chain = &self.state().chain;
+        chain.acknowledged().records().for_each(|record| self.apply(record));
+        self.settle(chain, chain.acknowledged().records());
+    }
+
+    /// Keeps the bytes of an acknowledged checkpoint, and fetches them if they are missing.
+    fn apply(self: &Arc<Self>, record: &Record) {
+        self.transfers.blobs().apply(record);
+        if !self.transfers.blobs().holds(record.digest) {
+            self.background().spawn(self.complete(record.clone()));
+        }
+    }
+
+    /// Ends the promises for the saved checkpoints `applied`, and for the writes of the epochs that `chain`
+    /// has left behind.
+    fn settle<'a>(&self, chain: &Chain, applied: impl Iterator<Item = &'a Record>) {
+        applied.for_each(|record| self.transfers.blobs().settle(record.id));
+        self.transfers.blobs().settle_epochs_before(chain.epoch().unwrap_or_default().counter);
+    }
+
     /// Appends a decided block and removes the `logged` entries from the write-ahead log. `live` is false if
     /// the block was fetched from a peer or replayed after a restart.
     pub(super) fn append(self: &Arc<Self>, block: Certified, live: bool, logged: u64) {
@@ -256,11 +281,8 @@ impl Node {
         for (record, admission) in content.puts.iter().zip(&changes.admissions) {
             if *admission == Admission::New {
                 let Record { id, digest, bytes, .. } = *record;
-                self.transfers.blobs().refer(id, digest);
+                self.apply(record);
                 self.observer.observe(StoreEvent::Applied { id, digest, bytes });
-                if !self.transfers.blobs().holds(digest) {
-                    self.background().spawn(self.complete(record.clone()));
-                }
             }
             while let Some(at) = state.waiting.iter().position(|waiting| waiting.record == *record) {
                 // Sending fails if the writer has stopped waiting, which is harmless.
@@ -270,6 +292,8 @@ impl Node {
         let slots: BTreeSet<_> = content.puts.iter().map(|record| record.id.slot).collect();
         let (discarded, snapshot) = state.history.add(block.clone(), &state.chain);
         self.journal.commit(&state.chain, Some(&block), slots, &discarded, snapshot.as_ref(), logged);
+        let admitted = content.puts.iter().zip(&changes.admissions);
+        self.settle(&state.chain, admitted.filter(|(_, how)| **how == Admission::New).map(|(put, _)| put));
         // Release the bytes of evicted checkpoints only now, when no stored record refers to them any more.
         changes.released.into_iter().for_each(|digest| self.transfers.blobs().release(digest));
         if changes.new_epoch {
@@ -298,15 +322,11 @@ impl Node {
         let (before, blobs) = (state.chain.acknowledged().clone(), self.transfers.blobs());
         state.chain = chain;
         let now = state.chain.acknowledged();
-        for record in now.records().filter(|record| before.find(record.id).is_none()) {
-            blobs.refer(record.id, record.digest);
-            if !blobs.holds(record.digest) {
-                self.background().spawn(self.complete(record.clone()));
-            }
-        }
+        now.records().filter(|record| before.find(record.id).is_none()).for_each(|record| self.apply(record));
         let slots: BTreeSet<_> = before.slots().chain(now.slots()).collect();
         let discarded = state.history.replace(snapshot.clone());
         self.journal.commit(&state.chain, None, slots, &discarded, Some(&snapshot), logged);
+        self.settle(&state.chain, now.records());
         for record in before.records().filter(|record| !now.refers_to(record.digest)) {
             blobs.release(record.digest);
         }
@@ -343,15 +363,13 @@ impl Node {
         self.transfers.bytes_of(record, self.peers(), self.current(), self.config.seed).await
     }
 
-    /// Protects the checkpoint bytes of a proposed block from garbage collection until the block is decided.
-    /// Returns whether this node has all of those bytes.
-    pub(super) fn stage(&self, content: &Content) -> bool {
-        let stage = |record: &Record| {
-            self.transfers.blobs().get(record.digest).map(|blob| blob.stage(Some(record.id)))
-        };
-        // Count instead of stopping at the first missing blob, so that every blob on this node gets
-        // protected.
-        content.puts.iter().filter_map(stage).count() == content.puts.len()
+    /// Promises to keep the checkpoint bytes of a proposed block until the block is decided. Returns whether
+    /// this node has all of those bytes.
+    pub(super) fn promise(&self, content: &Content) -> bool {
+        let promise =
+            |record: &Record| self.transfers.blobs().get(record.digest).map(|blob| blob.promise(record.id));
+        // Count instead of stopping at the first missing blob, so that every blob on this node is kept.
+        content.puts.iter().filter_map(promise).count() == content.puts.len()
     }
 
     /// Obtains the checkpoint bytes of a proposed block and flushes them to disk. Then tells the consensus
@@ -372,7 +390,7 @@ impl Node {
                 return;
             }
         }
-        if self.stage(content) && self.transfers.blobs().flush().await.is_ok() {
+        if self.promise(content) && self.transfers.blobs().flush().await.is_ok() {
             // Fails only when the store is closing.
             let _ = self.events.send(Event::Checked(proposal)).await;
         }

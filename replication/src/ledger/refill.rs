@@ -15,8 +15,8 @@ use super::config::LedgerConfig;
 use super::journal::{BLOCKS, LOG, POSITION, POSITION_KEY, key};
 use super::message::{Entry, Message};
 use crate::archive::{CHECKPOINTS, NODE_STATE};
-use crate::checkpoint::{Digest, NodeId};
-use crate::refill::{Donors, Refill, Seed};
+use crate::checkpoint::{Digest, NodeId, Record};
+use crate::refill::{Donor, Donors, Refill, Seed};
 use crate::transport::Refusal;
 use crate::wire;
 
@@ -31,6 +31,16 @@ impl Refill for LedgerConfig {
 
     fn byzantine_nodes(&self) -> usize {
         self.nodes.len() - quorum_of(self.nodes.len())
+    }
+
+    fn salvage(&self, donor: &mut Donor, lost: &BTreeSet<Digest>) -> Result<(), Refusal> {
+        // The log may hold enough votes to decide a block whose bytes are lost. Forgetting the votes is safe
+        // here, because the recovered cluster shuts out the members that cast them.
+        let log: Vec<Entry> = donor.rows(LOG).map(|(_, row)| wire::decode(row)).collect::<Result<_, _>>()?;
+        if log.iter().flat_map(proposed).any(|record| lost.contains(&record.digest)) {
+            donor.tables.remove(LOG);
+        }
+        donor.salvage(CHECKPOINTS, lost)
     }
 
     fn seed(&self, local: NodeId, donors: &Donors, _lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal> {
@@ -51,15 +61,21 @@ impl Refill for LedgerConfig {
         seed.keep(CHECKPOINTS, records.iter().cloned(), usize::MAX);
         let height = position.as_ref().map_or(0, |(height, ..)| *height);
         for (number, entry) in (0..).zip(log(local, donors, height.saturating_add(1))?) {
-            if let Entry::Checked { proposal, .. } = &entry {
-                seed.records.extend_from_slice(&proposal.value.block().content.puts);
-            }
+            seed.unapplied.extend_from_slice(proposed(&entry));
             seed.rows.put(LOG, key(number), wire::encode(&entry));
         }
         let members = position.as_ref().map_or(&self.nodes, |(.., members)| members);
         let answered = members.iter().filter(|node| donors.contains_key(node)).count();
         seed.complete = agreed(state) && answered >= quorum_of(members.len());
         Ok(seed)
+    }
+}
+
+/// Returns the checkpoints of the block that `entry` proposes, if any.
+fn proposed(entry: &Entry) -> &[Record] {
+    match entry {
+        Entry::Message(Message::Proposal(proposal, _)) => &proposal.value.block().content.puts,
+        _ => &[],
     }
 }
 

@@ -62,7 +62,7 @@ impl Node {
         let (id, digest) = (record.id, record.digest);
         let blobs = self.transfers.blobs();
         blobs.room().await;
-        checkpoint.blob().stage(Some(id));
+        let attempt = checkpoint.blob().attempt(id);
         let flushed = blobs.flush();
         let known = Known::of(&record, self.state().chain.acknowledged());
         let peers = self.peers();
@@ -71,7 +71,7 @@ impl Node {
         let replicas = self.distribution.distribute(checkpoint, carrier, known, &peers, enough).await?;
         flushed.await?;
         let (outcome, decided) = oneshot::channel();
-        self.state().waiting.push_back(Waiting { record, outcome });
+        self.state().waiting.push_back(Waiting { record, attempt, outcome });
         self.changed.notify_one();
         let lost =
             |_| StoreError::Unavailable { reason: "this node lost its leadership during the write".into() };

@@ -6,9 +6,10 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 
 use crate::config::{ConfigError, Resolved};
+use crate::limit::Limit;
 
 /// Entries that stay in the log after compaction, so that a node that lags slightly needs no snapshot.
-pub(super) const ENTRIES_KEPT: u64 = 4;
+pub(super) const ENTRIES_KEPT: Limit<u64> = Limit::new("entries kept", 4, 1);
 
 /// Length of openraft's leader lease, in milliseconds. It is long because a leader accepts writes only if the
 /// lease exceeds two round trips. A long lease does not delay a failover, because [`super::lease`] ends it
@@ -89,7 +90,7 @@ impl RaftConfig {
             // An unreachable node is retried at every heartbeat.
             backoff: format!("{0}ms {0}ms {0}ms", self.heartbeat_ms),
             snapshot_policy: SnapshotPolicy::Never,
-            max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+            max_in_snapshot_log_to_keep: ENTRIES_KEPT.get(),
             ..Default::default()
         };
         config.validate().map(Arc::new).map_err(|error| ConfigError::Openraft(error.to_string()))

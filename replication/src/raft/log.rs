@@ -23,13 +23,14 @@ use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::Blob;
+use crate::limit::Limit;
 use crate::storage::{Batch, Storage, StorageError};
 
 /// Limit on the checkpoint bytes in one replication message. A message always has at least one entry.
-const READ_LIMIT_BYTES: usize = 4 * 1024 * 1024;
+const READ_LIMIT_BYTES: Limit<usize> = Limit::new("append bytes", 4 * 1024 * 1024, 64);
 /// Limit on the encoded entries in one replication message, not counting checkpoint bytes. The entries travel
 /// in the head of a transport frame, so this is well below the maximum size of a head.
-const READ_LIMIT_HEAD_BYTES: usize = 512 * 1024;
+const READ_LIMIT_HEAD_BYTES: Limit<usize> = Limit::new("append head bytes", 512 * 1024, 256);
 
 #[derive(Debug, Default)]
 struct Content {
@@ -204,7 +205,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
             let first = heads == 0;
             bytes += inline_bytes(entry);
             heads += head_bytes(entry);
-            first || (bytes <= READ_LIMIT_BYTES && heads <= READ_LIMIT_HEAD_BYTES)
+            first || (bytes <= READ_LIMIT_BYTES.get() && heads <= READ_LIMIT_HEAD_BYTES.get())
         };
         Ok(content.entries.range(start..end).map(|(_, entry)| entry).take_while(fits).cloned().collect())
     }

@@ -3,7 +3,8 @@
 //!
 //! If the node has storage, the changes of every applied entry are written to disk and become durable with
 //! the next flush. Changes that a crash loses are recovered, because openraft applies those log entries again
-//! after the restart.
+//! after the restart. Until then, the node's promises keep their bytes: a promise ends only with a row that
+//! is written after the entry's changes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -17,8 +18,9 @@ use tokio::sync::mpsc;
 use super::types::{Answer, Command, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::acknowledged::{Acknowledged, Admission};
 use crate::blobs::Blobs;
-use crate::checkpoint::{Blob, MAX_CHUNK_BYTES, Record, Slot};
+use crate::checkpoint::{Blob, CheckpointId, MAX_CHUNK_BYTES, Record, Slot};
 use crate::event::{Observer, StoreEvent};
+use crate::limit::Limit;
 use crate::storage::{Batch, Storage, StorageError};
 
 /// Database table of the acknowledged checkpoints, with one row per slot.
@@ -29,7 +31,7 @@ pub(super) const APPLIED: &str = "raft_applied";
 
 /// Limit on the checkpoint bytes sent with a snapshot, because a snapshot is a single message. The receiver
 /// fetches the remaining checkpoints separately.
-const MAX_SNAPSHOT_BYTES: usize = 32 * 1024 * 1024;
+const MAX_SNAPSHOT_BYTES: Limit<usize> = Limit::new("snapshot bytes", 32 * 1024 * 1024, 64);
 
 pub(crate) type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, Image>;
 pub(crate) type RaftCore = openraft::Raft<TypeConfig, Machine>;
@@ -109,9 +111,19 @@ impl Machine {
             (state.applied, state.membership, state.inline) = storage.decode(&applied)?;
         }
         for record in state.acknowledged.records() {
-            self.blobs.refer(record.id, record.digest);
+            self.blobs.apply(record);
         }
+        self.settle(&state, state.acknowledged.records().map(|record| record.id));
         Ok(())
+    }
+
+    /// Ends the promises for the saved checkpoints `applied`, and for the writes of earlier terms, which can
+    /// no longer commit.
+    fn settle(&self, state: &State, applied: impl IntoIterator<Item = CheckpointId>) {
+        applied.into_iter().for_each(|id| self.blobs.settle(id));
+        if let Some(last) = state.applied {
+            self.blobs.settle_epochs_before(last.committed_leader_id().term);
+        }
     }
 
     /// Returns the applied position, the membership, and whether snapshots carry checkpoint bytes.
@@ -153,6 +165,7 @@ impl Machine {
             EntryPayload::Normal(command) => return self.apply_command(&mut state, entry.log_id, command),
         };
         self.save(&state, None);
+        self.settle(&state, None);
         answer
     }
 
@@ -181,7 +194,7 @@ impl Machine {
             self.save(state, None);
             return Answer::Fenced;
         }
-        let slot = record.id.slot;
+        let id = record.id;
         let (admission, released) = state.acknowledged.insert(record.clone());
         if admission == Admission::New {
             state.inline = inline;
@@ -192,7 +205,8 @@ impl Machine {
         }
         // Save before releasing the bytes of evicted checkpoints, so that no record on disk refers to missing
         // bytes.
-        self.save(state, Some(slot));
+        self.save(state, Some(id.slot));
+        self.settle(state, (admission == Admission::New).then_some(id));
         for digest in released {
             self.blobs.release(digest);
         }
@@ -200,7 +214,7 @@ impl Machine {
     }
 
     fn acknowledge(&self, record: Record) {
-        self.blobs.refer(record.id, record.digest);
+        self.blobs.apply(&record);
         self.observer.observe(StoreEvent::Applied {
             id: record.id,
             digest: record.digest,
@@ -219,7 +233,7 @@ impl Machine {
     fn image(&self, state: &State) -> Image {
         let mut blobs = BTreeMap::new();
         if state.inline {
-            let mut room = MAX_SNAPSHOT_BYTES;
+            let mut room = MAX_SNAPSHOT_BYTES.get();
             for record in state.acknowledged.records() {
                 let blob = self.blobs.get(record.digest).and_then(|blob| blob.in_memory());
                 if let Some(blob) = blob.filter(|blob| fits_inline(blob) && blob.bytes().len() <= room) {
@@ -292,6 +306,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
             let slots: BTreeSet<Slot> = before.slots().chain(image.acknowledged.slots()).collect();
             self.save(&state, slots);
+            self.settle(&state, image.acknowledged.records().map(|record| record.id));
             for record in before.records().filter(|record| !image.acknowledged.refers_to(record.digest)) {
                 self.blobs.release(record.digest);
             }

@@ -61,11 +61,11 @@ use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use self::config::RaftConfig;
+use self::config::{ENTRIES_KEPT, RaftConfig};
 pub(crate) use self::config::{Electorate, Voting};
 use self::lease::Lease;
 use self::log::RaftLog;
-use self::machine::RaftCore;
+use self::machine::{Machine, RaftCore};
 use self::notice::GroupView;
 use self::proposer::Proposer;
 pub use self::recover::RaftSurvivor;
@@ -79,6 +79,7 @@ use crate::config::Payload;
 use crate::config::{ConfigError, Opening, Site};
 use crate::error::StoreError;
 use crate::forward;
+use crate::limit::Limit;
 use crate::liveness::Follower;
 use crate::storage::Storage;
 use crate::store::{Carrier, CheckpointStore, Confirmation, Guarantee, Guarantees, Receipt};
@@ -86,9 +87,9 @@ use crate::suspicion::Suspicion;
 use crate::transfer::{Distribution, Queued, Transfers, provision_timeout, stall_timeout};
 
 /// The log is compacted when it holds more than this many checkpoint bytes.
-const MAX_LOG_BYTES: usize = 8 * 1024 * 1024;
+const MAX_LOG_BYTES: Limit<usize> = Limit::new("log bytes", 8 * 1024 * 1024, 256);
 /// The log is compacted when it has more than this many entries.
-const MAX_LOG_ENTRIES: usize = 512;
+const MAX_LOG_ENTRIES: Limit<usize> = Limit::new("log entries", 512, 4);
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One node's checkpoint store, replicated with Raft.
@@ -142,7 +143,7 @@ impl RaftStore {
 
     async fn start(config: RaftConfig, site: Site) -> Result<Arc<Self>, ConfigError> {
         config.validate()?;
-        let transfers = Transfers::open(&site)?;
+        let transfers = Transfers::open_for_log(&site)?;
         let timers = transfers.timers().clone();
         let Site { transport, supervisor, observer, resources, storage, joins, replaces, liveness, .. } =
             site;
@@ -217,7 +218,7 @@ impl RaftStore {
         });
         tasks.spawn(send_heartbeats(proposer.clone()));
         tasks.spawn(transfers.maintain());
-        tasks.spawn(compact(raft, log.clone()));
+        tasks.spawn(compact(raft, log.clone(), proposer.machine.clone()));
         tasks.spawn(complete(proposer.clone(), missing_records));
         tasks.spawn(membership::run(proposer.clone()));
         let all_nodes = config.electorate == Electorate::AllNodes;
@@ -442,11 +443,9 @@ impl CheckpointStore for RaftStore {
         if !self.holds_state() {
             return None;
         }
-        let blobs = self.proposer.transfers.blobs();
-        self.proposer.machine.read(|acknowledged| {
-            let held = acknowledged.newest_first(Slot::Global).find(|record| blobs.holds(record.digest))?;
-            Some(HeldCheckpoint { id: held.id, digest: held.digest })
-        })
+        self.blobs()
+            .newest_complete(Slot::Global)
+            .map(|Record { id, digest, .. }| HeldCheckpoint { id, digest })
     }
 
     fn aggregator(&self) -> watch::Receiver<Option<Epoch>> {
@@ -595,13 +594,21 @@ async fn expire_transfer(proposer: Arc<Proposer>, log: RaftLog, epoch: Option<Ep
 }
 
 /// Compacts the log: triggers a snapshot when the log exceeds its limits.
-async fn compact(raft: RaftCore, log: RaftLog) {
+async fn compact(raft: RaftCore, log: RaftLog, machine: Machine) {
+    // openraft 0.10.0-alpha.37 builds a snapshot at start-up, but purges the log only after a later one. A
+    // leader aborts sending entries that are due to be purged, so it would otherwise never reach a follower.
+    let due = machine.snapshot_index().and_then(|index| index.checked_sub(ENTRIES_KEPT.get()));
+    if let Some(upto) = due
+        && raft.trigger().purge_log(upto).await.is_err()
+    {
+        return;
+    }
     let mut metrics = raft.data_metrics();
     let mut compacted_to = None;
     while metrics.changed().await.is_ok() {
         let applied = metrics.borrow_and_update().last_applied;
         let (entries, bytes) = log.size();
-        if (bytes > MAX_LOG_BYTES || entries > MAX_LOG_ENTRIES) && applied > compacted_to {
+        if (bytes > MAX_LOG_BYTES.get() || entries > MAX_LOG_ENTRIES.get()) && applied > compacted_to {
             if raft.trigger().snapshot().await.is_err() {
                 return;
             }

@@ -40,6 +40,7 @@ use crate::checkpoint::{
 };
 use crate::event::{Observer, StoreEvent};
 use crate::forward;
+use crate::limit::Limit;
 use crate::store::Carrier;
 use crate::supervisor::Supervisor;
 use crate::timers::Timers;
@@ -51,7 +52,7 @@ pub(super) type Append = AppendEntriesRequest<TypeConfig>;
 
 /// Log size in bytes above which the leader compacts its log even if a slow follower is still receiving the
 /// old entries. That follower then gets a snapshot instead.
-const MAX_PINNED_LOG_BYTES: usize = 32 * 1024 * 1024;
+const MAX_PINNED_LOG_BYTES: Limit<usize> = Limit::new("pinned log bytes", 32 * 1024 * 1024, 1024);
 
 /// Creates the [`Peer`]s through which openraft sends messages. Creating one opens no connection: the
 /// transport keeps its own connections open, and waiting here would block openraft's core.
@@ -129,7 +130,9 @@ impl Peer {
     /// instead.
     async fn blocks_compaction(&self, index: u64) {
         let Peers { log, machine, heartbeat_interval, .. } = &self.peers;
-        while log.size().1 <= MAX_PINNED_LOG_BYTES || machine.snapshot_index() <= Some(index + ENTRIES_KEPT) {
+        while log.size().1 <= MAX_PINNED_LOG_BYTES.get()
+            || machine.snapshot_index() <= Some(index + ENTRIES_KEPT.get())
+        {
             tokio::time::sleep(*heartbeat_interval).await;
         }
     }

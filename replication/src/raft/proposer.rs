@@ -17,7 +17,7 @@ use super::machine::{Machine, RaftCore, fits_inline};
 use super::notice::GroupView;
 use super::types::{Answer, Command, LogId};
 use crate::acknowledged::may_write;
-use crate::blobs::PinnedBlob;
+use crate::blobs::{Attempt, PinnedBlob};
 use crate::checkpoint::{Checkpoint, Epoch, MAX_PARAMETER_BYTES, NodeId, Record};
 use crate::config::Payload;
 use crate::error::StoreError;
@@ -147,9 +147,9 @@ impl Proposer {
             }
             Payload::Digest => None,
         };
-        let (mut replicas, mut _voters_stay) = (None, None);
+        let (mut replicas, mut attempt, mut _voters_stay) = (None, None, None);
         if parameters.is_none() {
-            checkpoint.blob().stage(Some(checkpoint.id()));
+            attempt = Some(checkpoint.blob().attempt(checkpoint.id()));
             let flushed = self.transfers.blobs().flush();
             let mut reached = self.distribute(&checkpoint, carrier).await?;
             flushed.await?;
@@ -166,7 +166,7 @@ impl Proposer {
         let (record, _pinned) = checkpoint.into_parts();
         let (id, digest) = (record.id, record.digest);
         let command = Command { record, inline: parameters.is_some(), parameters };
-        let (answer, log_id) = self.propose(command).await?;
+        let (answer, log_id) = self.propose(command, attempt).await?;
         match answer {
             Answer::Admitted(admission) => admission.into_result(id)?,
             Answer::Fenced => {
@@ -230,13 +230,19 @@ impl Proposer {
     /// Proposes `command` and waits until it is applied. openraft temporarily rejects proposals while the
     /// leader's lease has expired or a leadership transfer is in progress. Such proposals never reach the
     /// log, so they are retried. There is no limit on retries, so the caller must apply a timeout.
-    async fn propose(&self, command: Command) -> Result<(Answer, LogId), StoreError> {
+    async fn propose(
+        &self,
+        command: Command,
+        mut attempt: Option<Attempt>,
+    ) -> Result<(Answer, LogId), StoreError> {
         loop {
+            attempt.iter_mut().for_each(|attempt| attempt.is_proposed = true);
             match self.raft.client_write(command.clone()).await {
                 Ok(response) => return Ok((response.data, response.log_id)),
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(refused)))
                     if refused.reason != ForwardReason::NotLeader =>
                 {
+                    attempt.iter_mut().for_each(|attempt| attempt.is_proposed = false);
                     tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms.div_ceil(4))).await;
                 }
                 Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {

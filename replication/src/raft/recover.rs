@@ -11,16 +11,18 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use openraft::{EmptyNode, Membership, RaftLogReader};
+use openraft::{EmptyNode, EntryPayload, Membership, RaftLogReader};
 use tokio::sync::mpsc;
 
 use super::log::{ENTRIES, PURGED, RaftLog, STATE, VOTE};
 use super::machine::{APPLIED, CHECKPOINTS, Machine};
-use super::types::{LogId, StoredMembership, Vote};
+use super::types::{Answer, LogId, StoredMembership, Vote};
+use crate::acknowledged::Admission;
 use crate::archive::copy_blobs;
 use crate::blobs::{Blobs, PinnedBlob};
-use crate::checkpoint::{CheckpointId, DEFAULT_RETAINED, Digest, HeldCheckpoint, NodeId, Record, Slot};
+use crate::checkpoint::{DEFAULT_RETAINED, Digest, HeldCheckpoint, NodeId, Record, Slot};
 use crate::event::Silent;
+use crate::refill::Salvaged;
 use crate::storage::{Batch, Storage, StorageError};
 
 /// The state of a Raft group as found in one surviving node's storage, from which a new group can be seeded.
@@ -34,7 +36,7 @@ pub struct RaftSurvivor {
     /// Acknowledged checkpoints whose bytes are available, oldest first.
     slots: BTreeMap<Slot, VecDeque<Record>>,
     bytes: BTreeMap<Digest, PinnedBlob>,
-    lacking: Vec<CheckpointId>,
+    lacking: Vec<Record>,
 }
 
 impl RaftSurvivor {
@@ -51,26 +53,24 @@ impl RaftSurvivor {
         let machine = Machine::new(DEFAULT_RETAINED, Blobs::default(), Arc::new(Silent), missing);
         machine.load(storage, DEFAULT_RETAINED)?;
         let next = machine.applied().0.map_or(0, |applied| applied.index.saturating_add(1));
+        // The replay applies retention, which may drop the last checkpoints whose bytes this node has.
+        let mut fallbacks = found.fallbacks();
+        machine.read(|acknowledged| fallbacks.extend(acknowledged.records().cloned()));
         let rest = log.try_get_log_entries(next..).await;
         for entry in rest.map_err(|error| storage.damaged(error.to_string()))? {
-            machine.apply_entry(entry);
+            let record = match &entry.payload {
+                EntryPayload::Normal(command) => Some(command.record.clone()),
+                _ => None,
+            };
+            if matches!(machine.apply_entry(entry), Answer::Admitted(Admission::New)) {
+                fallbacks.extend(record);
+            }
         }
         let (applied, membership, inline) = machine.applied();
         let Some(applied) = applied else { return Ok(None) };
         let term = log.term().max(applied.committed_leader_id().term);
-        let (mut slots, mut lacking) = (BTreeMap::<Slot, VecDeque<Record>>::new(), Vec::new());
-        let mut bytes = BTreeMap::new();
-        machine.read(|acknowledged| {
-            for record in acknowledged.records() {
-                match found.get(record.digest) {
-                    Some(found) => {
-                        bytes.insert(record.digest, found);
-                        slots.entry(record.id.slot).or_default().push_back(record.clone());
-                    }
-                    None => lacking.push(record.id),
-                }
-            }
-        });
+        let records: Vec<Record> = machine.read(|acknowledged| acknowledged.records().cloned().collect());
+        let Salvaged { slots, bytes, lacking } = Salvaged::of(records, fallbacks, found);
         Ok(Some(Self { applied, membership, inline, term, slots, bytes, lacking }))
     }
 
@@ -119,7 +119,7 @@ impl RaftSurvivor {
 
     /// Returns the acknowledged checkpoints whose bytes are missing. The new group starts without them.
     #[must_use]
-    pub fn lacking(&self) -> &[CheckpointId] {
+    pub fn lacking(&self) -> &[Record] {
         &self.lacking
     }
 

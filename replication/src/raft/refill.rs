@@ -54,6 +54,18 @@ impl Refill for RaftConfig {
         &[ENTRIES, STATE, APPLIED, CHECKPOINTS]
     }
 
+    fn salvage(&self, donor: &mut Donor, lost: &BTreeSet<Digest>) -> Result<(), Refusal> {
+        // Changing an entry is safe here, because the recovered cluster shuts out every other copy of the log.
+        for row in donor.tables.get_mut(ENTRIES).into_iter().flat_map(|rows| rows.values_mut()) {
+            let entry: Entry = wire::decode(row)?;
+            if matches!(&entry.payload, EntryPayload::Normal(command) if lost.contains(&command.record.digest))
+            {
+                *row = wire::encode(&Entry { payload: EntryPayload::Blank, ..entry });
+            }
+        }
+        donor.salvage(CHECKPOINTS, lost)
+    }
+
     fn seed(&self, local: NodeId, donors: &Donors, lacking: &BTreeSet<Digest>) -> Result<Seed, Refusal> {
         let logs: Vec<Log> = donors.values().map(Log::read).collect::<Result<_, _>>()?;
         let term = logs.iter().map(|log| log.term).max().unwrap_or(0);
@@ -78,7 +90,7 @@ impl Refill for RaftConfig {
             match &mut entry.payload {
                 EntryPayload::Normal(command) => {
                     command.inline &= !lacking.contains(&command.record.digest);
-                    seed.records.push(command.record.clone());
+                    seed.unapplied.push(command.record.clone());
                 }
                 EntryPayload::Membership(next) => configurations.extend_from_slice(next.get_joint_config()),
                 EntryPayload::Blank => {}

@@ -13,6 +13,9 @@ use super::writer::{Mode, Writer};
 use super::{Device, Storage, StorageError};
 use crate::changes::Changes;
 
+/// The position of the chunk file among the [files of a device](Device::files).
+const CHUNK_FILE: usize = 1;
+
 /// A fault of a [`SimulatedDisk`]. It lasts until it is repaired, also across power cuts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFault {
@@ -60,6 +63,23 @@ impl SimulatedDisk {
     #[must_use]
     pub fn fault(&self) -> Option<DiskFault> {
         self.state().fault
+    }
+
+    /// Flips a bit wherever the chunk file contains `bytes`, as a worn-out card might.
+    pub fn damage(&self, bytes: &[u8]) {
+        let content = &mut self.state().files[CHUNK_FILE].content;
+        let found: Vec<usize> = memchr::memmem::find_iter(content, bytes).collect();
+        found.into_iter().for_each(|at| content[at] ^= 1);
+    }
+
+    /// Makes reads of the chunk file fail, or work again.
+    pub fn fail_chunk_reads(&self, fail: bool) {
+        self.state().fails_chunk_reads = fail;
+    }
+
+    /// Makes the disk appear full when the chunk file would grow beyond `bytes`. `None` removes the limit.
+    pub fn limit_chunk_file(&self, bytes: Option<u64>) {
+        self.state().max_chunk_file_bytes = bytes;
     }
 
     pub(crate) fn gate(&self) -> Gate {
@@ -149,6 +169,8 @@ struct State {
     fail_next_sync: bool,
     fault: Option<DiskFault>,
     device_writes: u64,
+    max_chunk_file_bytes: Option<u64>,
+    fails_chunk_reads: bool,
     /// The writer of the storage that was opened last.
     writer: Weak<Writer>,
 }
@@ -241,12 +263,18 @@ impl StorageBackend for Handle {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        if self.file == CHUNK_FILE && self.state()?.fails_chunk_reads {
+            return Err(Errno::IO.into());
+        }
         let file = &self.state()?.files[self.file];
         out.copy_from_slice(&file.content[file.range(offset, out.len())?]);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        if self.file == CHUNK_FILE && self.state()?.max_chunk_file_bytes.is_some_and(|most| len > most) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let file = &mut self.writable()?.files[self.file];
         let (old, new) = (file.content.len(), usize::try_from(len).map_err(io::Error::other)?);
         file.save(new.min(old)..old);

@@ -24,9 +24,10 @@ use super::error::StorageError;
 use super::medium::SharedBackend;
 use super::probe::Probe;
 use super::simulated::Gate;
+use crate::limit::Limit;
 
 /// Backpressure limit: [`Writer::room`] waits while more than this many bytes are queued.
-const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
+const MAX_QUEUED_BYTES: Limit<usize> = Limit::new("queued row bytes", 16 * 1024 * 1024, 256);
 
 /// If more than this many bytes are queued, they are committed even though no flush was requested.
 const AUTO_COMMIT_BYTES: usize = 4 * 1024 * 1024;
@@ -338,7 +339,7 @@ impl Writer {
             drained.as_mut().enable();
             {
                 let queue = self.queue();
-                if queue.bytes <= MAX_QUEUED_BYTES || queue.full || queue.failed.is_some() {
+                if queue.bytes <= MAX_QUEUED_BYTES.get() || queue.full || queue.failed.is_some() {
                     return;
                 }
             }

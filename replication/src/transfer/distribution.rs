@@ -11,23 +11,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::push::Outgoing;
-use super::{MAX_PROVISION_TIMEOUT, Transfers, provision_timeout, stall_timeout};
+use super::{MAX_PROVISION_TIMEOUT, Transfers, locked, provision_timeout, stall_timeout};
 use crate::acknowledged::Acknowledged;
-use crate::blobs::{GRACE, PinnedBlob};
+use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Checkpoint, Digest, NodeId, Record};
 use crate::error::StoreError;
+use crate::limit::Limit;
 use crate::store::Carrier;
 
 /// Number of recent blobs for which this node remembers the peers that it has sent them to. This is enough
 /// for all tensors and metadata values that one training round writes.
-const PUSHES_REMEMBERED: usize = 64;
+const PUSHES_REMEMBERED: Limit<usize> = Limit::new("remembered pushes", 64, 1);
 
 /// Limit on the bytes of acknowledged writes that are still being sent to one slow node. Above the limit,
 /// further writes skip that node. The node fetches the retained checkpoints itself once it has caught up.
-const MAX_BACKLOG_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_BACKLOG_BYTES: Limit<u64> = Limit::new("push backlog", 16 * 1024 * 1024, 1);
 
 /// Records, for each recent blob, the peers to which this node has sent it or is sending it.
 #[derive(Clone, Default)]
@@ -54,7 +55,7 @@ impl Pushes {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if !known.iter().any(|(of, _)| *of == digest) {
             known.push_back((digest, PushStates::new()));
-            if known.len() > PUSHES_REMEMBERED {
+            if known.len() > PUSHES_REMEMBERED.get() {
                 known.pop_front();
             }
         }
@@ -148,6 +149,7 @@ impl Distribution {
     ) -> Result<Vec<NodeId>, StoreError> {
         let (record, transport) = (checkpoint.record(), &self.transfers.transport);
         let digest = record.digest;
+        *locked(&self.transfers.led_epoch) = Some(record.id.epoch);
         let others = receivers.iter().copied().filter(|node| *node != transport.local());
         let carrier = self.transfers.spread(checkpoint, carrier, others.collect());
         let outgoing = self.transfers.outgoing(checkpoint.blob().clone(), Some(record.id));
@@ -171,46 +173,31 @@ impl Distribution {
             let delivery = self.deliver(peer, outgoing.clone(), in_progress.or(wait), has_quorum.clone());
             handles.push((peer, deliveries.spawn(delivery)));
         }
-        let mut refresh_at = Instant::now() + GRACE / 3;
         while !enough(&replicas) {
-            match timeout_at(refresh_at, deliveries.join_next()).await {
-                Ok(Some(delivered)) => replicas.extend(delivered.ok().flatten()),
-                Ok(None) => {
-                    if let Some(full) =
-                        receivers.difference(&replicas).find(|peer| self.transfers.is_full(**peer))
-                    {
-                        let reason =
-                            format!("node {full} has no room, and too few other nodes stored the bytes");
-                        return Err(StoreError::DiskFull { reason });
-                    }
-                    // Wait before failing, so that the caller's write timeout can expire first and report its
-                    // more specific error. Limit the wait, because that timeout restarts on any traffic and
-                    // so may never expire.
-                    tokio::time::sleep(2 * stall_timeout(0)).await;
-                    let reason = format!(
-                        "only {} of {} nodes stored the bytes",
-                        replicas.len(),
-                        receivers.union(&replicas).count()
-                    );
-                    return Err(StoreError::Unavailable { reason });
-                }
-                // Remind the nodes that already have the bytes to keep them. Otherwise they would drop the
-                // bytes after `GRACE`, while the write is still waiting for a slow node.
-                Err(_) => {
-                    for peer in replicas.iter().copied().filter(|peer| *peer != transport.local()) {
-                        let (transfers, outgoing) = (self.transfers.clone(), outgoing.clone());
-                        self.background().spawn(async move {
-                            transfers.wait_for_delivery(peer, &outgoing, Duration::ZERO).await;
-                        });
-                    }
-                    refresh_at = Instant::now() + GRACE / 3;
-                }
+            match deliveries.join_next().await {
+                Some(delivered) => replicas.extend(delivered.ok().flatten()),
+                None => return Err(self.shortfall(receivers, &replicas).await),
             }
         }
         has_quorum.store(true, Ordering::Relaxed);
         self.limit_backlogs(handles, record.bytes);
         self.background().spawn(async move { while deliveries.join_next().await.is_some() {} });
         Ok(replicas.into_iter().collect())
+    }
+
+    /// Returns the error of a write whose bytes have reached only `replicas`, although all transfers to
+    /// `receivers` have ended.
+    async fn shortfall(&self, receivers: &BTreeSet<NodeId>, replicas: &BTreeSet<NodeId>) -> StoreError {
+        if let Some(full) = receivers.difference(replicas).find(|peer| self.transfers.is_full(**peer)) {
+            let reason = format!("node {full} has no room, and too few other nodes stored the bytes");
+            return StoreError::DiskFull { reason };
+        }
+        // Wait before failing, so that the caller's write timeout can expire first and report its more
+        // specific error. Limit the wait, because that timeout restarts on any traffic and so may never
+        // expire.
+        tokio::time::sleep(2 * stall_timeout(0)).await;
+        let (stored, asked) = (replicas.len(), receivers.union(replicas).count());
+        StoreError::Unavailable { reason: format!("only {stored} of {asked} nodes stored the bytes") }
     }
 
     /// Cancels those `deliveries` whose receiver already has a backlog of more than [`MAX_BACKLOG_BYTES`].
@@ -220,7 +207,9 @@ impl Distribution {
         for (peer, delivery) in deliveries {
             let backlog = backlogs.entry(peer).or_default();
             backlog.retain(|(earlier, _)| !earlier.is_finished());
-            if backlog.len() > 1 && backlog.iter().map(|(_, bytes)| bytes).sum::<u64>() > MAX_BACKLOG_BYTES {
+            if backlog.len() > 1
+                && backlog.iter().map(|(_, bytes)| bytes).sum::<u64>() > MAX_BACKLOG_BYTES.get()
+            {
                 delivery.abort();
             } else {
                 backlog.push((delivery, bytes));
@@ -250,7 +239,8 @@ impl Distribution {
                         received = transfers.wait_for_delivery(peer, &outgoing, timeout) => received,
                         () = transfers.obsolete(&outgoing) => return None,
                     };
-                    let waited = !timeout.is_zero() && begun.elapsed() >= timeout.min(MAX_PROVISION_TIMEOUT);
+                    let waited =
+                        !timeout.is_zero() && begun.elapsed() >= timeout.min(MAX_PROVISION_TIMEOUT.get());
                     if received || !waited || transfers.timers().progress(None) == before {
                         break;
                     }

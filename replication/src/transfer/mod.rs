@@ -43,10 +43,11 @@ use self::rate::Rates;
 use self::swarm::{BlobSink, Classes, Relay, Transfer};
 use crate::blobs::{Blobs, PinnedBlob, Root};
 use crate::changes::Changes;
-use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, NodeId, Record, Slot};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, NodeId, Record, Slot};
 use crate::config::{Compression, Exchange, Site};
 use crate::error::StoreError;
 use crate::event::{Observer, StoreEvent};
+use crate::limit::Limit;
 use crate::storage::StorageError;
 use crate::timers::Timers;
 use crate::transport::{Class, Frame, Transport, TransportError};
@@ -74,21 +75,21 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Longest time that the store waits for a blob to reach a peer by another route (from the application, or
 /// relayed by other peers), before it sends the blob itself.
-const MAX_PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_PROVISION_TIMEOUT: Limit<Duration> = Limit::new("provision timeout", 60_000, 1000);
 
 /// Number of chunk bytes that a push or pull puts into one request (a piece). `PIECES_IN_FLIGHT` pieces are
 /// sent concurrently, which is enough to fill QUIC's send window.
-const PIECE_BYTES: u64 = 512 * 1024;
-const PIECES_IN_FLIGHT: usize = 8;
+const PIECE_BYTES: Limit<u64> = Limit::new("piece bytes", 512 * 1024, 64 * 1024);
+const PIECES_IN_FLIGHT: Limit<usize> = Limit::new("pieces in flight", 8, 1);
 
 /// Pause between attempts to repair a damaged blob.
-const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
+const REPAIR_INTERVAL: Limit<Duration> = Limit::new("repair interval", 10_000, 1000);
 
 /// Returns how long the store waits without progress for the application or a swarm to deliver a blob of size
 /// `bytes` to `nodes` nodes. After that time the store transfers the blob itself.
 pub(crate) fn provision_timeout(bytes: u64, nodes: usize) -> Duration {
     let copies = processing_time(bytes).saturating_mul(nodes as u32);
-    (HEDGE_AFTER + copies).min(MAX_PROVISION_TIMEOUT)
+    (HEDGE_AFTER + copies).min(MAX_PROVISION_TIMEOUT.get())
 }
 
 /// Returns how long a slow node may be busy hashing and copying the chunks of a blob of size `bytes`. No
@@ -125,6 +126,11 @@ pub(crate) struct Transfers {
     /// Takes each completely received blob. Set only for a [`swarm::Swarm`], which has no checkpoint store to
     /// keep its blobs.
     keeper: OnceLock<Box<dyn BlobSink>>,
+    /// Whether a leader relies on this node to keep the blobs that it has acknowledged. That is so under
+    /// backends with a log, which commit a record only after its bytes were acknowledged.
+    makes_promises: bool,
+    /// The epoch in which this process last distributed a write.
+    led_epoch: Mutex<Option<Epoch>>,
     rates: Mutex<Rates>,
     /// The peers whose last response reported a full disk.
     full: Mutex<BTreeSet<NodeId>>,
@@ -147,11 +153,22 @@ impl Transfers {
     /// [`maintain`](Self::maintain), and must pass every request for which [`takes`](Self::takes) returns
     /// true to [`handle`](Self::handle).
     pub(crate) fn open(site: &Site) -> Result<Arc<Self>, StorageError> {
+        Self::open_with(site, false)
+    }
+
+    /// Like [`open`](Self::open), for a backend with a log. The backend must end the node's promises with
+    /// [`Blobs::settle`] and [`Blobs::settle_epochs_before`].
+    pub(crate) fn open_for_log(site: &Site) -> Result<Arc<Self>, StorageError> {
+        Self::open_with(site, true)
+    }
+
+    fn open_with(site: &Site, makes_promises: bool) -> Result<Arc<Self>, StorageError> {
         let classes = Classes { control: Class::Digest, bulk: Class::Blob };
         Ok(Arc::new(Self {
             timers: site.timers(),
             blobs: site.open_blobs()?,
             compression: site.compression,
+            makes_promises,
             ..Self::new(site.transport.clone(), classes, site.observer.clone(), site.exchange)
         }))
     }
@@ -171,6 +188,8 @@ impl Transfers {
             exchange,
             compression: Compression::Off,
             keeper: OnceLock::new(),
+            makes_promises: false,
+            led_epoch: Mutex::default(),
             rates: Mutex::default(),
             full: Mutex::default(),
             running: Mutex::default(),
@@ -196,13 +215,13 @@ impl Transfers {
         if !self.blobs.is_on_disk() {
             return;
         }
-        let repair = self.blobs.repair_with(REPAIR_INTERVAL, |damaged| self.repair(damaged));
+        let repair = self.blobs.repair_with(REPAIR_INTERVAL.get(), |damaged| self.repair(damaged));
         tokio::join!(self.blobs.maintain(), repair, self.expire_leases());
     }
 
     async fn expire_leases(&self) {
         loop {
-            tokio::time::sleep(REPAIR_INTERVAL).await;
+            tokio::time::sleep(REPAIR_INTERVAL.get()).await;
             locked(&self.leases).retain(|_, (_, until)| Instant::now() < *until);
         }
     }

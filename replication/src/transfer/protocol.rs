@@ -7,9 +7,11 @@
 //! | `BLOB_MISSING` | [`Subject`] | | [`Holding`], once no more chunks arrive |
 //! | `BLOB_AWAIT` | [`Await`] | | empty, once the blob is stored |
 //! | `BLOB_PULL` | [`Pull`] | | [`Pulled`], with the root or chunks as body |
+//! | `BLOB_ABANDONED` | a list of [`Promise`] | | for each, whether the leader has abandoned its write |
 //!
 //! The root is a small blob's bytes or a large blob's manifest, and a piece is a batch of chunks. On a node
-//! with a disk, "stored" means that the blob has been flushed to that disk.
+//! with a disk, "stored" means that the blob has been flushed to that disk. Under a backend with a log, it also
+//! means that the node has promised to keep the blob until its write is decided.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,10 +22,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::codec::{self, Encoding};
-use super::{MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, Transfers, locked, stall_timeout};
-use crate::blobs::Root;
-use crate::blobs::{Incoming, PinnedBlob, offload};
-use crate::checkpoint::{CheckpointId, Digest, MAX_CHUNK_BYTES, Manifest, NodeId};
+use super::{
+    MAX_PROVISION_TIMEOUT, PIECE_BYTES, PIECES_IN_FLIGHT, TRANSFER_GRACE, Transfers, locked, stall_timeout,
+};
+use crate::blobs::{Incoming, PinnedBlob, Promise, Root, offload};
+use crate::checkpoint::{CheckpointId, Digest, Epoch, MAX_CHUNK_BYTES, Manifest, NodeId};
+use crate::limit::Limit;
 use crate::storage::StorageError;
 use crate::transport::{Frame, Refusal};
 use crate::wire;
@@ -33,11 +37,14 @@ pub(super) const MAX_PIECE_BYTES: u64 = 1024 * 1024;
 
 /// Maximum number of ranges of missing chunks in one [`Holding`] response. If more are missing, the sender
 /// learns of them with its next query.
-const MAX_RANGES: usize = 8192;
+const MAX_RANGES: Limit<usize> = Limit::new("missing ranges", 8192, 1);
+
+/// Maximum number of promises that a node asks its leader about in one request.
+const MAX_ASKED_PROMISES: Limit<usize> = Limit::new("asked promises", 1024, 4);
 
 /// How long a node protects a blob from deletion after a peer's last request for it, so that the peer can
 /// finish pulling it.
-const LEASE: Duration = Duration::from_secs(60);
+const LEASE: Limit<Duration> = Limit::new("pull lease", 60_000, 1000);
 
 /// The blob that a sender wants a receiver to store.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -136,7 +143,7 @@ impl Pull {
 
 impl Holding {
     fn missing(indices: &[u32], has_base: bool) -> Self {
-        let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES);
+        let runs = indices.chunk_by(|index, next| index + 1 == *next).take(MAX_RANGES.get());
         Self::Missing { chunks: runs.map(|run| run[0]..run[0] + run.len() as u32).collect(), has_base }
     }
 
@@ -252,7 +259,7 @@ fn response(head: &impl Serialize) -> Frame {
 impl Transfers {
     /// Whether a request with this tag is for [`handle`](Self::handle).
     pub(crate) fn takes(tag: u8) -> bool {
-        (wire::BLOB_OFFER..=wire::BLOB_MISSING).contains(&tag)
+        (wire::BLOB_OFFER..=wire::BLOB_ABANDONED).contains(&tag)
     }
 
     pub(crate) async fn handle(self: &Arc<Self>, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
@@ -260,9 +267,10 @@ impl Transfers {
         let answer = match tag {
             wire::BLOB_OFFER => self.on_offer(from, request).await,
             wire::BLOB_PIECE => self.on_piece(from, request).await,
-            wire::BLOB_MISSING => self.on_missing(wire::decode(&request.head)?).await,
-            wire::BLOB_AWAIT => self.on_await(wire::decode(&request.head)?).await,
+            wire::BLOB_MISSING => self.on_missing(from, wire::decode(&request.head)?).await,
+            wire::BLOB_AWAIT => self.on_await(from, wire::decode(&request.head)?).await,
             wire::BLOB_PULL => self.on_pull(from, wire::decode(&request.head)?).await,
+            wire::BLOB_ABANDONED => Ok(self.on_abandoned(wire::decode(&request.head)?)),
             unknown => Err(Refusal(format!("unknown message {unknown}"))),
         };
         if matches!(tag, wire::BLOB_OFFER | wire::BLOB_PIECE) {
@@ -282,6 +290,9 @@ impl Transfers {
         if write.is_some_and(|write| self.blobs.is_obsolete(write, digest)) {
             return Ok(response(&Holding::Nothing));
         }
+        if let Some(write) = self.promised_write(from, write) {
+            self.make_room(Promise { write, digest }, root.size()).await?;
+        }
         if let Root::Plain(blob) = &root
             && !self.blobs.holds(digest)
         {
@@ -290,11 +301,65 @@ impl Transfers {
         self.blobs.room().await;
         let incoming = self.blobs.receive(root).await;
         let incoming = incoming.ok_or_else(|| refusal("the blob is too large for a store without a disk"))?;
-        incoming.stage(write);
+        self.keep_for(from, write, &incoming);
         self.holding(&incoming, subject).await
     }
 
-    async fn on_missing(&self, subject: Subject) -> Result<Frame, Refusal> {
+    /// Returns `write` if this node must promise to keep its blob: the backend has a log, and the sender
+    /// `from` is the leader that will commit the write.
+    fn promised_write(&self, from: NodeId, write: Option<CheckpointId>) -> Option<CheckpointId> {
+        write.filter(|write| self.makes_promises && write.epoch.node == from)
+    }
+
+    fn keep_for(&self, from: NodeId, write: Option<CheckpointId>, incoming: &Incoming) {
+        match self.promised_write(from, write) {
+            Some(write) => incoming.promise(write),
+            None => incoming.stage(write),
+        }
+    }
+
+    /// Waits until this node can accept the blob of `promise`, which has the size `bytes`. A node never drops
+    /// a promised blob to make room, so it refuses the new one if the earlier writes stay undecided.
+    async fn make_room(&self, promise: Promise, bytes: u64) -> Result<(), Refusal> {
+        if !self.blobs.is_under_pressure(promise, bytes) {
+            return Ok(());
+        }
+        let room = async {
+            self.withdraw_abandoned(promise.write.epoch).await;
+            self.blobs.until(|| self.blobs.may_promise(promise, bytes).then_some(())).await;
+        };
+        // Answer well before the sender's request times out.
+        let _ = tokio::time::timeout(TRANSFER_GRACE / 2, room).await;
+        let has_room = self.blobs.may_promise(promise, bytes);
+        has_room.then_some(()).ok_or_else(|| refusal("it has not applied the earlier writes yet"))
+    }
+
+    /// Asks the leader of `epoch` which of the promised writes it has abandoned, and ends those promises.
+    async fn withdraw_abandoned(&self, epoch: Epoch) {
+        let (promises, renewals): (Vec<_>, Vec<_>) =
+            self.blobs.promises(epoch).into_iter().take(MAX_ASKED_PROMISES.get()).unzip();
+        if promises.is_empty() {
+            return;
+        }
+        let question = Frame::new(wire::BLOB_ABANDONED, wire::encode(&promises));
+        let Ok(answer) = self.transport.request(epoch.node, self.classes.control, question).await else {
+            return;
+        };
+        let abandoned = wire::decode::<Vec<bool>>(&answer.head).unwrap_or_default();
+        for (renewal, _) in renewals.into_iter().zip(abandoned).filter(|(_, is_abandoned)| *is_abandoned) {
+            self.blobs.withdraw(renewal);
+        }
+    }
+
+    fn on_abandoned(&self, promises: Vec<Promise>) -> Frame {
+        // After a restart with a rebuilt store, this node no longer knows what it proposed in its old epoch.
+        let epoch = *locked(&self.led_epoch);
+        let is_abandoned =
+            |promise: Promise| Some(promise.write.epoch) == epoch && self.blobs.has_abandoned(promise);
+        response(&promises.into_iter().take(MAX_ASKED_PROMISES.get()).map(is_abandoned).collect::<Vec<_>>())
+    }
+
+    async fn on_missing(&self, from: NodeId, subject: Subject) -> Result<Frame, Refusal> {
         let Some(incoming) = self.blobs.incoming(subject.digest) else {
             return Ok(response(if self.is_kept(subject.digest) {
                 &Holding::Stored
@@ -302,7 +367,7 @@ impl Transfers {
                 &Holding::Nothing
             }));
         };
-        incoming.stage(subject.write);
+        self.keep_for(from, subject.write, &incoming);
         if !incoming.missing().is_empty() {
             self.relay.at_rest(self, subject.digest).await;
         }
@@ -381,16 +446,21 @@ impl Transfers {
         chunks
     }
 
-    async fn on_await(&self, Await { digest, write, timeout_ms }: Await) -> Result<Frame, Refusal> {
-        let timeout = Duration::from_millis(timeout_ms).min(MAX_PROVISION_TIMEOUT);
-        let arrival = self.blobs.until(|| match self.blobs.get(digest) {
-            Some(blob) => Some(Ok(blob)),
-            None => self.blobs.is_full().then(|| Err(refusal(DISK_FULL))),
-        });
+    async fn on_await(
+        &self,
+        from: NodeId,
+        Await { digest, write, timeout_ms }: Await,
+    ) -> Result<Frame, Refusal> {
+        let timeout = Duration::from_millis(timeout_ms).min(MAX_PROVISION_TIMEOUT.get());
+        let arrival =
+            self.blobs.until(|| match self.blobs.incoming(digest).filter(|_| self.blobs.is_intact(digest)) {
+                Some(blob) => Some(Ok(blob)),
+                None => self.blobs.is_full().then(|| Err(refusal(DISK_FULL))),
+            });
         let arrived = tokio::time::timeout(timeout, arrival).await;
         let blob = arrived.map_err(|_| Refusal(format!("this node does not hold {digest}")))??;
         self.blobs.room().await;
-        blob.stage(Some(write));
+        self.keep_for(from, Some(write), &blob);
         self.blobs.flush().await.map(|()| Frame::default()).map_err(refusal)
     }
 
@@ -425,11 +495,11 @@ impl Transfers {
         let is_leased = leases.get(&peer).is_some_and(|(leased, _)| leased == blob);
         // Do not start a lease when the pull is nearly done. Requests may arrive out of order, so the final
         // request, which ends the lease, may already have been served.
-        let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT as u64 * PIECE_BYTES;
+        let is_far_from_done = pull.left_bytes > 2 * PIECES_IN_FLIGHT.get() as u64 * PIECE_BYTES.get();
         if pull.is_last && is_leased {
             leases.remove(&peer);
         } else if self.blobs.is_on_disk() && (is_leased || is_far_from_done) {
-            leases.insert(peer, (blob.clone(), Instant::now() + LEASE));
+            leases.insert(peer, (blob.clone(), Instant::now() + LEASE.get()));
         }
     }
 }

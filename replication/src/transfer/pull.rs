@@ -158,7 +158,7 @@ impl Transfers {
             let mut left_bytes = manifest.size_of(&missing).unwrap_or(0);
             // Request the last chunks first. If a peer is pushing the same blob to this node, it starts with
             // the first chunks, so the two transfers meet halfway instead of carrying the same chunks.
-            let mut requests = pieces(manifest, missing, PIECE_BYTES).into_iter().rev().map(|chunks| {
+            let mut requests = pieces(manifest, missing, PIECE_BYTES.get()).into_iter().rev().map(|chunks| {
                 let before = left_bytes;
                 left_bytes -= manifest.size_of(&chunks).unwrap_or(0);
                 let compress = self.compresses(peer);
@@ -169,7 +169,7 @@ impl Transfers {
             loop {
                 // After an error, send no new requests. Still wait for those in flight, because their chunks
                 // need not be fetched again.
-                let room = if outcome.is_ok() { PIECES_IN_FLIGHT - in_flight.len() } else { 0 };
+                let room = if outcome.is_ok() { PIECES_IN_FLIGHT.get() - in_flight.len() } else { 0 };
                 in_flight
                     .extend(requests.by_ref().take(room).map(|pull| self.pull_piece(peer, incoming, pull)));
                 let Some(pulled) = in_flight.next().await else { break };
@@ -197,7 +197,7 @@ impl Transfers {
 
     async fn ask(&self, peer: NodeId, pull: &Pull) -> Result<(Pulled, Frame), PullError> {
         let request = Frame::new(wire::BLOB_PULL, wire::encode(pull));
-        let response = self.request(peer, request, pull.left_bytes.min(PIECE_BYTES), 1).await;
+        let response = self.request(peer, request, pull.left_bytes.min(PIECE_BYTES.get()), 1).await;
         let response = response.map_err(|_| PullError::Unanswered)?;
         match wire::decode(&response.head).map_err(|_| PullError::Unanswered)? {
             Pulled::NotHere => Err(PullError::NotHere),

@@ -155,8 +155,9 @@ impl Transfers {
     async fn send_all(&self, peer: NodeId, outgoing: &Outgoing, indices: Vec<u32>, has_base: bool) -> bool {
         let Some(manifest) = outgoing.blob.manifest() else { return false };
         let send = |piece| self.send_piece((peer, Vec::new()), outgoing, piece, has_base);
-        let mut sent =
-            stream::iter(pieces(manifest, indices, PIECE_BYTES)).map(send).buffer_unordered(PIECES_IN_FLIGHT);
+        let mut sent = stream::iter(pieces(manifest, indices, PIECE_BYTES.get()))
+            .map(send)
+            .buffer_unordered(PIECES_IN_FLIGHT.get());
         while let Some(Ok(is_stored)) = sent.next().await {
             if is_stored {
                 return true;

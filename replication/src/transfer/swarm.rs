@@ -34,6 +34,7 @@ use crate::blobs::PinnedBlob;
 use crate::checkpoint::{Blob, Checkpoint, Digest, NodeId};
 use crate::config::Exchange;
 use crate::event::Silent;
+use crate::limit::Limit;
 use crate::store::Carrier;
 use crate::transport::{Class, Frame, Refusal, Transport};
 use crate::wire;
@@ -45,21 +46,21 @@ pub const LEAST_BYTES: usize = 512 * 1024;
 /// For blobs of at least this size, the sender keeps two pieces in flight to each receiver, so that the link
 /// stays busy while the receiver stores and relays a piece. Smaller blobs use one piece, because a second one
 /// would delay the end of the transfer by more than it saves.
-const PIPELINED_BYTES: u64 = 64 * 1024 * 1024;
+const PIPELINED_BYTES: Limit<u64> = Limit::new("pipelined bytes", 64 * 1024 * 1024, 256 * 1024);
 
 /// Minimum number of receivers for a swarm. A single receiver has no other node to relay pieces to.
 const LEAST_RECEIVERS: usize = 2;
 
 /// Maximum number of unfinished swarm transfers per slot. Starting another one cancels the oldest.
-const MAX_TRANSFERS: usize = 4;
+const MAX_TRANSFERS: Limit<usize> = Limit::new("swarms per slot", 4, 1);
 
 /// Maximum number of pieces that a node queues for relaying to one peer. Further pieces for that peer are
 /// dropped, and the original sender delivers them at the end.
-const MAX_QUEUED_PIECES: usize = 4;
+const MAX_QUEUED_PIECES: Limit<usize> = Limit::new("queued pieces", 4, 1);
 
 /// Maximum number of pieces that a node relays concurrently, each to a different peer. More concurrent pieces
 /// would overload the node's link and cause packet loss.
-const MAX_RELAYS: usize = 4;
+const MAX_RELAYS: Limit<usize> = Limit::new("relays", 4, 1);
 
 /// How long one relayed piece counts towards [`MAX_RELAYS`]. After this time the node may start to relay
 /// another piece, so that a slow peer does not hold up the other peers.
@@ -81,7 +82,7 @@ const IDLE_AFTER: Duration = Duration::from_millis(100);
 const MAX_RELAY_SLOWDOWN: u32 = 4;
 
 /// Number of incoming blobs for which arrival statistics are kept.
-const PACES_REMEMBERED: usize = 16;
+const PACES_REMEMBERED: Limit<usize> = Limit::new("remembered paces", 16, 1);
 
 /// Pause before an unreachable node is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -211,7 +212,7 @@ impl Transfers {
         // A write that timed out is retried, so its swarm may be running already.
         if transfers.iter().all(|transfer| transfer.digest != blob.digest()) {
             transfers.push_back(self.start_swarm(self.outgoing(blob.clone(), Some(id)), receivers));
-            transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS));
+            transfers.drain(..transfers.len().saturating_sub(MAX_TRANSFERS.get()));
         }
         Carrier::Caller
     }
@@ -258,7 +259,7 @@ impl Transfers {
                         timeout(OFFER_GRACE.max(begun.elapsed()), unanswered.wait_for(|count| *count == 0))
                             .await;
                     let _place = places.acquire().await;
-                    let lanes = if outgoing.blob.size() < PIPELINED_BYTES { 1 } else { 2 };
+                    let lanes = if outgoing.blob.size() < PIPELINED_BYTES.get() { 1 } else { 2 };
                     join_all((0..lanes).map(|_| self.give(receiver, outgoing, turns))).await;
                 }
                 _ => {}
@@ -294,7 +295,7 @@ struct Lane {
 
 impl Default for Lane {
     fn default() -> Self {
-        Self { waiting: Arc::new(Semaphore::new(MAX_QUEUED_PIECES)), sending: Arc::default() }
+        Self { waiting: Arc::new(Semaphore::new(MAX_QUEUED_PIECES.get())), sending: Arc::default() }
     }
 }
 
@@ -324,7 +325,7 @@ impl Default for Relay {
     fn default() -> Self {
         Self {
             lanes: Mutex::default(),
-            sending: Arc::new(Semaphore::new(MAX_RELAYS)),
+            sending: Arc::new(Semaphore::new(MAX_RELAYS.get())),
             answered: Mutex::default(),
             paces: Mutex::default(),
             background: Mutex::new(Some(JoinSet::new())),
@@ -362,7 +363,7 @@ impl Relay {
         let (longest_gap, pieces) =
             known.map_or_else(Default::default, |pace| (pace.longest_gap.max(now - pace.last), pace.pieces));
         paces.push_front(Pace { digest, last: now, longest_gap, pieces: pieces + 1 });
-        paces.truncate(PACES_REMEMBERED);
+        paces.truncate(PACES_REMEMBERED.get());
     }
 
     /// Waits until the blob `digest` is complete, or no more pieces of it arrive.

@@ -286,6 +286,13 @@ impl ChannelNetwork {
         lock(&self.net.model).bandwidths.insert(node, bytes_per_s);
     }
 
+    /// Waits until the messages that are queued now have passed their links. They pass at the bandwidth that
+    /// applied when they were sent. Not for networks with bandwidth traces.
+    pub async fn drained(&self) {
+        let at = lock(&self.net.interfaces).drained_at();
+        sleep_until(at.unwrap_or_else(Instant::now)).await;
+    }
+
     /// Sets a model of the route between each pair of nodes. A route's delay and loss are added to those of
     /// the [`LinkSpec`], and its bottlenecks replace the `LinkSpec`'s bandwidth.
     pub fn set_routes(&self, routes: Arc<dyn LinkModel>) {

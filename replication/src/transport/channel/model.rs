@@ -553,6 +553,11 @@ impl Interfaces {
         (start + first, start + last)
     }
 
+    /// Returns when the last queued message passes. Valid only for bottlenecks with a constant rate.
+    pub(super) fn drained_at(&self) -> Option<Instant> {
+        Some(self.start? + Duration::from_nanos(self.queues.values().map(|busy| busy.bulk).max()?))
+    }
+
     /// Returns the fraction of the packets of `flow` that are dropped because a buffer on `route` overflows.
     /// Only the bottleneck with the highest loss counts.
     fn overflow_loss(&mut self, route: &[Bottleneck], flow: Flow, round_trip: Duration, now: Instant) -> f64 {
