@@ -30,6 +30,10 @@ pub enum Error {
     /// The job has no such checkpoint.
     #[error("{0}")]
     NoCheckpoint(String),
+    /// The job retains the checkpoint, but no host has an intact copy of its data. The message names the
+    /// rounds that the job still has.
+    #[error("{0}")]
+    Lost(String),
     /// The request is malformed, or exceeds a limit.
     #[error("{0}")]
     Invalid(String),

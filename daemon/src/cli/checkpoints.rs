@@ -65,7 +65,8 @@ async fn warn_if_stale(client: &Client) {
 
 #[derive(Debug, Args)]
 pub(super) struct LsArgs {
-    /// List all checkpoints of this job. By default, only each job's newest checkpoint is listed.
+    /// List all checkpoints of this job, and count their intact copies on the reachable hosts. By default,
+    /// only each job's newest checkpoint is listed.
     #[arg(long, value_name = "NAME")]
     job: Option<JobName>,
     /// Print JSON instead of a table.
@@ -77,7 +78,8 @@ pub(super) struct LsArgs {
 
 impl LsArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let path = self.job.map_or("/v1/jobs".into(), |job| format!("/v1/jobs/{job}/checkpoints"));
+        let of_job = |job| format!("/v1/jobs/{job}/checkpoints?replicas=true");
+        let path = self.job.as_ref().map_or("/v1/jobs".into(), of_job);
         let listed: Vec<CheckpointInfo> =
             patiently(PATIENCE, async || self.connection.client().get(&path).await).await?;
         warn_if_stale(&self.connection.client()).await;
@@ -96,12 +98,17 @@ impl LsArgs {
                 info.metric.map_or("-".into(), |metric| (metric as f32).to_string()),
                 if info.pinned { "yes" } else { "-" }.into(),
                 info.digest.chars().take(16).collect(),
+                info.replicas.len().to_string(),
             ]
         };
-        say_table(
-            ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST"],
-            listed.into_iter().map(row),
-        );
+        let header = ["JOB", "ROUND", "SIZE", "KIND", "METRIC", "PINNED", "DIGEST", "COPIES"];
+        let rows = listed.into_iter().map(row);
+        if self.job.is_some() {
+            say_table(header, rows);
+        } else {
+            let ([header @ .., _], rows) = (header, rows.map(|[row @ .., _]| row));
+            say_table(header, rows);
+        }
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use crate::cluster::ClusterFile;
 use crate::cluster::network::running_peers;
 use crate::daemon::store_file;
 use crate::http::size;
-use crate::jobs::Catalog;
+use crate::jobs::{Catalog, Stored};
 
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
@@ -50,7 +50,7 @@ impl RecoverArgs {
             }
             opened => anyhow::Ok(opened?),
         };
-        let storage = stopped(if self.accept_loss { Storage::open(&path) } else { Storage::inspect(&path) })?;
+        let inspected = stopped(Storage::inspect(&path))?;
         let running: Vec<String> =
             running_peers(&file, node).await?.iter().map(ToString::to_string).collect();
         if 2 * (running.len() + 1) > file.roster.hosts.iter().filter(|host| !host.joining).count()
@@ -62,7 +62,12 @@ impl RecoverArgs {
                 running.join(", ")
             )));
         }
+        let survivor = Survivor::read(&inspected)
+            .await?
+            .with_context(|| format!("{} is empty; use another host", path.display()))?;
+        inspected.close().await;
         if self.accept_loss {
+            let storage = stopped(Storage::open(&path))?;
             storage.identify(node, &file.id).await?;
             // Check that the cluster file is writable before changing the store.
             file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
@@ -73,10 +78,6 @@ impl RecoverArgs {
             file.roster = file.roster.recovered(node);
             file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
         }
-        let storage = if self.accept_loss { Storage::inspect(&path)? } else { storage };
-        let survivor = Survivor::read(&storage)
-            .await?
-            .with_context(|| format!("{} is empty; use another host", path.display()))?;
         let row = |catalog: Catalog| {
             let newest = catalog.newest()?;
             Some([catalog.job.to_string(), newest.round.to_string(), size(newest.content.bytes)])
@@ -84,6 +85,11 @@ impl RecoverArgs {
         let (term, index) = survivor.position();
         say(format_args!("node {node} has the log up to term {term}, index {index}"));
         say_table(["JOB", "ROUND", "SIZE"], Catalog::all(survivor.records()).into_iter().filter_map(row));
+        for catalog in Catalog::all(survivor.lacking()) {
+            if let Some(Stored { round, .. }) = catalog.newest() {
+                say(format_args!("job {} loses round {round}: this host has no intact copy", catalog.job));
+            }
+        }
         say(if self.accept_loss {
             "This host is now a cluster of its own, and the other hosts are fenced.\n\
              Start it with `checkpoint-store serve`, then add hosts with `member add`."

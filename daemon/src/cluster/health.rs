@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::Address;
+use crate::jobs::Copies;
 
 /// What a host does in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -69,9 +70,9 @@ pub struct HostStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// The cluster accepts writes, and every host works.
+    /// The cluster accepts writes, every host works, and every retained checkpoint has enough copies.
     Healthy,
-    /// The cluster accepts writes, but at least one host does not work.
+    /// The cluster accepts writes, but a host does not work or a retained checkpoint has too few copies.
     Degraded,
     /// The cluster accepts no writes from the queried host.
     Unavailable,
@@ -87,7 +88,7 @@ pub struct Status {
     pub backend: String,
     /// The overall health of the cluster.
     pub health: Health,
-    /// How many more hosts can fail before writes stop or an acknowledged write is lost.
+    /// How many more hosts can fail before writes stop or a retained checkpoint is lost.
     pub tolerates: usize,
     /// A summary of `health` and `tolerates`, such as "healthy: tolerates 1 more failure".
     pub verdict: String,
@@ -119,9 +120,16 @@ impl Status {
             && self.hosts.iter().all(|host| host.role != Role::Joining && host.missing_bytes == Some(0))
     }
 
-    /// Computes the cluster's health, as seen by `node`, from the status of each host. `quorum` is `None` if
+    /// Computes the cluster's health, as seen by `node`, from the status of each host and the `copies` of all
+    /// retained checkpoints, if those are known. `quorum` is `None` if
     /// `node` has not opened its store yet.
-    pub(super) fn new(node: NodeId, backend: &str, hosts: Vec<HostStatus>, quorum: Option<Quorum>) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        backend: &str,
+        hosts: Vec<HostStatus>,
+        quorum: Option<Quorum>,
+        copies: Option<&[Copies]>,
+    ) -> Self {
         let working = |role| hosts.iter().filter(|host| host.role == role && host.problem.is_none()).count();
         let voters = working(Role::Leader) + working(Role::Follower);
         let failed = hosts.iter().filter(|host| host.problem.is_some() && host.role != Role::Joining);
@@ -135,24 +143,35 @@ impl Status {
             }
             Some(_) if working(Role::Leader) == 0 => unavailable("there is no working leader".into()),
             Some(Quorum { needed, tolerated_losses }) => {
-                let tolerates = tolerated_losses.min(voters - needed);
+                let mut tolerates = tolerated_losses.min(voters - needed);
+                let mut problems = match &failed[..] {
+                    [] => Vec::new(),
+                    [one] => vec![format!("node {one} is not working")],
+                    _ => vec![format!("nodes {} are not working", failed.join(", "))],
+                };
+                let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
+                if copies.is_none() {
+                    tolerates = 0;
+                    problems.push("the leader is slow to list the checkpoints".into());
+                } else if let Some((Copies { job, round, .. }, count)) =
+                    Copies::fewest(copies.unwrap_or_default(), works).filter(|(_, count)| *count <= tolerates)
+                {
+                    tolerates = count.saturating_sub(1);
+                    problems.push(match count {
+                        0 => format!("no working host has round {round} of job {job}"),
+                        1 => format!("only 1 working host has round {round} of job {job}"),
+                        _ => format!("only {count} working hosts have round {round} of job {job}"),
+                    });
+                }
                 let margin = match tolerates {
                     0 => "tolerates no failure".into(),
                     1 => "tolerates 1 more failure".into(),
                     more => format!("tolerates {more} more failures"),
                 };
-                match &failed[..] {
-                    [] => (Health::Healthy, tolerates, format!("healthy: {margin}")),
-                    [one] => (
-                        Health::Degraded,
-                        tolerates,
-                        format!("degraded: node {one} is not working; {margin}"),
-                    ),
-                    _ => (
-                        Health::Degraded,
-                        tolerates,
-                        format!("degraded: nodes {} are not working; {margin}", failed.join(", ")),
-                    ),
+                if problems.is_empty() {
+                    (Health::Healthy, tolerates, format!("healthy: {margin}"))
+                } else {
+                    (Health::Degraded, tolerates, format!("degraded: {}; {margin}", problems.join("; ")))
                 }
             }
         };
@@ -167,6 +186,11 @@ mod tests {
     /// Returns the verdict for a cluster with one letter per host in `hosts`: l (leader), f (follower), j
     /// (joining) or s (standby). Upper case means that the host works, lower case that it has failed.
     fn verdict(hosts: &str, needed: usize, tolerated_losses: usize) -> String {
+        verdict_with(hosts, Quorum { needed, tolerated_losses }, &[])
+    }
+
+    /// Like [`verdict`], for a job whose round `n` is on the nodes `copies[n - 1]`.
+    fn verdict_with(hosts: &str, quorum: Quorum, copies: &[&[u64]]) -> String {
         let host = |(node, letter): (u64, char)| HostStatus {
             node: NodeId(node),
             address: "pi".parse().unwrap(),
@@ -182,7 +206,32 @@ mod tests {
             free_disk_bytes: None,
         };
         let hosts = (1..).zip(hosts.chars()).map(host).collect();
-        Status::new(NodeId(1), "raft", hosts, Some(Quorum { needed, tolerated_losses })).verdict
+        let copies_of = |(round, nodes): (u64, &&[u64])| Copies {
+            job: "plates".parse().unwrap(),
+            round,
+            hosts: nodes.iter().copied().map(NodeId).collect(),
+        };
+        let copies: Vec<Copies> = (1..).zip(copies).map(copies_of).collect();
+        Status::new(NodeId(1), "raft", hosts, Some(quorum), Some(&copies)).verdict
+    }
+
+    #[test]
+    fn the_checkpoint_with_the_fewest_copies_limits_the_tolerance() {
+        let (three, five) =
+            (Quorum { needed: 2, tolerated_losses: 1 }, Quorum { needed: 3, tolerated_losses: 2 });
+        assert_eq!(verdict_with("LFF", three, &[&[1, 2, 3], &[1, 3]]), "healthy: tolerates 1 more failure");
+        assert_eq!(
+            verdict_with("LFF", three, &[&[1, 2, 3], &[1]]),
+            "degraded: only 1 working host has round 2 of job plates; tolerates no failure"
+        );
+        assert_eq!(
+            verdict_with("LFFFF", five, &[&[2, 4], &[1, 2, 3]]),
+            "degraded: only 2 working hosts have round 1 of job plates; tolerates 1 more failure"
+        );
+        assert_eq!(
+            verdict_with("LFf", three, &[&[3], &[1, 2]]),
+            "degraded: node 3 is not working; no working host has round 1 of job plates; tolerates no failure"
+        );
     }
 
     #[test]

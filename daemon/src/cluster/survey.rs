@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use replication::admission::ClusterId;
 use replication::transport::identity::Plane;
 use replication::transport::quic::ConnectFailure;
@@ -56,7 +56,10 @@ impl Cluster {
         let (mut rounds, mut missing_bytes) = (BTreeMap::new(), 0);
         if let Ok(store) = jobs.as_ref().map(|jobs| jobs.store()) {
             let held = |catalog: Catalog| {
-                let newest = catalog.checkpoints.iter().find(|stored| store.holds(stored.content.digest))?;
+                let newest = catalog
+                    .checkpoints
+                    .iter()
+                    .find(|stored| store.blobs().is_intact(stored.content.digest))?;
                 Some((catalog.job.to_string(), newest.round))
             };
             let catalogs = Catalog::all(&store.known());
@@ -67,8 +70,10 @@ impl Cluster {
                 .iter()
                 .flat_map(|catalog| catalog.checkpoints.iter().take(fetched))
                 .map(|stored| stored.content);
-            missing_bytes =
-                contents.filter(|content| !store.holds(content.digest)).map(|content| content.bytes).sum();
+            missing_bytes = contents
+                .filter(|content| !store.blobs().is_intact(content.digest))
+                .map(|content| content.bytes)
+                .sum();
             rounds.extend(catalogs.into_iter().filter_map(held));
         }
         Report {
@@ -153,8 +158,9 @@ impl Cluster {
     /// failed.
     pub(crate) async fn status(&self) -> Status {
         let (local, hosts) = (self.local.node, self.roster().hosts);
-        let reports = join_all(hosts.iter().map(|host| self.ask(host.node))).await;
         let jobs = self.jobs().ok();
+        let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
+        let (reports, copies) = tokio::join!(join_all(hosts.iter().map(|host| self.ask(host.node))), copies);
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
         // With some backends only a subset of the hosts vote, so find out which. `candidates` lists the
         // voters other than this host. If that list is shorter than the backend's number of voters, the
@@ -200,7 +206,7 @@ impl Cluster {
             needed: jobs.quorum(),
             tolerated_losses: jobs.store().guarantees().tolerated_losses as usize,
         });
-        Status::new(local, self.local.settings.name(), hosts, quorum)
+        Status::new(local, self.local.settings.name(), hosts, quorum, copies.flatten().as_deref())
     }
 
     /// Polls the hosts in a loop, and logs when this host becomes ready, when redundancy is lost or restored,

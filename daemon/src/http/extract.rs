@@ -25,6 +25,7 @@ pub(crate) enum Code {
     Forbidden,
     NotFound,
     NoCheckpoint,
+    CheckpointLost,
     NotLeader,
     LeaseLost,
     Leased,
@@ -106,6 +107,7 @@ impl From<Error> for Problem {
             Error::LeaseLost => Code::LeaseLost,
             Error::Leased { .. } => Code::Leased,
             Error::NoCheckpoint(_) => Code::NoCheckpoint,
+            Error::Lost(_) => Code::CheckpointLost,
             Error::Invalid(_) => Code::BadRequest,
             Error::Refused(_) => Code::Refused,
             Error::TooLarge { .. } => Code::TooLarge,
@@ -126,6 +128,7 @@ impl IntoResponse for Problem {
             Code::NotLeader | Code::LeaseLost | Code::Leased | Code::OldRound | Code::Refused => {
                 StatusCode::CONFLICT
             }
+            Code::CheckpointLost => StatusCode::GONE,
             Code::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Code::NotReady | Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Code::DiskFull => StatusCode::INSUFFICIENT_STORAGE,

@@ -87,7 +87,8 @@ pub(crate) struct CheckpointInfo {
     pub(crate) folder: bool,
     pub(crate) metric: Option<f64>,
     pub(crate) pinned: bool,
-    /// The nodes that are known to store the checkpoint. Filled in only in the response to an upload.
+    /// The nodes that are known to store the checkpoint. Filled in only in the response to an upload, and
+    /// in a job's list of checkpoints with `replicas=true`.
     pub(crate) replicas: Vec<u64>,
 }
 
@@ -330,14 +331,31 @@ struct Reader {
     lease: Option<u64>,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Lister {
+    /// The fencing token of the job's lease. Without a token, the answer may be stale if this node cannot
+    /// reach the leader.
+    lease: Option<u64>,
+    /// Ask all hosts which checkpoints they have intact, and list those hosts in `replicas`.
+    #[serde(default)]
+    replicas: bool,
+}
+
 /// List the retained checkpoints of a job, newest first.
-#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints", params(OfJob, Reader), responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints", params(OfJob, Lister), responses((status = 200, body = [CheckpointInfo]), (status = "default", body = Problem)))]
 async fn history(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
-    Query(Reader { lease }): Query<Reader>,
+    Query(Lister { lease, replicas }): Query<Lister>,
 ) -> Answer<Vec<CheckpointInfo>> {
-    Ok(Json(CheckpointInfo::all(&jobs.catalog(&job, lease).await?)))
+    let catalog = if replicas {
+        jobs.catalog_with_replicas(&job, lease).await
+    } else {
+        jobs.catalog(&job, lease).await
+    };
+    Ok(Json(CheckpointInfo::all(&catalog?)))
 }
 
 #[derive(Deserialize, IntoParams)]

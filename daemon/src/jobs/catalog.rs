@@ -86,8 +86,8 @@ pub struct Stored {
     /// Whether the checkpoint is kept regardless of the job's [`Retention`] policy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub pinned: bool,
-    /// The nodes that were known to store the checkpoint when its put was acknowledged. Empty except in the
-    /// result of a put.
+    /// The nodes that are known to store the checkpoint. Empty except in the result of a put or of
+    /// [`Jobs::catalog_with_replicas`](super::Jobs::catalog_with_replicas).
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "holders")]
     pub replicas: Vec<NodeId>,
@@ -149,11 +149,10 @@ impl Versioned for Catalog {
         self.version
     }
 
-    fn metadata(&self) -> Metadata {
-        let newest = self.newest().map(|newest| newest.content.digest);
+    fn metadata(&self, data: Digest) -> Metadata {
         let digests = self.checkpoints.iter().map(|stored| stored.content.digest);
         let older: Vec<String> =
-            digests.filter(|digest| Some(*digest) != newest).map(|digest| digest.to_hex()).collect();
+            digests.filter(|digest| *digest != data).map(|digest| digest.to_hex()).collect();
         let Ok(catalog) = serde_json::to_string(self) else { unreachable!("plain data encodes") };
         [(CATALOG_KEY.into(), catalog), (RETAIN_KEY.into(), older.join(","))].into()
     }
@@ -178,6 +177,11 @@ impl Catalog {
     #[must_use]
     pub fn newest(&self) -> Option<&Stored> {
         self.checkpoints.first()
+    }
+
+    /// Returns the checkpoint of `round`, or the newest one if `round` is `None`.
+    pub(super) fn find(&self, round: Option<u64>) -> Option<&Stored> {
+        self.checkpoints.iter().find(|stored| round.is_none_or(|round| stored.round == round))
     }
 
     /// Returns the id under which the leader of `epoch` writes this version of the catalog to the store.
@@ -332,7 +336,8 @@ mod tests {
             changes.extend((index < most).then_some(Change::Pin { round, pinned: true }));
         }
         let catalog = after(changes).unwrap();
-        let bytes: usize = catalog.metadata().iter().map(|(key, value)| key.len() + value.len()).sum();
+        let bytes: usize =
+            catalog.metadata(Digest::of(&[])).iter().map(|(key, value)| key.len() + value.len()).sum();
         assert_eq!(catalog.checkpoints.len(), 3 * MAX_RETAINED);
         assert!(bytes as u64 <= replication::checkpoint::MAX_METADATA_BYTES, "{bytes}");
     }

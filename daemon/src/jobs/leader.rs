@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 use super::catalog::{Catalog, Change};
 use super::lease::{Claim, Claims, Holder, Lease, LeaseState, Status};
 use super::register::Register;
-use super::{JobName, Observer, Use, fetch};
+use super::{JobName, Observer, Use, fetch, read};
 use crate::{Error, lock};
 
 /// How long the leader delays its answer to a host's lease report while it commits a newly granted lease. The
@@ -100,6 +100,12 @@ impl Leader {
         Ok(catalog)
     }
 
+    /// Returns the catalog from which a trainer on this host resumes without a lease, to write under
+    /// [`Fence::Epoch`](super::Fence::Epoch). No write of an earlier epoch will replace it.
+    pub(super) async fn confirmed_catalog(&self, name: &JobName) -> Result<Catalog, Error> {
+        self.job(name).catalog.writer().await.confirm().await
+    }
+
     async fn authorize(&self, job: &Job, from: NodeId, token: Option<u64>) -> Result<(), Error> {
         let lease = job.lease.read().await?;
         match (token, lease.holder()) {
@@ -142,7 +148,14 @@ impl Leader {
                 return self.revoke(&job).await.map(|()| current);
             }
             let blob = match next.newest() {
-                Some(newest) => fetch(&self.node, name, newest.content, &[]).await?,
+                Some(newest) => match read(&self.node, &current, newest).await {
+                    // The record then carries no data. Otherwise a pinned round that is lost could be neither
+                    // unpinned nor rolled back.
+                    Err(Error::Lost(_)) if matches!(change, Change::Pin { .. } | Change::Retain(_)) => {
+                        self.empty_blob().await?
+                    }
+                    blob => blob?,
+                },
                 None => self.empty_blob().await?,
             };
             match change {

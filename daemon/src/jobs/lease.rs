@@ -5,7 +5,7 @@
 //! replicated store, and the record's version is the fencing token. A lease therefore survives a failover.
 //! Safety does not depend on clocks: a timeout only decides when the lease goes to the next claimant.
 
-use replication::{EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
+use replication::{Digest, EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -93,7 +93,7 @@ impl Versioned for Lease {
         self.token
     }
 
-    fn metadata(&self) -> Metadata {
+    fn metadata(&self, _data: Digest) -> Metadata {
         let Ok(lease) = serde_json::to_string(self) else { unreachable!("plain data encodes") };
         // When a partition heals, the holder that the remaining leader knows keeps the lease.
         [(LEASE_KEY, lease), (RETAIN_KEY, String::new()), (EPOCH_BOUND_KEY, String::new())]

@@ -12,10 +12,12 @@
 //!   leader    manages both, during one epoch            claims     this host's requests for leases
 //!   register  one value in one slot of the store        readiness  whether the store is open yet
 //!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
+//!   copies    which hosts have a checkpoint's data
 //! ```
 
 mod catalog;
 mod claims;
+mod copies;
 mod fitness;
 mod leader;
 mod lease;
@@ -34,7 +36,7 @@ use bytes::Bytes;
 use replication::transport::{Frame, Handler, Refusal};
 use replication::{
     AnyStore, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, HeldCheckpoint, Node, NodeId,
-    PinnedBlob, Query, Receipt, Record,
+    PinnedBlob, Query, Receipt, Record, StoreError, Timers,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -45,6 +47,8 @@ pub use self::catalog::{Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode,
 use self::claims::LocalClaims;
 pub(crate) use self::claims::NO_PROGRESS;
 pub use self::claims::{Activity, LeaseClaim};
+use self::copies::Census;
+pub use self::copies::Copies;
 use self::fitness::Fitness;
 use self::leader::Leader;
 use self::lease::Claims;
@@ -105,7 +109,7 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition`.
+/// A request to the leader, except for `Condition` and `Holds`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
@@ -123,6 +127,8 @@ enum Request {
         change: Change,
     },
     Claims(Claims),
+    /// Asks any host whether it has an intact copy of each of these blobs.
+    Holds(Vec<Digest>),
     Finish {
         job: JobName,
         token: u64,
@@ -147,10 +153,10 @@ async fn fetch(
     job: &JobName,
     content: Content,
     replicas: &[NodeId],
-) -> Result<PinnedBlob, Error> {
+) -> Result<PinnedBlob, StoreError> {
     let Content { digest, bytes, .. } = content;
     if let Some(blob) = node.store.blobs().get(digest) {
-        return Ok(blob);
+        return blob.repair().await.map(|()| blob);
     }
     let peers = node.planes.replication.connected().borrow().clone();
     // If the store has a record for this data, read through the store: it may already be downloading the
@@ -166,7 +172,19 @@ async fn fetch(
     // data is kept only until the job's next record is written.
     let id = Catalog::empty(job.clone()).id(Epoch::default());
     let record = Record { id, digest, bytes, metadata: Default::default() };
-    Ok(node.fetch(&record, if replicas.is_empty() { &peers } else { replicas }).await?)
+    node.fetch(&record, if replicas.is_empty() { &peers } else { replicas }).await
+}
+
+/// Returns the data of the checkpoint `stored` of `catalog`. If no host has it, the error says which rounds
+/// the job still has.
+async fn read(node: &Node, catalog: &Catalog, stored: &Stored) -> Result<PinnedBlob, Error> {
+    match fetch(node, &catalog.job, stored.content, &[]).await {
+        Err(error @ StoreError::Missing { .. }) => {
+            let census = Census::take(node, std::slice::from_ref(catalog)).await;
+            Err(census.explain(catalog, stored).unwrap_or(error.into()))
+        }
+        fetched => Ok(fetched?),
+    }
 }
 
 /// Serves the checkpoints and leases of a cluster's jobs on one node. The caller must pass it all requests
@@ -296,6 +314,7 @@ impl Jobs {
                 leader()?;
                 reply(self.step_down(Some(from)).await?)
             }
+            Request::Holds(digests) => reply(copies::intact(&self.node, &digests)),
             Request::List => reply(leader()?.list().await?),
             Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
             Request::Change { job, token, change } => {
@@ -475,10 +494,13 @@ impl Jobs {
             if catalog.newest().is_some() {
                 return Ok(catalog);
             }
-        } else if let Some(newest) = self.store().open(Query::Newest(job.slot())).await?
-            && let Some(catalog) = Catalog::of(newest.record()).filter(|catalog| catalog.newest().is_some())
-        {
-            return Ok(catalog);
+        } else {
+            // A node that is no replica asks the leader.
+            let records = self.store().list().await.unwrap_or_else(|_| self.store().known());
+            let own = Catalog::all(records.iter().filter(|record| record.id.slot == job.slot()));
+            if let Some(catalog) = own.into_iter().next() {
+                return Ok(catalog);
+            }
         }
         Err(Error::Unavailable("this node has no checkpoint of the job and cannot reach a leader".into()))
     }
@@ -487,18 +509,31 @@ impl Jobs {
     /// is `None`. Without a lease `token`, the result may be stale; see [`catalog`](Self::catalog).
     ///
     /// # Errors
-    /// As [`catalog`](Self::catalog), and [`Error::NoCheckpoint`].
+    /// As [`catalog`](Self::catalog), [`Error::NoCheckpoint`] and [`Error::Lost`].
     pub async fn open(
         &self,
         job: &JobName,
         round: Option<u64>,
         token: Option<u64>,
     ) -> Result<(Stored, PinnedBlob), Error> {
-        let catalog = self.catalog(job, token).await?;
-        let found = catalog.checkpoints.iter().find(|stored| round.is_none_or(|round| stored.round == round));
-        let blob = match found {
-            Some(stored) => Some(fetch(&self.node, job, stored.content, &[]).await?),
-            None => None,
+        let may_resume = round.is_none() && token.is_none() && self.store().guarantees().may_diverge();
+        let mut catalog = match self.as_leader() {
+            Ok(leader) if may_resume => Box::pin(leader.confirmed_catalog(job)).await?,
+            _ => self.catalog(job, token).await?,
+        };
+        let (found, blob) = loop {
+            let Some(stored) = catalog.find(round) else { break (None, None) };
+            match read(&self.node, &catalog, stored).await {
+                // The checkpoint is not lost if the job has dropped it since its catalog was read.
+                Err(lost @ Error::Lost(_)) => {
+                    let newer = self.catalog(job, token).await?;
+                    if newer.find(round).is_some_and(|now| now.content == stored.content) {
+                        return Err(lost);
+                    }
+                    catalog = newer;
+                }
+                blob => break (Some(stored), Some(blob?)),
+            }
         };
         if round.is_none() && self.own_epoch().is_ok() {
             let from = found.map(|stored| (catalog.id(stored.epoch), stored.content.digest));
@@ -519,6 +554,52 @@ impl Jobs {
                 || Error::Unavailable("this node has no checkpoints and cannot reach a leader".into()),
             ),
         }
+    }
+
+    /// Returns the retained checkpoints of `job` as [`catalog`](Self::catalog) does. Asks all hosts for their
+    /// copies, and lists them in [`Stored::replicas`].
+    ///
+    /// # Errors
+    /// As [`catalog`](Self::catalog).
+    pub async fn catalog_with_replicas(&self, job: &JobName, token: Option<u64>) -> Result<Catalog, Error> {
+        let mut catalog = self.catalog(job, token).await?;
+        let census = Census::take(&self.node, std::slice::from_ref(&catalog)).await;
+        catalog.checkpoints.iter_mut().for_each(|stored| stored.replicas = census.hosts_of(stored));
+        Ok(catalog)
+    }
+
+    /// Asks all hosts for their copies of the retained checkpoints of all jobs. Takes a few seconds if a host
+    /// has just failed. Returns `None` if no leader says in time which checkpoints are retained.
+    pub async fn copies(&self) -> Option<Vec<Copies>> {
+        let catalogs = self.retained().await?;
+        let census = Census::take(&self.node, &catalogs).await;
+        let checkpoints = || {
+            catalogs
+                .iter()
+                .flat_map(|catalog| catalog.checkpoints.iter().map(|stored| (&catalog.job, stored)))
+        };
+        // A checkpoint may have too few copies only because its job has dropped it in the meantime.
+        let is_short = checkpoints().any(|(_, stored)| census.hosts_of(stored).len() < self.quorum());
+        let now = if is_short { &self.retained().await? } else { &catalogs };
+        let is_retained = |(job, stored): &(&JobName, &Stored)| {
+            let catalog = now.binary_search_by(|catalog| catalog.job.cmp(job)).map(|at| &now[at]);
+            catalog.is_ok_and(|now| {
+                now.find(Some(stored.round)).is_some_and(|now| now.content == stored.content)
+            })
+        };
+        let describe = |(job, stored): (&JobName, &Stored)| Copies {
+            job: job.clone(),
+            round: stored.round,
+            hosts: census.hosts_of(stored),
+        };
+        Some(checkpoints().filter(is_retained).map(describe).collect())
+    }
+
+    /// Returns the leader's catalogs. The local replica would not do: it may lack the checkpoints that are
+    /// most at risk.
+    async fn retained(&self) -> Option<Vec<Catalog>> {
+        let timers = Timers::new(self.node.planes.learning.clone());
+        timers.reply(copies::REPLY_TIMEOUT, self.try_call(Request::List)).await.ok()??.ok()
     }
 
     /// Asks the leader to transfer leadership to this node, and waits until it has. Returns this node's

@@ -7,8 +7,8 @@
 use std::sync::Mutex;
 
 use replication::{
-    AnyStore, Carrier, Checkpoint, CheckpointId, Epoch, Metadata, PinnedBlob, Query, Receipt, Record, Slot,
-    StoreError,
+    AnyStore, Carrier, Checkpoint, CheckpointId, Digest, Epoch, Metadata, PinnedBlob, Query, Receipt, Record,
+    Slot, StoreError,
 };
 
 use crate::{Error, lock};
@@ -19,7 +19,8 @@ pub(super) trait Versioned: Clone {
     fn of(record: &Record) -> Option<Self>;
     /// Returns the value's version, which is used as the round of its record in the store.
     fn version(&self) -> u64;
-    fn metadata(&self) -> Metadata;
+    /// Encodes the value for a record whose bytes have the digest `data`.
+    fn metadata(&self, data: Digest) -> Metadata;
 }
 
 pub(super) struct Register<V> {
@@ -95,9 +96,9 @@ impl<V: Versioned> Writer<'_, V> {
         if let Some(known) = self.register.known() {
             return Ok(known);
         }
-        let newest = self.register.store.open(Query::Newest(self.register.slot)).await?;
-        let value =
-            newest.and_then(|newest| V::of(newest.record())).unwrap_or_else(|| self.register.initial.clone());
+        // Read only the record. Its bytes may be large, far away or lost.
+        let records = self.register.store.history(self.register.slot).await?;
+        let value = records.first().and_then(V::of).unwrap_or_else(|| self.register.initial.clone());
         Ok(lock(&self.register.known).insert(value).clone())
     }
 
@@ -142,7 +143,8 @@ impl<V: Versioned> Writer<'_, V> {
         // Mark the outcome as unknown before the write starts, because the caller may drop this future during
         // the write.
         self.writes.unsettled = Some((value.clone(), blob.clone()));
-        let outcome = store.commit(Checkpoint::pinned(id, blob, value.metadata()), Carrier::Store).await;
+        let metadata = value.metadata(blob.digest());
+        let outcome = store.commit(Checkpoint::pinned(id, blob, metadata), Carrier::Store).await;
         match &outcome {
             Ok(receipt) => (*lock(known), self.writes.receipt) = (Some(value), Some(receipt.clone())),
             Err(StoreError::Unavailable { .. }) => return outcome,

@@ -1,7 +1,7 @@
 //! A test cluster on a simulated network with simulated disks. Its hosts start the same way as in
 //! `checkpoint-store serve`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -17,11 +17,14 @@ use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
 use replication::transport::{Class, Lane, Transport};
 use replication::{
-    AdmissionState, BACKENDS, Bootstrap, Compression, Epoch, Exchange, MAX_PARAMETER_BYTES, Node, NodeConfig,
-    NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
+    AdmissionState, BACKENDS, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
+    Node, NodeConfig, NodeError, NodeId, Observer, Payload, Settings, StoreConfig, StoreEvent,
 };
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
+
+use crate::lagging::Lagging;
 
 /// The backends that replicate checkpoints. `raft-inline` is `raft` with the checkpoint data inside the log
 /// entries (`--payload inline`).
@@ -44,6 +47,8 @@ pub(crate) struct Host {
     jobs: Option<Arc<Jobs>>,
     /// Whether the host's data was lost and has not yet been restored from the other hosts.
     pub(crate) lost: bool,
+    /// When the host's store was last replaced or rebuilt from the other hosts.
+    pub(crate) replaced_at: Option<Instant>,
     /// The admission states that the host has reported since it started. Each says why the host could not yet
     /// take part in the cluster.
     pub(crate) reported: Vec<AdmissionState>,
@@ -52,7 +57,8 @@ pub(crate) struct Host {
     pub(crate) refused: Vec<NodeId>,
     /// If set, the host panics when it next applies a checkpoint.
     pub(crate) panics: bool,
-    starts: u64,
+    /// How often the host has been started.
+    pub(crate) starts: u64,
 }
 
 #[derive(Clone)]
@@ -62,6 +68,7 @@ pub(crate) struct Cluster {
     /// The replication plane and the learning plane.
     pub(crate) planes: [ChannelNetwork; 2],
     hosts: Arc<BTreeMap<NodeId, Mutex<Host>>>,
+    lagging: watch::Sender<BTreeSet<NodeId>>,
     seed: u64,
     begun: Instant,
 }
@@ -74,8 +81,14 @@ impl Observer for Events {
         cluster.log(format_args!("node {node}: {event:?}"));
         let panics = cluster.host(*node).panics;
         match event {
-            StoreEvent::Admission { state } => cluster.host(*node).reported.push(state),
             StoreEvent::Refused { from, .. } => cluster.host(*node).refused.push(from),
+            StoreEvent::Admission { state } => {
+                let mut host = cluster.host(*node);
+                if matches!(state, AdmissionState::Refilling { .. }) {
+                    host.replaced_at = Some(Instant::now());
+                }
+                host.reported.push(state);
+            }
             StoreEvent::Applied { .. } if panics => panic!("a test\nof the supervisor"),
             _ => {}
         }
@@ -111,10 +124,11 @@ pub(crate) fn value(round: u64) -> Bytes {
 
 impl Cluster {
     /// Creates a cluster of `count` hosts, or of four if the store is the ledger, which needs that many.
-    /// Starts no host.
+    /// `gossip-2` is gossip with two replicas, among at least five hosts. Starts no host.
     pub(crate) fn new(store: &str, count: u64, seed: u64) -> Self {
         let (name, payload) =
             store.strip_suffix("-inline").map_or((store, Payload::Digest), |name| (name, Payload::Inline));
+        let (name, count) = if store == "gossip-2" { ("gossip", count.max(5)) } else { (name, count) };
         let choice = BACKENDS.iter().find(|choice| choice.description.name == name).unwrap();
         let conditions = Conditions {
             nodes: if name == "ledger" { count.max(4) } else { count },
@@ -127,8 +141,8 @@ impl Cluster {
             compression: Compression::Auto,
             ..Shared::of(choice.description, &conditions)
         };
-        let settings =
-            Settings { scheme: (choice.with)(&GivenOptions::default(), &shared, &conditions), shared };
+        let given = GivenOptions((store == "gossip-2").then_some(("replicas", 2)).into_iter().collect());
+        let settings = Settings { scheme: (choice.with)(&given, &shared, &conditions), shared };
         let nodes: Vec<NodeId> = (1..=conditions.nodes).map(NodeId).collect();
         let replication = ChannelNetwork::with_limits(
             seed,
@@ -139,7 +153,15 @@ impl Cluster {
         );
         let learning = replication.beside(!seed, IDLE_TIMEOUT, LEARNING_PLANE.max_body_bytes);
         let hosts = Arc::new(nodes.iter().map(|node| (*node, Mutex::default())).collect());
-        Self { settings, nodes, planes: [replication, learning], hosts, seed, begun: Instant::now() }
+        Self {
+            settings,
+            nodes,
+            planes: [replication, learning],
+            hosts,
+            lagging: watch::Sender::default(),
+            seed,
+            begun: Instant::now(),
+        }
     }
 
     /// Starts the smallest fault-tolerant cluster of the backend `store`, and stores round 1 on all its
@@ -175,6 +197,12 @@ impl Cluster {
 
     pub(crate) fn network(&self, change: impl Fn(&ChannelNetwork)) {
         self.planes.iter().for_each(change);
+    }
+
+    /// Starts or stops holding back the records that are sent to `node`; see [`Lagging`].
+    pub(crate) fn withhold_log(&self, node: NodeId, is_withheld: bool) {
+        self.lagging
+            .send_modify(|hosts| _ = if is_withheld { hosts.insert(node) } else { hosts.remove(&node) });
     }
 
     pub(crate) fn set_link(&self, round_trip_ms: u64, bandwidth_bytes_per_s: Option<u64>) {
@@ -240,7 +268,8 @@ impl Cluster {
             retained: 2,
             ..StoreConfig::new(self.settings.clone(), self.nodes.clone())
         };
-        let planes = Planes::new(learning.clone(), transport.clone(), None);
+        let transport = Arc::new(Lagging { inner: transport, hosts: self.lagging.subscribe() });
+        let planes = Planes::new(learning.clone(), transport, None);
         let config = NodeConfig {
             disk: Some(Disk::Simulated(self.host(node).disk.clone())),
             bootstrap,
@@ -272,11 +301,27 @@ impl Cluster {
         }
     }
 
+    /// Cuts the power of all hosts, and starts them without a network.
+    pub(crate) fn restart_isolated(&self) {
+        for node in &self.nodes {
+            self.kill(*node);
+            self.network(|plane| plane.isolate(*node));
+        }
+        self.start_all();
+    }
+
+    /// Returns the digest that `bytes` get when they are stored as a checkpoint.
+    pub(crate) async fn digest_of(bytes: &[u8]) -> Digest {
+        let mut upload = Blobs::default().upload_file();
+        upload.write(bytes).await.unwrap();
+        upload.finish().await.unwrap().digest()
+    }
+
     /// Kills `node` and gives it another disk.
     pub(crate) fn replace_disk(&self, node: NodeId, disk: SimulatedDisk) {
         self.kill(node);
         let mut host = self.host(node);
-        (host.disk, host.lost) = (disk, true);
+        (host.disk, host.lost, host.replaced_at) = (disk, true, Some(Instant::now()));
     }
 
     pub(crate) fn wipe(&self, node: NodeId) {

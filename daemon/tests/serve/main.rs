@@ -6,11 +6,13 @@
 
 mod chunks;
 mod cluster;
+mod copies;
 mod disks;
 mod fencing;
 mod health;
 mod http;
 mod jobs;
+mod lagging;
 mod leases;
 mod links;
 mod schedules;

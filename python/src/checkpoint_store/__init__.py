@@ -1,6 +1,7 @@
 """Client of `checkpoint-store serve`, which replicates training checkpoints so that a job survives the loss of its host."""
 
 from .errors import (
+    CheckpointLost,
     DiskFull,
     JobFinished,
     Leased,
@@ -21,6 +22,7 @@ from .store import Checkpoint, CheckpointInfo, Leader, Store
 __all__ = [
     "Checkpoint",
     "CheckpointInfo",
+    "CheckpointLost",
     "DiskFull",
     "JobFinished",
     "Leader",

@@ -42,6 +42,10 @@ class NoCheckpoint(StoreError):
     """The job has no retained checkpoint for the requested round."""
 
 
+class CheckpointLost(StoreError):
+    """The job retains this round, but no host has an intact copy. The message names the rounds that it still has."""
+
+
 class NotLeader(StoreError):
     """This host may not write because it is not the leader. `leader` is the daemon's view of the current leader."""
 

@@ -22,6 +22,7 @@ from urllib.parse import urlencode
 
 from . import files
 from .errors import (
+    CheckpointLost,
     DiskFull,
     Leased,
     LeaseLost,
@@ -391,6 +392,7 @@ def _info(entry: dict[str, Any]) -> CheckpointInfo:
 
 _PLAIN_REFUSALS: dict[str, type[StoreError]] = {
     "bad_request": Refused,
+    "checkpoint_lost": CheckpointLost,
     "disk_full": DiskFull,
     "lease_lost": LeaseLost,
     "leased": Leased,

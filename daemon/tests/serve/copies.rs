@@ -1,0 +1,282 @@
+//! Tests that acknowledged checkpoints keep their copies through long outages and on slow hosts, and that a
+//! job stays usable when one of its rounds is lost. All limits and timers have their default values.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use checkpoint_store::Error;
+use checkpoint_store::jobs::{Change, Jobs};
+use replication::conformance::{parameters, simulate};
+use replication::{Bootstrap, Checkpoint, CheckpointId, Digest, Metadata, NodeId, Survivor};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Cluster, STORES, job, latest, read, value};
+
+/// The backends that send a checkpoint's bytes apart from its record, so that a host can have one without the
+/// other.
+const WITH_LOG: [&str; 3] = ["raft", "raft-subset", "ledger"];
+
+fn large(round: u64) -> Bytes {
+    parameters(round, 2_000_000)
+}
+
+fn holds(cluster: &Cluster, node: NodeId, digest: Digest) -> bool {
+    cluster.jobs(node).is_some_and(|jobs| jobs.store().holds(digest))
+}
+
+fn knows(cluster: &Cluster, node: NodeId, digest: Digest) -> bool {
+    cluster.jobs(node).is_some_and(|jobs| jobs.store().known().iter().any(|record| record.digest == digest))
+}
+
+async fn rounds(jobs: &Jobs) -> Vec<u64> {
+    jobs.catalog(&job(), None).await.unwrap().checkpoints.iter().map(|stored| stored.round).collect()
+}
+
+#[test]
+fn hosts_that_wait_hours_for_a_quorum_keep_the_newest_checkpoint() {
+    for store in STORES {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let stored = cluster.put(2).await;
+            cluster.restart_isolated();
+            sleep(Duration::from_secs(700)).await;
+            tokio::time::advance(Duration::from_secs(48 * 3600)).await;
+            sleep(Duration::from_secs(60)).await;
+            for node in &stored.replicas {
+                assert!(holds(&cluster, *node, stored.content.digest), "node {node}");
+            }
+            cluster.network(|plane| plane.repair());
+            cluster.all_have(2).await;
+        });
+    }
+}
+
+/// The survivor's store stays closed while it waits, so none of its records has been loaded.
+#[test]
+fn a_survivor_that_waits_hours_for_the_other_hosts_keeps_its_checkpoints() {
+    for store in STORES {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let survivor = cluster.leader().await;
+            cluster.put(2).await;
+            cluster.others(survivor).into_iter().for_each(|node| cluster.wipe(node));
+            cluster.kill(survivor);
+            cluster.start_with(survivor, Bootstrap::Recover);
+            sleep(Duration::from_secs(3600)).await;
+            assert!(cluster.jobs(survivor).is_none(), "the trigger");
+            cluster.start_all();
+            cluster.all_have(2).await;
+            assert_eq!(
+                read(&*cluster.ready(survivor).await, &job(), Some(1), None).await.unwrap().unwrap().1,
+                value(1)
+            );
+        });
+    }
+}
+
+#[test]
+fn a_follower_keeps_acknowledged_bytes_when_the_next_checkpoint_arrives_before_their_record() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let (leader, second) = (cluster.leader().await, parameters(2, 35_000_000));
+        let [stalled, slow] = cluster.others(leader).try_into().unwrap();
+        cluster.set_link(20, None);
+        cluster.network(|plane| plane.set_bandwidth(slow, 125_000));
+        let digest = Cluster::digest_of(&second).await;
+        let stall = async {
+            while !holds(&cluster, stalled, digest) {
+                sleep(Duration::from_millis(1)).await;
+            }
+            cluster.withhold_log(stalled, true);
+        };
+        let (stored, ()) = tokio::join!(cluster.try_put(2, second.clone()), stall);
+        assert!(stored.unwrap().replicas.contains(&stalled));
+
+        let _ = timeout(Duration::from_secs(1), cluster.try_put(3, parameters(3, 35_000_000))).await;
+        assert_eq!(
+            (knows(&cluster, stalled, digest), holds(&cluster, slow, digest)),
+            (false, false),
+            "the trigger"
+        );
+        cluster.kill(leader);
+        cluster.withhold_log(stalled, false);
+        let resumed = async || cluster.latest(stalled, &job()).await.filter(|(stored, _)| stored.round == 2);
+        assert!(cluster.until("round 2", resumed).await.1 == second);
+    });
+}
+
+/// Returns a cluster and one of its hosts. The host has the data of round 2, and knows `newer` later rounds
+/// whose data has not reached it. All other hosts are wiped, and the host is down.
+async fn survivor_behind(store: &str, newer: u64) -> (Cluster, NodeId) {
+    let cluster = Cluster::running(store).await;
+    let slow = *cluster.others(cluster.leader().await).last().unwrap();
+    let second = cluster.try_put(2, large(2)).await.unwrap().content.digest;
+    cluster.until("round 2", async || holds(&cluster, slow, second).then_some(())).await;
+    cluster.network(|plane| plane.set_bandwidth(slow, 25_000));
+    let mut digests = Vec::new();
+    for round in 3..3 + newer {
+        digests.push(cluster.try_put(round, large(round)).await.unwrap().content.digest);
+    }
+    let newest = *digests.last().unwrap();
+    cluster.until("the newest record", async || knows(&cluster, slow, newest).then_some(())).await;
+    assert!(!digests.iter().any(|digest| holds(&cluster, slow, *digest)), "the trigger");
+
+    // The host restarts and waits alone, so it must have written down what it keeps.
+    cluster.others(slow).into_iter().for_each(|node| cluster.wipe(node));
+    cluster.ready(slow).await.store().close().await;
+    cluster.kill(slow);
+    cluster.start(slow);
+    sleep(Duration::from_secs(700)).await;
+    cluster.kill(slow);
+    cluster.network(|plane| plane.set_bandwidth(slow, 1 << 40));
+    (cluster, slow)
+}
+
+#[test]
+fn a_slow_host_keeps_its_newest_complete_checkpoint_for_a_recovery() {
+    for (store, newer) in WITH_LOG.into_iter().flat_map(|store| [(store, 1), (store, 3)]) {
+        simulate(1, async {
+            let (cluster, slow) = survivor_behind(store, newer).await;
+            let storage = cluster.host(slow).disk.image().open().unwrap();
+            let offline = Survivor::read(&storage).await;
+            let newest = offline.unwrap().unwrap().records().last().map(|record| record.digest);
+            assert_eq!(newest, Some(Cluster::digest_of(&large(2)).await));
+
+            cluster.start_with(slow, Bootstrap::Recover);
+            cluster.start_all();
+            for node in &cluster.nodes {
+                let (stored, bytes) =
+                    cluster.until("a read", async || cluster.latest(*node, &job()).await).await;
+                assert!(stored.round == 2 && bytes == large(2), "{stored:?}");
+            }
+            cluster.put(3).await;
+            cluster.all_have(3).await;
+        });
+    }
+}
+
+#[test]
+fn a_host_that_has_caught_up_drops_its_fallback() {
+    for store in WITH_LOG {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let slow = *cluster.others(cluster.leader().await).last().unwrap();
+            cluster.network(|plane| plane.set_bandwidth(slow, 125_000));
+            for round in 2..=6 {
+                cluster.try_put(round, large(round)).await.unwrap();
+            }
+            let stored_bytes = async || Some(cluster.jobs(slow)?.store().blobs().total_bytes());
+            sleep(Duration::from_secs(700)).await;
+            assert_eq!(stored_bytes().await, Some(4_000_000), "rounds 5 and 6");
+        });
+    }
+}
+
+/// Returns a cluster whose job has an intact round 1, and a pinned round 2 that is damaged on every host.
+async fn with_damaged_round(store: &str) -> Cluster {
+    let cluster = Cluster::running(store).await;
+    cluster.try_put(2, large(2)).await.unwrap();
+    let jobs = cluster.ready(cluster.leader().await).await;
+    jobs.change(&job(), Change::Pin { round: 2, pinned: true }).await.unwrap();
+    sleep(Duration::from_secs(5)).await;
+    cluster.nodes.iter().for_each(|node| cluster.host(*node).disk.damage(&large(2)[1_000_000..][..32]));
+    // The first read finds the damage. A new leader then has to load the job's catalog.
+    latest(&jobs, &job()).await.unwrap_err();
+    cluster.nodes.iter().for_each(|node| cluster.kill(*node));
+    cluster.start_all();
+    for node in &cluster.nodes {
+        cluster.ready(*node).await;
+    }
+    cluster.leader().await;
+    cluster
+}
+
+#[test]
+fn a_job_with_a_lost_round_says_what_it_has_and_stays_usable() {
+    type Remedy = (Change, &'static [u64]);
+    let remedies: [Remedy; 2] = [(Change::Rollback { round: 1 }, &[1]), (Change::Delete, &[])];
+    // With `raft-inline`, the log has another copy in memory.
+    for store in STORES.into_iter().filter(|store| *store != "raft-inline") {
+        for (remedy, left) in remedies {
+            simulate(1, async {
+                let cluster = with_damaged_round(store).await;
+                let jobs = cluster.ready(cluster.others(cluster.leader().await)[0]).await;
+                let lost = async || {
+                    latest(&jobs, &job()).await.err().filter(|error| matches!(error, Error::Lost(_)))
+                };
+                let message = cluster.until("the loss to be reported", lost).await.to_string();
+                assert!(message.contains("round 2 of job plates is lost"), "{message}");
+                assert!(message.contains("`checkpoint-store rollback 1 --job plates`"), "{message}");
+                let copies = jobs.copies().await.unwrap();
+                let counts: Vec<_> =
+                    copies.iter().map(|copies| (copies.round, copies.hosts.len().min(2))).collect();
+                assert_eq!(counts, [(2, 0), (1, 2)]);
+
+                assert_eq!(read(&jobs, &job(), Some(1), None).await.unwrap().unwrap().1, value(1));
+                jobs.change(&job(), Change::Pin { round: 2, pinned: false }).await.unwrap();
+                jobs.change(&job(), remedy).await.unwrap();
+                assert_eq!(rounds(&jobs).await, left);
+                cluster.put(2).await;
+                cluster.all_have(2).await;
+            });
+        }
+    }
+}
+
+#[test]
+fn a_later_round_can_follow_a_lost_one() {
+    for store in STORES.into_iter().filter(|store| *store != "raft-inline") {
+        simulate(1, async {
+            let cluster = with_damaged_round(store).await;
+            cluster.put(3).await;
+            cluster.all_have(3).await;
+        });
+    }
+}
+
+#[test]
+fn a_read_error_on_every_host_deletes_nothing() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let digest = cluster.try_put(2, large(2)).await.unwrap().content.digest;
+        let jobs = cluster.ready(cluster.leader().await).await;
+        let copies = async || Some(jobs.copies().await?[0].hosts.len());
+        cluster.until("three copies", async || copies().await.filter(|count| *count == 3)).await;
+
+        cluster.nodes.iter().for_each(|node| cluster.host(*node).disk.fail_chunk_reads(true));
+        latest(&jobs, &job()).await.unwrap_err();
+        assert!(holds(&cluster, cluster.leader().await, digest) && copies().await == Some(0), "the trigger");
+        sleep(Duration::from_secs(60)).await;
+
+        cluster.nodes.iter().for_each(|node| cluster.host(*node).disk.fail_chunk_reads(false));
+        cluster.until("three copies", async || copies().await.filter(|count| *count == 3)).await;
+        assert!(latest(&jobs, &job()).await.unwrap().unwrap().1 == large(2));
+    });
+}
+
+/// The writes reach one follower but no quorum. That follower must neither keep all of them, nor refuse the
+/// next write once it is needed for the quorum.
+#[test]
+fn abandoned_writes_do_not_pile_up_on_a_follower() {
+    simulate(1, async {
+        let cluster = Cluster::new("raft", 5, 1);
+        cluster.start_all();
+        cluster.put(1).await;
+        let epoch = cluster.epoch().unwrap();
+        let [follower, full @ ..]: [NodeId; 4] = cluster.others(epoch.node).try_into().unwrap();
+        full.iter().for_each(|node| cluster.host(*node).disk.limit_chunk_file(Some(0)));
+        let store = cluster.ready(epoch.node).await.store().clone();
+        let put = |round, bytes| {
+            let id = CheckpointId::of_round(round, epoch);
+            store.put(Checkpoint::new(id, parameters(round, bytes), Metadata::new()))
+        };
+        for round in 1..=4 {
+            put(round, 25_000_000).await.unwrap_err();
+        }
+        let stored_bytes = cluster.ready(follower).await.store().blobs().total_bytes();
+        assert!((25_000_000..67_000_000).contains(&stored_bytes), "{stored_bytes}");
+
+        cluster.host(full[0]).disk.limit_chunk_file(None);
+        assert!(put(5, 25_000_000).await.unwrap().replicas.contains(&follower));
+    });
+}
