@@ -1,29 +1,37 @@
 //! Injects random, seeded sequences of faults (*schedules*) into a cluster that runs two jobs. Each job has a
-//! training process on every host. The tests check two properties:
+//! training process on every host. The store's internal limits and timers are drawn from the seed too, so
+//! that small checkpoints and short outages reach them. The tests check these properties:
 //!
 //! - **Safety:** every acknowledged checkpoint is an ancestor of the job's last one.
+//! - **Copies:** at all times, each retained checkpoint is on the hosts that its receipt names, and a host
+//!   drops a checkpoint only when it has a newer one.
+//! - **Fencing:** no checkpoint of an earlier trainer appears after its successor has resumed.
+//! - **Health:** the cluster never claims more copies than there are, and a host whose disk fails gives up
+//!   leadership and its leases.
 //! - **Liveness:** after the last repair, each job stores a checkpoint within
 //!   [`BOUND`](crate::cluster::BOUND), and every host can read it.
+//! - **Recovery:** after the loss of all hosts but one, the jobs continue from what that host had.
 //!
-//! `SIM_ALL=1` runs 2,000 schedules per backend. `SIM_SEED=N` replays one and prints its events.
+//! `SIM_ALL=1` runs 2,000 schedules per backend, and `SIM_SEEDS=FIRST-LAST` any other range. `SIM_SEED=N`
+//! replays one and prints its events.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::catch_unwind;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Fence, LeaseState};
-use checkpoint_store::jobs::{JobName, Jobs};
+use checkpoint_store::jobs::{Copies, Fence, JobName, Jobs, LeaseState, Retention};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use replication::NodeId;
-use replication::conformance::{parameters, simulate};
+use replication::conformance::{parameters, simulate, with_random_limits};
+use replication::storage::DiskFault;
 use replication::swarm::LEAST_BYTES;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use replication::{Bootstrap, Digest, NodeId};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Cluster, RETRY_PAUSE, read};
 
@@ -31,13 +39,36 @@ const GATE_SEEDS: u64 = 100;
 const SOAK_SEEDS: u64 = 2000;
 const FAULTS: usize = 8;
 
+/// How long a host with a failed disk may remain the leader or hold a lease.
+const STEP_DOWN_BOUND: Duration = Duration::from_secs(15);
+
+/// How long a host may take to write down that it has applied a checkpoint.
+const FLUSH_BOUND: Duration = Duration::from_secs(12);
+
+/// A bandwidth that delays nothing, in bytes per second.
+const UNLIMITED: u64 = 1 << 40;
+
 /// A checkpoint that a training process tried to store. Its data starts with its index in the [`Lineage`], so
 /// that a test can tell which checkpoint it has read.
 #[derive(Debug)]
 struct Version {
     round: u64,
     parent: Option<usize>,
-    acknowledged: bool,
+    /// The digest of its data. `None` until the data is generated.
+    digest: Option<Digest>,
+    made_at: Instant,
+    /// The hosts that its receipt names. Empty unless it was acknowledged.
+    replicas: Vec<NodeId>,
+}
+
+impl Version {
+    fn is_acknowledged(&self) -> bool {
+        !self.replicas.is_empty()
+    }
+
+    fn is_on(&self, host: &Jobs) -> bool {
+        self.digest.is_some_and(|digest| host.store().holds(digest))
+    }
 }
 
 /// All checkpoints that a job's trainers have tried to store, in the order in which they were made.
@@ -47,22 +78,49 @@ struct Lineage(Vec<Version>);
 impl Lineage {
     fn add(&mut self, parent: Option<usize>) -> (usize, u64) {
         let round = parent.map_or(1, |parent| self.0[parent].round + 1);
-        self.0.push(Version { round, parent, acknowledged: false });
+        self.0.push(Version { round, parent, digest: None, made_at: Instant::now(), replicas: Vec::new() });
         (self.0.len() - 1, round)
     }
 
     fn last_acknowledged(&self) -> Option<usize> {
-        self.0.iter().rposition(|version| version.acknowledged)
+        self.0.iter().rposition(Version::is_acknowledged)
+    }
+
+    /// Returns the last acknowledged checkpoint and its ancestors.
+    fn ancestry(&self) -> BTreeSet<usize> {
+        std::iter::successors(self.last_acknowledged(), |at| self.0[*at].parent).collect()
+    }
+
+    /// Returns the acknowledged checkpoints that the job retains, even if all unacknowledged puts commit.
+    fn retained(&self) -> impl Iterator<Item = (usize, &Version)> {
+        let newest = self.0.iter().map(|version| version.round).max().unwrap_or(0);
+        let is_retained = move |version: &Version| version.round + Retention::default().last as u64 > newest;
+        self.0
+            .iter()
+            .enumerate()
+            .filter(move |(_, version)| version.is_acknowledged() && is_retained(version))
     }
 
     /// Returns the rounds of the lost checkpoints: those that were acknowledged but are not ancestors of the
     /// last one.
     fn lost(&self) -> Vec<u64> {
-        let kept: BTreeSet<usize> =
-            std::iter::successors(self.last_acknowledged(), |at| self.0[*at].parent).collect();
+        let kept = self.ancestry();
         let lost =
-            self.0.iter().enumerate().filter(|(at, version)| version.acknowledged && !kept.contains(at));
+            self.0.iter().enumerate().filter(|(at, version)| version.is_acknowledged() && !kept.contains(at));
         lost.map(|(_, version)| version.round).collect()
+    }
+}
+
+/// A job and the history of its checkpoints.
+#[derive(Clone)]
+struct Job {
+    name: JobName,
+    lineage: Arc<Mutex<Lineage>>,
+}
+
+impl Job {
+    fn lineage(&self) -> MutexGuard<'_, Lineage> {
+        self.lineage.lock().unwrap()
     }
 }
 
@@ -75,9 +133,12 @@ fn index_of(bytes: &Bytes) -> usize {
 struct Trainer {
     cluster: Cluster,
     node: NodeId,
-    job: JobName,
-    lineage: Arc<Mutex<Lineage>>,
+    job: Job,
     uses_lease: bool,
+    /// One checkpoint in this many is large.
+    large_every: u32,
+    /// Whether the backend promises to keep every acknowledged checkpoint under the schedule's faults.
+    is_safe: bool,
     rng: ChaCha8Rng,
 }
 
@@ -99,14 +160,21 @@ impl Trainer {
                     () = killed => Ok(()),
                     ended = self.train(&jobs) => ended,
                 };
-                self.cluster.log(format_args!("{} on node {} ends: {ended:?}", self.job, self.node));
+                let is_overtaken = matches!(ended, Err(Error::OldRound { .. } | Error::Lost(_)));
+                assert!(
+                    !(is_overtaken && self.is_safe),
+                    "{} on node {}: {ended:?}",
+                    self.job.name,
+                    self.node
+                );
+                self.cluster.log(format_args!("{} on node {} ends: {ended:?}", self.job.name, self.node));
             }
         }
     }
 
     /// Resumes the job and trains until this host is killed or loses its right to write.
     async fn train(&mut self, jobs: &Arc<Jobs>) -> Result<(), Error> {
-        let mut claim = self.uses_lease.then(|| jobs.claim(self.job.clone(), None));
+        let mut claim = self.uses_lease.then(|| jobs.claim(self.job.name.clone(), None));
         let (fence, token) = match &mut claim {
             Some(claim) => {
                 match *claim.state.wait_for(|state| *state != LeaseState::Waiting).await.unwrap() {
@@ -116,32 +184,132 @@ impl Trainer {
             }
             None => (Fence::Epoch(jobs.own_epoch()?), None),
         };
-        let mut parent = read(jobs, &self.job, None, token).await?.map(|(_, bytes)| index_of(&bytes));
+        let mut parent = read(jobs, &self.job.name, None, token).await?.map(|(_, bytes)| index_of(&bytes));
         loop {
             sleep(Duration::from_millis(*[100, 1500, 4000, 8000].choose(&mut self.rng).unwrap())).await;
-            let (index, round) = self.lineage.lock().unwrap().add(parent);
-            let mut bytes = [&index.to_le_bytes(), self.job.to_string().as_bytes()].concat();
-            // One checkpoint in ten is large. All large checkpoints end with the same bytes, so that they
-            // share chunks in the store.
-            let is_large = self.rng.random_ratio(1, 10);
+            let (index, round) = self.job.lineage().add(parent);
+            let mut bytes = [&index.to_le_bytes(), self.job.name.to_string().as_bytes()].concat();
+            // All large checkpoints end with the same bytes, so that they share chunks in the store.
+            let is_large = self.rng.random_ratio(1, self.large_every);
             bytes.extend_from_slice(&parameters(index as u64, if is_large { LEAST_BYTES / 2 } else { 100 }));
             bytes.extend_from_slice(&parameters(0, if is_large { LEAST_BYTES } else { 0 }));
             let bytes = Bytes::from(bytes);
+            let digest = Cluster::digest_of(&bytes).await;
+            self.job.lineage().0[index].digest = Some(digest);
             let stored = loop {
-                let outcome = jobs.put(&self.job, round, fence, bytes.clone()).await;
+                let outcome = jobs.put(&self.job.name, round, fence, bytes.clone()).await;
                 if !self.cluster.jobs(self.node).is_some_and(|running| Arc::ptr_eq(&running, jobs)) {
                     return Ok(());
                 }
                 self.cluster
-                    .log(format_args!("{} round {round} on node {}: {outcome:?}", self.job, self.node));
+                    .log(format_args!("{} round {round} on node {}: {outcome:?}", self.job.name, self.node));
                 match outcome {
                     Err(Error::Unavailable { .. }) => sleep(RETRY_PAUSE).await,
                     outcome => break outcome?,
                 }
             };
             assert!(stored.replicas.len() >= 2, "acknowledged without a replica: {stored:?}");
-            self.lineage.lock().unwrap().0[index].acknowledged = true;
+            self.job.lineage().0[index].replicas = stored.replicas;
             parent = Some(index);
+        }
+    }
+}
+
+/// Checks the copies of the checkpoints on the running hosts. A host that is down is checked when it returns.
+#[derive(Clone)]
+struct Auditor {
+    cluster: Cluster,
+    jobs: [Job; 2],
+    seen: Arc<Mutex<Sightings>>,
+}
+
+/// The sightings of each host and job, oldest first.
+type Sightings = BTreeMap<(NodeId, JobName), Vec<Sighting>>;
+
+/// A host was seen to have an acknowledged checkpoint, together with its record.
+#[derive(Debug)]
+struct Sighting {
+    index: usize,
+    at: Instant,
+    /// The host's [number of starts](crate::cluster::Host::starts) at that time.
+    start: u64,
+    /// Whether the host has since run for [`FLUSH_BOUND`] with a working disk.
+    is_durable: bool,
+}
+
+impl Auditor {
+    async fn run(self) {
+        loop {
+            sleep(RETRY_PAUSE).await;
+            self.check_copies();
+        }
+    }
+
+    /// Returns the newest checkpoint of `job` that `node` has had on its current disk, and cannot have
+    /// forgotten in a power cut.
+    fn newest_seen(&self, node: NodeId, job: &Job) -> Option<usize> {
+        let (mut seen, host) = (self.seen.lock().unwrap(), self.cluster.host(node));
+        let seen = seen.entry((node, job.name.clone())).or_default();
+        seen.retain(|seen| {
+            host.replaced_at < Some(seen.at) && (seen.is_durable || seen.start == host.starts)
+        });
+        for seen in seen.iter_mut().filter(|seen| !seen.is_durable) {
+            seen.at = if host.disk.fault().is_some() { Instant::now() } else { seen.at };
+            seen.is_durable = host.failure.is_none() && seen.at.elapsed() > FLUSH_BOUND;
+        }
+        seen.last().map(|seen| seen.index)
+    }
+
+    fn check_copies(&self) {
+        for (node, job) in self.cluster.nodes.iter().flat_map(|node| self.jobs.iter().map(|job| (*node, job)))
+        {
+            let Some(host) = self.cluster.jobs(node) else { continue };
+            let (lineage, replaced_at) = (job.lineage(), self.cluster.host(node).replaced_at);
+            for (_, version) in lineage.retained() {
+                let is_promised = version.replicas.contains(&node) && replaced_at < Some(version.made_at);
+                assert!(
+                    !is_promised || version.is_on(&host),
+                    "node {node} has dropped {version:?} of {}",
+                    job.name
+                );
+            }
+            let seen = self.newest_seen(node, job);
+            let has_newer = |seen: usize| lineage.0[seen..].iter().any(|version| version.is_on(&host));
+            assert!(seen.is_none_or(has_newer), "node {node} has no checkpoint of {} left", job.name);
+
+            let is_new = |(index, version): &(usize, &Version)| {
+                let has_record =
+                    || host.store().known().iter().any(|record| Some(record.digest) == version.digest);
+                Some(*index) > seen && version.is_on(&host) && has_record()
+            };
+            if let Some((index, _)) = lineage.retained().filter(is_new).last() {
+                let (at, start) = (Instant::now(), self.cluster.host(node).starts);
+                let seen = Sighting { index, at, start, is_durable: false };
+                self.seen.lock().unwrap().entry((node, job.name.clone())).or_default().push(seen);
+            }
+        }
+    }
+
+    /// Checks the number of copies from which `status` on `node` computes how many failures are tolerated.
+    async fn check_status(&self, node: NodeId) {
+        let Some(asked) = self.cluster.jobs(node) else { return };
+        let running =
+            || Vec::from_iter(self.cluster.nodes.iter().filter_map(|node| self.cluster.jobs(*node)));
+        let (before, hosts) = (self.jobs.each_ref().map(|job| job.lineage().last_acknowledged()), running());
+        let Some(copies) = asked.copies().await.filter(|_| asked.leader() == self.cluster.epoch()) else {
+            return;
+        };
+        let most = asked.store().guarantees().tolerated_losses as usize + 1;
+        let claimed = Copies::fewest(&copies, |_| true).map_or(most, |(_, count)| count.min(most));
+        for (job, before) in self.jobs.iter().zip(before) {
+            for (_, version) in job.lineage().retained().filter(|(index, _)| Some(*index) <= before) {
+                let has = |host: &&Arc<Jobs>| version.is_on(host);
+                let count = hosts.iter().filter(has).count().max(running().iter().filter(has).count());
+                assert!(
+                    claimed <= count,
+                    "node {node} claims {copies:?}, but {count} hosts have {version:?}"
+                );
+            }
         }
     }
 }
@@ -165,28 +333,59 @@ enum Fault {
     Pause,
     /// The leader is paused until a new leader is elected, and then the new leader is restarted.
     RestartSuccessor,
+    /// The leader dies with a write that has reached no other host. It returns once its successor has resumed
+    /// the jobs, and becomes the leader again.
+    LeaderReturns,
+    /// All hosts lose power, and restart without a network. The outage lasts from seconds to hours.
+    Outage,
     Partition,
+    /// One host is cut off for a while.
+    Isolate,
     RoundTrip,
+    /// One host has a link of 200 kbit/s to 1 Mbit/s.
+    SlowLink,
+    /// A disk fails, hangs or turns read-only, on top of the other faults.
+    Disk,
+    /// A disk fails, hangs or turns read-only in a cluster without other faults. The jobs must move on.
+    OnlyDisk,
+    /// A follower stalls just after it has stored the bytes of a checkpoint, before their record arrives.
+    StallAfterBytes,
     Repair,
 }
 
-/// Faults that affect one host and never make a running host look dead. The `backup` backend promises to
-/// survive only these, one at a time.
-const CRASH_FAULTS: [Fault; 6] =
-    [Fault::Crash, Fault::Restart, Fault::PowerCut, Fault::Wipe, Fault::RollBack, Fault::Claim];
-const OTHER_FAULTS: [Fault; 8] = [
+/// Faults that affect one host and never make a running host look dead. Backends that need no majority
+/// promise to survive these, one at a time.
+const CRASH_FAULTS: [Fault; 7] = [
+    Fault::Crash,
+    Fault::Restart,
+    Fault::PowerCut,
+    Fault::Wipe,
+    Fault::RollBack,
+    Fault::Claim,
+    Fault::OnlyDisk,
+];
+const OTHER_FAULTS: [Fault; 15] = [
     Fault::CrashOthers,
     Fault::WipeBesideStaleHost,
     Fault::Pause,
     Fault::RestartSuccessor,
+    Fault::LeaderReturns,
+    Fault::Outage,
     Fault::Partition,
+    Fault::Isolate,
     Fault::RoundTrip,
+    Fault::SlowLink,
+    Fault::Disk,
+    Fault::StallAfterBytes,
+    Fault::Repair,
     Fault::Repair,
     Fault::Repair,
 ];
+const DISK_FAULTS: [DiskFault; 3] = [DiskFault::Failed, DiskFault::ReadOnly, DiskFault::Hung];
 
 struct Nemesis {
     cluster: Cluster,
+    jobs: [Job; 2],
     rng: ChaCha8Rng,
 }
 
@@ -195,11 +394,17 @@ impl Nemesis {
         sleep(Duration::from_millis(self.rng.random_range(0..most_ms))).await;
     }
 
-    /// Repairs the network, and waits until all hosts are ready.
+    /// Repairs the network and the disks, and waits until all hosts are ready.
     async fn repair(&self) {
         let cluster = &self.cluster;
         cluster.log(format_args!("REPAIR"));
         cluster.network(|plane| plane.repair());
+        for node in &cluster.nodes {
+            cluster.network(|plane| plane.set_bandwidth(*node, UNLIMITED));
+            let disk = cluster.host(*node).disk.clone();
+            disk.set_fault(None);
+        }
+        cluster.planes[0].drained().await;
         let all_ready = async || {
             cluster.start_all();
             cluster.nodes.iter().all(|node| cluster.jobs(*node).is_some()).then_some(())
@@ -214,6 +419,30 @@ impl Nemesis {
         if lost < cluster.settings.rules().tolerated_losses(cluster.nodes.len() as u64) {
             cluster.wipe(node);
             cluster.start(node);
+        }
+    }
+
+    fn slow_down(&mut self, node: NodeId) {
+        let bytes_per_s = self.rng.random_range(25_000..125_000);
+        self.cluster.network(|plane| plane.set_bandwidth(node, bytes_per_s));
+    }
+
+    fn break_disk(&mut self, node: NodeId) {
+        let (disk, fault) =
+            (self.cluster.host(node).disk.clone(), DISK_FAULTS.choose(&mut self.rng).copied());
+        self.cluster.log(format_args!("the disk of node {node} is {fault:?}"));
+        disk.set_fault(fault);
+    }
+
+    /// Waits until each job has stored a new checkpoint. Meanwhile restarts those of `hosts` that have exited,
+    /// as a service manager would. A host exits if it learns after start-up that its store was rolled back.
+    async fn await_checkpoints(&self, hosts: &[NodeId]) {
+        for (job, next) in self.jobs.iter().zip(self.jobs.each_ref().map(|job| job.lineage().0.len())) {
+            let stored = async || {
+                hosts.iter().for_each(|node| self.cluster.start(*node));
+                job.lineage().last_acknowledged().filter(|last| *last >= next)
+            };
+            self.cluster.until(&format!("a new checkpoint of {}", job.name), stored).await;
         }
     }
 
@@ -280,6 +509,65 @@ impl Nemesis {
                     cluster.start(epoch.node);
                 }
             }
+            Fault::LeaderReturns => {
+                cluster.others(leader).into_iter().for_each(|other| cluster.kill(other));
+                self.wait_up_to(10_000).await;
+                cluster.kill(leader);
+                cluster.others(leader).into_iter().for_each(|other| cluster.start(other));
+                let _ = timeout(Duration::from_secs(10), cluster.leader()).await;
+                self.wait_up_to(3000).await;
+                cluster.start(leader);
+                let _ = timeout(Duration::from_secs(10), async { cluster.ready(leader).await.lead().await })
+                    .await;
+            }
+            Fault::Outage => {
+                cluster.restart_isolated();
+                self.wait_up_to(40_000).await;
+                if self.rng.random_ratio(1, 3) {
+                    // Let the clock jump: simulating hours of idle timers would dominate the test's time.
+                    tokio::time::advance(Duration::from_secs(self.rng.random_range(600..50 * 3600))).await;
+                    self.wait_up_to(20_000).await;
+                }
+                cluster.network(|plane| plane.repair());
+            }
+            Fault::Isolate => {
+                cluster.network(|plane| plane.isolate(node));
+                self.wait_up_to(30_000).await;
+                cluster.network(|plane| plane.repair());
+            }
+            Fault::SlowLink => self.slow_down(node),
+            Fault::Disk => self.break_disk(node),
+            Fault::OnlyDisk => {
+                cluster.set_link(2, None);
+                self.repair().await;
+                self.await_checkpoints(&cluster.nodes).await;
+                self.break_disk(node);
+                sleep(STEP_DOWN_BOUND).await;
+                let leads = cluster.epoch().is_some_and(|epoch| epoch.node == node);
+                assert!(
+                    !leads || cluster.host(node).failure.is_some(),
+                    "node {node} leads with a failed disk"
+                );
+                self.await_checkpoints(&cluster.others(node)).await;
+                self.repair().await;
+            }
+            Fault::StallAfterBytes => {
+                let follower = *cluster.others(leader).choose(&mut self.rng).unwrap();
+                let Some(host) = cluster.jobs(follower) else { return };
+                let has_only_bytes = |job: &Job| {
+                    job.lineage().0.last().is_some_and(|last| !last.is_acknowledged() && last.is_on(&host))
+                };
+                let stored = async {
+                    while !self.jobs.iter().any(has_only_bytes) {
+                        sleep(Duration::from_millis(1)).await;
+                    }
+                };
+                if timeout(Duration::from_secs(4), stored).await.is_ok() {
+                    cluster.withhold_log(follower, true);
+                    self.wait_up_to(12_000).await;
+                    cluster.withhold_log(follower, false);
+                }
+            }
             Fault::Partition => cluster.network(|plane| plane.partition(&[&[node, any]])),
             Fault::RoundTrip => cluster.set_link(*[2, 120, 400, 800].choose(&mut self.rng).unwrap(), None),
             Fault::Repair => self.repair().await,
@@ -287,48 +575,78 @@ impl Nemesis {
     }
 }
 
+/// Loses all hosts but a slow one for good, and recovers the cluster from it.
+async fn recover_from_one(nemesis: &mut Nemesis, auditor: &Auditor, auditing: AbortHandle) {
+    let cluster = nemesis.cluster.clone();
+    let leader = cluster.leader().await;
+    let survivor = *cluster.ready(leader).await.store().candidates().choose(&mut nemesis.rng).unwrap();
+    cluster.log(format_args!("DISASTER, node {survivor} survives"));
+    nemesis.slow_down(survivor);
+    nemesis.wait_up_to(30_000).await;
+    auditing.abort();
+    let seen = nemesis.jobs.each_ref().map(|job| auditor.newest_seen(survivor, job));
+    cluster.kill(survivor);
+    cluster.others(survivor).into_iter().for_each(|node| cluster.wipe(node));
+    cluster.start_with(survivor, Bootstrap::Recover);
+    nemesis.repair().await;
+    nemesis.await_checkpoints(&cluster.nodes).await;
+    for (job, seen) in nemesis.jobs.iter().zip(seen) {
+        let kept = job.lineage().ancestry();
+        assert!(seen.is_none_or(|seen| kept.contains(&seen)), "{} did not resume from {seen:?}", job.name);
+    }
+}
+
 async fn run(store: &str, seed: u64) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
     let cluster = Cluster::new(store, *[3, 3, 5].choose(&mut rng).unwrap(), seed);
-    let jobs: [(JobName, Arc<Mutex<Lineage>>); 2] =
-        ["plates", "cups"].map(|name| (name.parse().unwrap(), Arc::default()));
-    let mut trainers = JoinSet::new();
-    for (node, (job, lineage)) in cluster.nodes.iter().flat_map(|node| jobs.clone().map(|job| (*node, job))) {
-        let rng = ChaCha8Rng::seed_from_u64(rng.random());
-        let uses_lease = job == jobs[0].0;
-        trainers.spawn(Trainer { cluster: cluster.clone(), node, job, lineage, uses_lease, rng }.run());
-    }
-
-    let mut nemesis = Nemesis { cluster: cluster.clone(), rng };
+    let jobs = ["plates", "cups"].map(|name| Job { name: name.parse().unwrap(), lineage: Arc::default() });
+    let large_every = *[2, 10, 10, 10].choose(&mut rng).unwrap();
+    let mut nemesis = Nemesis { cluster: cluster.clone(), jobs: jobs.clone(), rng };
     nemesis.repair().await;
     let linear = cluster.ready(NodeId(1)).await.store().guarantees().linear;
-    let crashes_only = !linear && seed.is_multiple_of(2);
-    let faults = [&CRASH_FAULTS[..], if crashes_only { &[] } else { &OTHER_FAULTS }].concat();
+    let one_at_a_time = !linear && seed.is_multiple_of(2);
+    let is_safe = linear || one_at_a_time;
+
+    let mut tasks = JoinSet::new();
+    for (node, job) in cluster.nodes.iter().flat_map(|node| jobs.clone().map(|job| (*node, job))) {
+        let (rng, uses_lease) = (ChaCha8Rng::seed_from_u64(nemesis.rng.random()), job.name == jobs[0].name);
+        tasks.spawn(
+            Trainer { cluster: cluster.clone(), node, job, uses_lease, large_every, is_safe, rng }.run(),
+        );
+    }
+    let auditor = Auditor { cluster: cluster.clone(), jobs: jobs.clone(), seen: Arc::default() };
+    let auditing = is_safe.then(|| tasks.spawn(auditor.clone().run()));
+
+    let others: &[Fault] = if one_at_a_time { &[Fault::Isolate] } else { &OTHER_FAULTS };
+    let faults = [&CRASH_FAULTS[..], others].concat();
     for _ in 0..FAULTS {
         nemesis.wait_up_to(5000).await;
-        if crashes_only {
+        if one_at_a_time {
             nemesis.repair().await;
         }
         let fault = *faults.choose(&mut nemesis.rng).unwrap();
         nemesis.inject(fault).await;
+        if is_safe {
+            auditor.check_copies();
+            auditor.check_status(*cluster.nodes.choose(&mut nemesis.rng).unwrap()).await;
+        }
     }
     nemesis.repair().await;
 
-    for (job, lineage) in &jobs {
-        let next = lineage.lock().unwrap().0.len();
-        let stored = async || {
-            // Restart any host that has exited, as a service manager would. A host exits if it learns after
-            // start-up that its store was rolled back.
-            cluster.start_all();
-            lineage.lock().unwrap().last_acknowledged().filter(|last| *last >= next)
-        };
-        let last = cluster.until(&format!("a new checkpoint of {job}"), stored).await;
+    nemesis.await_checkpoints(&cluster.nodes).await;
+    for job in &jobs {
+        let last = job.lineage().last_acknowledged();
         for node in &cluster.nodes {
-            let read = async || cluster.latest(*node, job).await.filter(|(_, bytes)| index_of(bytes) >= last);
-            cluster.until(&format!("node {node} to read {job}"), read).await;
+            let read = async || {
+                cluster.latest(*node, &job.name).await.filter(|(_, bytes)| Some(index_of(bytes)) >= last)
+            };
+            cluster.until(&format!("node {node} to read {}", job.name), read).await;
         }
-        let lost = lineage.lock().unwrap().lost();
-        assert!(lost.is_empty() || !(linear || crashes_only), "{job} lost the acknowledged rounds {lost:?}");
+        let lost = job.lineage().lost();
+        assert!(lost.is_empty() || !is_safe, "{} lost the acknowledged rounds {lost:?}", job.name);
+    }
+    if let Some(auditing) = auditing.filter(|_| nemesis.rng.random_ratio(1, 4)) {
+        recover_from_one(&mut nemesis, &auditor, auditing).await;
     }
     // Wipe the hosts to free the memory of their simulated disks. Tasks and handlers hold references to each
     // other, so dropping the cluster would not free it.
@@ -339,12 +657,19 @@ async fn run(store: &str, seed: u64) {
 fn check(test: &str) {
     let seeds = match std::env::var("SIM_SEED") {
         Ok(seed) => seed.parse().map(|seed| seed..=seed).unwrap(),
+        Err(_) if let Ok(range) = std::env::var("SIM_SEEDS") => {
+            let (first, last) = range.split_once('-').expect("SIM_SEEDS is FIRST-LAST");
+            first.parse().unwrap()..=last.parse().unwrap()
+        }
         Err(_) if std::env::var_os("SIM_ALL").is_some() => 1..=SOAK_SEEDS,
         Err(_) => 1..=GATE_SEEDS,
     };
     let store = test.replace('_', "-");
-    let failed: Vec<u64> =
-        seeds.filter(|seed| catch_unwind(|| simulate(*seed, run(&store, *seed))).is_err()).collect();
+    let failed: Vec<u64> = seeds
+        .filter(|seed| {
+            catch_unwind(|| with_random_limits(*seed, || simulate(*seed, run(&store, *seed)))).is_err()
+        })
+        .collect();
     assert!(
         failed.is_empty(),
         "seeds {failed:?} failed; replay: SIM_SEED={} cargo test --workspace --test serve -- --exact schedules::{test}",
@@ -358,9 +683,9 @@ fn a_fork_counts_as_loss_only_if_it_was_acknowledged() {
     for parent in [None, Some(0), Some(0), Some(2)] {
         lineage.add(parent);
     }
-    (lineage.0[0].acknowledged, lineage.0[3].acknowledged) = (true, true);
+    (lineage.0[0].replicas, lineage.0[3].replicas) = (vec![NodeId(1)], vec![NodeId(1)]);
     assert!(lineage.lost().is_empty());
-    lineage.0[1].acknowledged = true;
+    lineage.0[1].replicas = vec![NodeId(1)];
     assert_eq!(lineage.lost(), [2]);
 }
 
@@ -382,6 +707,11 @@ fn raft_subset() {
 #[test]
 fn gossip() {
     check("gossip");
+}
+
+#[test]
+fn gossip_2() {
+    check("gossip_2");
 }
 
 #[test]
