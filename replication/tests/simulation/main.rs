@@ -158,7 +158,7 @@ fn schedules(test: &'static str, kinds: Kinds, range: Range<u64>, subject: impl 
 }
 
 fn repeats(test: &'static str, subject: impl Fn(u64) -> Subject) {
-    for seed in seeds(gated(5)) {
+    for seed in seeds(0..5) {
         let _replay = Replay { test, seed };
         let (first, second) =
             (simulate(seed, &subject(seed), Kinds::Any).0, simulate(seed, &subject(seed), Kinds::Any).0);
