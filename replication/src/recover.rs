@@ -45,7 +45,19 @@ impl Survivor {
     /// # Errors
     /// [`StorageError`]: the content is invalid.
     pub async fn read(storage: &Storage) -> Result<Option<Self>, StorageError> {
-        let blobs = Blobs::open(storage.clone())?;
+        Self::of(storage, Blobs::open(storage.clone())?).await
+    }
+
+    /// Like [`read`](Self::read), but first reads every chunk, so that damaged checkpoints count as
+    /// [lacking](Self::lacking). Blocks for that long. `storage` should be [inspected](Storage::inspect).
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_verified(storage: &Storage) -> Result<Option<Self>, StorageError> {
+        Self::of(storage, Blobs::open(storage.clone()).inspect(Blobs::verify)?).await
+    }
+
+    async fn of(storage: &Storage, blobs: Blobs) -> Result<Option<Self>, StorageError> {
         if let Some(survivor) = raft::RaftSurvivor::read(storage, &blobs).await? {
             return Ok(Some(Self::Raft(survivor)));
         }
@@ -59,7 +71,7 @@ impl Survivor {
     /// # Errors
     /// [`StorageError`]: the content is invalid, or cannot be written.
     pub async fn continue_alone(storage: &Storage, node: NodeId) -> Result<bool, StorageError> {
-        let blobs = Blobs::open(storage.clone())?;
+        let blobs = Blobs::open(storage.clone()).inspect(Blobs::verify)?;
         let Some(survivor) = raft::RaftSurvivor::read(storage, &blobs).await? else { return Ok(false) };
         // Mark the blobs as referenced. Otherwise they would be garbage-collected once `survivor` is dropped.
         survivor.records().for_each(|record| blobs.refer(record.id, record.digest));

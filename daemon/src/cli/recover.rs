@@ -62,7 +62,7 @@ impl RecoverArgs {
                 running.join(", ")
             )));
         }
-        let survivor = Survivor::read(&inspected)
+        let survivor = Survivor::read_verified(&inspected)
             .await?
             .with_context(|| format!("{} is empty; use another host", path.display()))?;
         inspected.close().await;

@@ -152,7 +152,7 @@ impl Status {
                 let works = |node| hosts.iter().any(|host| host.node == node && host.problem.is_none());
                 if copies.is_none() {
                     tolerates = 0;
-                    problems.push("the leader is slow to list the checkpoints".into());
+                    problems.push("the leader has not counted the checkpoints' copies in time".into());
                 } else if let Some((Copies { job, round, .. }, count)) =
                     Copies::fewest(copies.unwrap_or_default(), works).filter(|(_, count)| *count <= tolerates)
                 {

@@ -1,12 +1,14 @@
 //! Finds out which hosts have the data of checkpoints. A checkpoint's record can outlive its data, for
 //! example if every copy is damaged, so neither a job's catalog nor the number of running hosts says that.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use replication::{Digest, Node, NodeId, Timers};
+use serde::{Deserialize, Serialize};
 
+use super::leader::Leader;
 use super::{Catalog, JobName, REQUEST_TAG, Request, Stored};
 use crate::{Error, rpc};
 
@@ -14,7 +16,7 @@ use crate::{Error, rpc};
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The intact copies of one retained checkpoint.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
     /// The checkpoint's job.
     pub job: JobName,
@@ -43,6 +45,35 @@ pub(super) struct Census {
 /// Returns, for each of `digests`, whether `node` has an intact copy.
 pub(super) fn intact(node: &Node, digests: &[Digest]) -> Vec<bool> {
     digests.iter().map(|digest| node.store.blobs().is_intact(*digest)).collect()
+}
+
+/// Answers [`Jobs::copies`](super::Jobs::copies) on the leader. `quorum` is the number of copies that a put
+/// makes at least.
+pub(super) async fn count(node: &Node, leader: &Leader, quorum: usize) -> Result<Vec<Copies>, Error> {
+    let before = leader.list().await?;
+    let census = Census::take(node, &before).await;
+    let checkpoints =
+        || before.iter().flat_map(|catalog| catalog.checkpoints.iter().map(|stored| (&catalog.job, stored)));
+    // A checkpoint may have too few copies only because its job has dropped it in the meantime.
+    let is_short = checkpoints().any(|(_, stored)| census.hosts_of(stored).len() < quorum);
+    let after = if is_short { &leader.list().await? } else { &before };
+    let is_retained = |(job, stored): &(&JobName, &Stored)| {
+        let catalog = after.binary_search_by(|catalog| catalog.job.cmp(job)).ok().map(|at| &after[at]);
+        catalog
+            .and_then(|catalog| catalog.find(Some(stored.round)))
+            .is_some_and(|now| now.content == stored.content)
+    };
+    let describe = |(job, stored): (&JobName, &Stored)| Copies {
+        job: job.clone(),
+        round: stored.round,
+        hosts: census.hosts_of(stored),
+    };
+    let mut listed = BTreeSet::new();
+    Ok(checkpoints()
+        .filter(is_retained)
+        .map(describe)
+        .filter(|copies| listed.insert(copies.hosts.clone()))
+        .collect())
 }
 
 impl Census {

@@ -143,7 +143,13 @@ impl Leader {
                 Some(unsettled) => unsettled,
                 None => writer.read().await?,
             };
-            let next = current.apply(change, self.epoch)?;
+            let next = match current.apply(change, self.epoch) {
+                // The lease may have passed on during the transfer. Then that is the cause to report.
+                Err(error @ Error::OldRound { .. }) => {
+                    return self.authorize(&job, from, token).await.and(Err(error));
+                }
+                next => next?,
+            };
             if change == Change::Delete && current.version == 0 && writer.confirm().await?.version == 0 {
                 return self.revoke(&job).await.map(|()| current);
             }

@@ -117,6 +117,7 @@ enum Request {
     /// Asks any host whether it can store checkpoints.
     Condition,
     List,
+    Copies,
     Catalog {
         job: JobName,
         token: Option<u64>,
@@ -315,6 +316,7 @@ impl Jobs {
                 reply(self.step_down(Some(from)).await?)
             }
             Request::Holds(digests) => reply(copies::intact(&self.node, &digests)),
+            Request::Copies => reply(copies::count(&self.node, &*leader()?, self.quorum()).await?),
             Request::List => reply(leader()?.list().await?),
             Request::Catalog { job, token } => reply(leader()?.catalog(from, &job, token).await?),
             Request::Change { job, token, change } => {
@@ -568,38 +570,12 @@ impl Jobs {
         Ok(catalog)
     }
 
-    /// Asks all hosts for their copies of the retained checkpoints of all jobs. Takes a few seconds if a host
-    /// has just failed. Returns `None` if no leader says in time which checkpoints are retained.
+    /// Has the leader ask all hosts for their copies of the retained checkpoints of all jobs. Of the
+    /// checkpoints that are on the same hosts, returns only the first. Takes a few seconds if a host has just
+    /// failed, and returns `None` if no leader answers in time.
     pub async fn copies(&self) -> Option<Vec<Copies>> {
-        let catalogs = self.retained().await?;
-        let census = Census::take(&self.node, &catalogs).await;
-        let checkpoints = || {
-            catalogs
-                .iter()
-                .flat_map(|catalog| catalog.checkpoints.iter().map(|stored| (&catalog.job, stored)))
-        };
-        // A checkpoint may have too few copies only because its job has dropped it in the meantime.
-        let is_short = checkpoints().any(|(_, stored)| census.hosts_of(stored).len() < self.quorum());
-        let now = if is_short { &self.retained().await? } else { &catalogs };
-        let is_retained = |(job, stored): &(&JobName, &Stored)| {
-            let catalog = now.binary_search_by(|catalog| catalog.job.cmp(job)).map(|at| &now[at]);
-            catalog.is_ok_and(|now| {
-                now.find(Some(stored.round)).is_some_and(|now| now.content == stored.content)
-            })
-        };
-        let describe = |(job, stored): (&JobName, &Stored)| Copies {
-            job: job.clone(),
-            round: stored.round,
-            hosts: census.hosts_of(stored),
-        };
-        Some(checkpoints().filter(is_retained).map(describe).collect())
-    }
-
-    /// Returns the leader's catalogs. The local replica would not do: it may lack the checkpoints that are
-    /// most at risk.
-    async fn retained(&self) -> Option<Vec<Catalog>> {
         let timers = Timers::new(self.node.planes.learning.clone());
-        timers.reply(copies::REPLY_TIMEOUT, self.try_call(Request::List)).await.ok()??.ok()
+        timers.reply(3 * copies::REPLY_TIMEOUT, self.try_call(Request::Copies)).await.ok()??.ok()
     }
 
     /// Asks the leader to transfer leadership to this node, and waits until it has. Returns this node's

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Change, Jobs};
+use checkpoint_store::jobs::{Catalog, Change, Jobs};
 use replication::conformance::{parameters, simulate};
 use replication::{Bootstrap, Checkpoint, CheckpointId, Digest, Metadata, NodeId, Survivor};
 use tokio::time::{sleep, timeout};
@@ -252,6 +252,65 @@ fn a_read_error_on_every_host_deletes_nothing() {
         cluster.until("three copies", async || copies().await.filter(|count| *count == 3)).await;
         assert!(latest(&jobs, &job()).await.unwrap().unwrap().1 == large(2));
     });
+}
+
+#[test]
+fn a_recovery_does_not_bring_back_a_round_that_was_rolled_back() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let leader = cluster.leader().await;
+        let (jobs, slow) = (cluster.ready(leader).await, cluster.others(leader)[1]);
+        jobs.change(&job(), Change::Pin { round: 1, pinned: true }).await.unwrap();
+        cluster.network(|plane| plane.set_bandwidth(slow, 25_000));
+        let second = cluster.try_put(2, large(2)).await.unwrap().content.digest;
+        // Give the slow host the bytes of round 3 directly, as a trainer on that host would.
+        let mut upload = cluster.ready(slow).await.store().blobs().upload_file();
+        upload.write(&value(3)).await.unwrap();
+        let third = upload.finish().await.unwrap();
+        cluster.put(3).await;
+        cluster.until("round 3", async || knows(&cluster, slow, third.digest()).then_some(())).await;
+        jobs.change(&job(), Change::Rollback { round: 2 }).await.unwrap();
+        cluster.until("the rollback", async || (!knows(&cluster, slow, third.digest())).then_some(())).await;
+        drop(third);
+        assert!(!holds(&cluster, slow, second), "the trigger");
+
+        cluster.ready(slow).await.store().close().await;
+        cluster.kill(slow);
+        let storage = cluster.host(slow).disk.open().unwrap();
+        let survivor = Survivor::read(&storage).await.unwrap().unwrap();
+        let catalogs = Catalog::all(survivor.records());
+        assert_eq!(catalogs[0].newest().map(|stored| stored.round), Some(1));
+    });
+}
+
+#[test]
+fn a_receipt_names_no_host_that_has_lost_the_same_bytes_since() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let wiped = cluster.others(cluster.leader().await)[0];
+        cluster.wipe(wiped);
+        let stored = cluster.try_put(2, value(1)).await.unwrap();
+        assert!(!stored.replicas.contains(&wiped), "{stored:?}");
+    });
+}
+
+#[test]
+fn a_put_that_does_not_fit_leaves_no_disk_full() {
+    for store in ["raft", "ledger"] {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let followers = cluster.others(cluster.leader().await);
+            followers.iter().for_each(|node| cluster.host(*node).disk.limit_chunk_file(Some(1_000_000)));
+            let stored_bytes = async |node| cluster.ready(node).await.store().blobs().total_bytes();
+            let before = stored_bytes(followers[0]).await;
+            cluster.try_put(2, large(2)).await.unwrap_err();
+            for node in followers {
+                cluster
+                    .until("free space", async || (stored_bytes(node).await == before).then_some(()))
+                    .await;
+            }
+        });
+    }
 }
 
 /// The writes reach one follower but no quorum. That follower must neither keep all of them, nor refuse the

@@ -8,7 +8,7 @@ use replication::transport::Class;
 use replication::{Digest, Epoch, NodeId};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, job, latest, value};
+use crate::cluster::{BOUND, Cluster, RETRY_PAUSE, job, value};
 
 const SIGNATURE_BYTES: u64 = 64;
 
@@ -116,7 +116,9 @@ fn a_repeated_put_is_acknowledged_only_with_its_replicas() {
             cluster.kill(first.node);
             [first.node, others[0]].into_iter().for_each(|node| cluster.start(node));
             let leader = cluster.leader().await;
-            let (inherited, _) = latest(&*cluster.ready(leader).await, &job()).await.unwrap().unwrap();
+            // Only list the checkpoints. Reading the newest one would write it back, and so acknowledge it.
+            let inherited =
+                cluster.ready(leader).await.catalog(&job(), None).await.unwrap().checkpoints.remove(0);
             assert_eq!((inherited.round, inherited.epoch), (2, first), "the put was not inherited");
 
             cluster.others(leader).into_iter().for_each(|node| cluster.kill(node));

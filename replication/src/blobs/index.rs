@@ -338,12 +338,32 @@ impl Index {
     /// Like [`refer`](Self::refer), for a checkpoint whose bytes may not have arrived yet. Until they have,
     /// the slot's newest complete checkpoint is kept.
     pub(super) fn apply(&mut self, record: &Record, now: Instant) {
+        let slot = record.id.slot;
+        let earlier = self.referred.get(&record.digest).copied().filter(|earlier| earlier.slot == slot);
         self.refer(record.id, record.digest, now);
         if self.holds(record.digest) {
             self.replace_complete(record.clone(), now);
         } else {
+            // Returning to the bytes of an earlier checkpoint is a rollback. A recovery must not bring back
+            // what came after them.
+            earlier.into_iter().for_each(|earlier| self.forget_after(earlier, now));
             self.awaited.entry(record.digest).or_default().push(record.clone());
-            self.save_fallback(record.id.slot, false);
+            self.save_fallback(slot, false);
+        }
+    }
+
+    /// Keeps no checkpoint that is later than `id` as the fallback of its slot.
+    fn forget_after(&mut self, id: CheckpointId, now: Instant) {
+        let is_later = |record: &Record| record.id.slot == id.slot && record.id > id;
+        self.awaited.values_mut().for_each(|records| records.retain(|record| !is_later(record)));
+        if let MapEntry::Occupied(complete) = self.complete.entry(id.slot)
+            && is_later(&complete.get().record)
+        {
+            let Complete { record, is_saved } = complete.remove();
+            if is_saved {
+                self.rows.remove(FALLBACKS, Storage::encode(&id.slot));
+            }
+            self.unpin(record.digest, now);
         }
     }
 
@@ -446,6 +466,15 @@ impl Index {
         while let Some(ended) = self.staged.iter().position(&ends).and_then(|at| self.staged.remove(at)) {
             self.unpin(ended.digest, now);
         }
+    }
+
+    /// Drops the incomplete blobs that are only staged, and the chunks of abandoned transfers.
+    pub(super) fn drop_partial(&mut self, now: Instant) {
+        let partial: Vec<Digest> =
+            self.staged.iter().map(|staged| staged.digest).filter(|digest| !self.holds(*digest)).collect();
+        self.unstage_where(now, |staged| partial.contains(&staged.digest));
+        let (chunks, _) = self.leftovers.take().unzip();
+        self.release_chunks(&chunks.unwrap_or_default());
     }
 
     /// Records that the backend has loaded its records, so that the other blobs on disk may expire.

@@ -486,6 +486,25 @@ impl Blobs {
         self.index().promises.of(epoch).collect()
     }
 
+    /// Returns the newest epoch to whose leader this node has promised a blob.
+    pub(crate) fn newest_promised_epoch(&self) -> Option<Epoch> {
+        self.index().promises.all().map(|promise| promise.write.epoch).max()
+    }
+
+    /// Drops the chunks that are kept only so that an interrupted transfer can resume.
+    pub(crate) fn drop_partial(&self) {
+        self.update(Index::drop_partial);
+    }
+
+    /// Reads every stored chunk, so that all damage becomes known. Blocks on disk I/O.
+    pub(crate) fn verify(&self) {
+        let mut after = None;
+        while let Some(chunk) = self.update(|index, _| index.chunk_after(after)) {
+            self.read_chunk(&chunk);
+            after = Some(chunk.digest);
+        }
+    }
+
     /// Returns whether the disk is full, or `promise` for a blob of size `bytes` would exceed the limit on
     /// promised bytes.
     pub(crate) fn is_under_pressure(&self, promise: Promise, bytes: u64) -> bool {

@@ -1,10 +1,10 @@
 //! Sends the bytes of a write to its replicas, until enough of them have verified and stored the bytes.
 //!
-//! The sender remembers which blobs it has sent (pushed) to which nodes. This avoids sending the same bytes
-//! twice when a write is retried, or when two slots have the same content. The caller defines the quorum, so
-//! this module works with any replication protocol.
+//! A replica counts only once it has answered for this write, even if it has received the same bytes before.
+//! The bytes themselves are not sent twice. The caller defines the quorum, so this module works with any
+//! replication protocol.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,82 +22,36 @@ use crate::error::StoreError;
 use crate::limit::Limit;
 use crate::store::Carrier;
 
-/// Number of recent blobs for which this node remembers the peers that it has sent them to. This is enough
-/// for all tensors and metadata values that one training round writes.
-const PUSHES_REMEMBERED: Limit<usize> = Limit::new("remembered pushes", 64, 1);
-
 /// Limit on the bytes of acknowledged writes that are still being sent to one slow node. Above the limit,
 /// further writes skip that node. The node fetches the retained checkpoints itself once it has caught up.
 const MAX_BACKLOG_BYTES: Limit<u64> = Limit::new("push backlog", 16 * 1024 * 1024, 1);
 
-/// Records, for each recent blob, the peers to which this node has sent it or is sending it.
-#[derive(Clone, Default)]
-struct Pushes(Arc<Mutex<VecDeque<(Digest, PushStates)>>>);
+/// The blob and receiver of each running push.
+type Pushes = Arc<Mutex<Vec<(Digest, NodeId)>>>;
 
-/// For one blob, the state of its transfer to each peer.
-type PushStates = BTreeMap<NodeId, PushState>;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PushState {
-    InProgress,
-    Done,
-}
-
-impl Pushes {
-    fn of(&self, digest: Digest) -> PushStates {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.iter().find(|(of, _)| *of == digest).map(|(_, states)| states.clone()).unwrap_or_default()
-    }
-
-    /// Records the state of the transfer of `digest` to `peer`. `None` means that it failed, and removes the
-    /// record.
-    fn record(&self, digest: Digest, peer: NodeId, state: Option<PushState>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if !known.iter().any(|(of, _)| *of == digest) {
-            known.push_back((digest, PushStates::new()));
-            if known.len() > PUSHES_REMEMBERED.get() {
-                known.pop_front();
-            }
-        }
-        for (_, states) in known.iter_mut().filter(|(of, _)| *of == digest) {
-            match state {
-                Some(state) => states.insert(peer, state),
-                None => states.remove(&peer),
-            };
-        }
-    }
-}
-
-/// A push in progress. Dropping it records a failure, unless [`done`](Self::done) was called.
-struct Push {
-    pushes: Pushes,
-    digest: Digest,
-    peer: NodeId,
-    outcome: Option<PushState>,
-}
+/// Marks a push as running until it is dropped.
+struct Push(Pushes, (Digest, NodeId));
 
 impl Push {
     fn begin(pushes: Pushes, digest: Digest, peer: NodeId) -> Self {
-        pushes.record(digest, peer, Some(PushState::InProgress));
-        Self { pushes, digest, peer, outcome: None }
-    }
-
-    fn done(mut self) {
-        self.outcome = Some(PushState::Done);
+        locked(&pushes).push((digest, peer));
+        Self(pushes, (digest, peer))
     }
 }
 
 impl Drop for Push {
     fn drop(&mut self) {
-        self.pushes.record(self.digest, self.peer, self.outcome);
+        let mut pushes = locked(&self.0);
+        if let Some(at) = pushes.iter().position(|push| *push == self.1) {
+            pushes.swap_remove(at);
+        }
     }
 }
 
 /// Whether an acknowledged checkpoint has the same bytes as a write, so that peers may have them already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Known {
-    /// The newest checkpoint of the slot has the same bytes, so peers that received these bytes earlier still
-    /// hold them.
+    /// The newest checkpoint of the slot has the same bytes, which may still be on their way to some peers.
     newest: bool,
     /// Some retained checkpoint, in any slot, has the same bytes.
     any: bool,
@@ -153,11 +107,7 @@ impl Distribution {
         let others = receivers.iter().copied().filter(|node| *node != transport.local());
         let carrier = self.transfers.spread(checkpoint, carrier, others.collect());
         let outgoing = self.transfers.outgoing(checkpoint.blob().clone(), Some(record.id));
-        let mut pushed = if known.newest { self.pushes.of(digest) } else { PushStates::new() };
-        pushed.retain(|peer, _| receivers.contains(peer));
-        let mut replicas: BTreeSet<NodeId> =
-            pushed.iter().filter(|(_, state)| **state == PushState::Done).map(|(peer, _)| *peer).collect();
-        replicas.insert(transport.local());
+        let mut replicas = BTreeSet::from([transport.local()]);
         let wait = match carrier {
             Carrier::Caller => {
                 Some(provision_timeout(record.bytes, transport.connected().borrow().len() + 1))
@@ -168,8 +118,8 @@ impl Distribution {
         let (mut deliveries, mut handles) = (JoinSet::new(), Vec::new());
         let has_quorum = Arc::new(AtomicBool::new(false));
         for peer in receivers.difference(&replicas).copied() {
-            let in_progress =
-                pushed.contains_key(&peer).then(|| provision_timeout(record.bytes, receivers.len()));
+            let is_pushed = known.newest && locked(&self.pushes).contains(&(digest, peer));
+            let in_progress = is_pushed.then(|| provision_timeout(record.bytes, receivers.len()));
             let delivery = self.deliver(peer, outgoing.clone(), in_progress.or(wait), has_quorum.clone());
             handles.push((peer, deliveries.spawn(delivery)));
         }
@@ -230,6 +180,7 @@ impl Distribution {
         let (transfers, pause) = (self.transfers.clone(), self.pause);
         let push = Push::begin(self.pushes.clone(), outgoing.blob.digest(), peer);
         async move {
+            let _push = push;
             let mut received = false;
             if let Some(mut timeout) = wait {
                 loop {
@@ -257,7 +208,6 @@ impl Distribution {
             if !received && !transfers.push(peer, &outgoing, false, pause).await {
                 return None;
             }
-            push.done();
             Some(peer)
         }
     }

@@ -216,7 +216,20 @@ impl Transfers {
             return;
         }
         let repair = self.blobs.repair_with(REPAIR_INTERVAL.get(), |damaged| self.repair(damaged));
-        tokio::join!(self.blobs.maintain(), repair, self.expire_leases());
+        tokio::join!(self.blobs.maintain(), repair, self.expire_leases(), self.relieve_full_disk());
+    }
+
+    /// While the disk is full, drops the bytes of abandoned writes. The write that has filled the disk is
+    /// usually one of them, and the leader offers no further write to a node that reports a full disk.
+    async fn relieve_full_disk(&self) {
+        loop {
+            self.blobs.until(|| self.blobs.is_full().then_some(())).await;
+            if let Some(epoch) = self.blobs.newest_promised_epoch() {
+                let _ = tokio::time::timeout(TRANSFER_GRACE, self.withdraw_abandoned(epoch)).await;
+            }
+            self.blobs.drop_partial();
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
     }
 
     async fn expire_leases(&self) {
