@@ -261,8 +261,10 @@ fn tunnel() -> io::Result<File> {
 #[test]
 #[ignore = "needs root and iproute2"]
 fn tunnel_packets_without_an_ethernet_header_are_counted() {
-    let (network, _) = pair();
     for others in [true, false] {
+        // Use a new namespace each time. The last tunnel may still exist, if another test has forked while it
+        // was open and the child has not called exec yet.
+        let (network, _) = pair();
         let (counts, interface) = inside(&network, 1, || {
             let mut far = tunnel()?;
             // The interface must be found by its IP address, even though the address has a label (`tun0:1`)
