@@ -16,14 +16,13 @@ use replication::backup::Backup;
 use replication::gossip::{Detector, Gossip};
 use replication::raft::Subset;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::signer::Signer;
-use replication::transport::{Class, Frame, Handler, Traffic, Transport, TransportError, frame, head};
+use replication::transport::intercept::{Intercepted, Interceptor};
+use replication::transport::{Class, Frame, Transport, TransportError, frame, head};
 use replication::{
     AnyStore, Checkpoint, CheckpointId, CheckpointStoreExt as _, DEFAULT_RETAINED, ElectionTimeout, Epoch,
     Exchange, Metadata, NodeId, Payload, Phase, Scheme, Settings, Silent, Site, Slot, Storage, StoreConfig,
     open,
 };
-use tokio::sync::watch;
 use workloads::federated::{
     self, Config, EngineKind, Participant, Partition, Policy, Profile, SizedLearner, Training,
 };
@@ -54,7 +53,6 @@ type Heard = BTreeMap<(u8, bool), [Frame; 2]>;
 /// A transport wrapper that records messages.
 #[derive(Debug, Clone)]
 struct Tap {
-    inner: Arc<dyn Transport>,
     heard: Arc<Mutex<Heard>>,
 }
 
@@ -77,48 +75,18 @@ impl Tap {
 }
 
 #[async_trait]
-impl Transport for Tap {
-    fn local(&self) -> NodeId {
-        self.inner.local()
-    }
-
-    fn peers(&self) -> Vec<NodeId> {
-        self.inner.peers()
-    }
-
-    async fn request(&self, to: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError> {
+impl Interceptor for Tap {
+    async fn request(
+        &self,
+        inner: &dyn Transport,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+    ) -> Result<Frame, TransportError> {
         self.note(request.tag, false, &request);
         let tag = request.tag;
-        let answer = self.inner.request(to, class, request).await;
+        let answer = inner.request(to, class, request).await;
         answer.inspect(|answer| self.note(tag, true, answer))
-    }
-
-    fn serve(&self, handler: Arc<dyn Handler>) {
-        self.inner.serve(handler);
-    }
-
-    fn connected(&self) -> watch::Receiver<Vec<NodeId>> {
-        self.inner.connected()
-    }
-
-    fn round_trips(&self) -> Vec<(NodeId, Duration)> {
-        self.inner.round_trips()
-    }
-
-    fn progress(&self, peer: Option<NodeId>) -> u64 {
-        self.inner.progress(peer)
-    }
-
-    fn signer(&self) -> Arc<dyn Signer> {
-        self.inner.signer()
-    }
-
-    fn traffic(&self) -> Traffic {
-        self.inner.traffic()
-    }
-
-    async fn close(&self) {
-        self.inner.close().await;
     }
 }
 
@@ -196,7 +164,7 @@ async fn live(backend: StoreConfig) -> (Heard, Vec<u8>) {
     for node in nodes() {
         let storage = Storage::inline_on(InMemoryBackend::new()).unwrap();
         storages.insert(node, storage.clone());
-        let tap = Arc::new(Tap { inner: network.join(node), heard: Arc::clone(&heard) });
+        let tap = Intercepted::new(network.join(node), Tap { heard: Arc::clone(&heard) });
         let mut site = Site { storage: Some(storage), ..Site::new(tap, Arc::new(Silent)) };
         site.resources.cpu_mb_per_s = 1000 * node.0;
         stores.insert(node, open(backend.clone(), site).await.unwrap());
@@ -332,7 +300,7 @@ async fn job() -> Heard {
             config: config.clone(),
             store,
             exchange: Exchange::Star,
-            learning: Arc::new(Tap { inner: learning.join(node), heard: Arc::clone(&heard) }),
+            learning: Intercepted::new(learning.join(node), Tap { heard: Arc::clone(&heard) }),
             learner: Arc::new(SizedLearner::new(&config, node)),
             score: 500,
             initial: SizedLearner::initial(&config).unwrap(),

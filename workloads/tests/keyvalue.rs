@@ -18,10 +18,9 @@ use replication::conformance::simulate;
 use replication::gossip::{Detector, Gossip};
 use replication::memory::MemoryCluster;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
-use replication::transport::signer::Signer;
-use replication::transport::{Class, Frame, Handler, Traffic, Transport, TransportError};
+use replication::transport::intercept::{Intercepted, Interceptor};
+use replication::transport::{Class, Frame, Handler, Transport, TransportError};
 use replication::{AnyStore, ElectionTimeout, NodeId, Payload, Scheme, Silent, Site, StoreConfig, open};
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use workloads::keyvalue::check::{Verdict, linearizable, staleness};
@@ -312,50 +311,27 @@ fn the_same_seed_gives_the_same_history() {
     assert_eq!(run(3), run(3));
 }
 
-/// A transport that loses a share of the responses, after the server has executed the request.
+/// Loses a share of the responses, after the server has executed the request.
 #[derive(Debug)]
 struct LossyResponses {
-    inner: Arc<dyn Transport>,
     share: f64,
     rng: Mutex<ChaCha8Rng>,
 }
 
 #[async_trait]
-impl Transport for LossyResponses {
-    fn local(&self) -> NodeId {
-        self.inner.local()
-    }
-    fn peers(&self) -> Vec<NodeId> {
-        self.inner.peers()
-    }
-    async fn request(&self, to: NodeId, class: Class, request: Frame) -> Result<Frame, TransportError> {
-        let response = self.inner.request(to, class, request).await?;
+impl Interceptor for LossyResponses {
+    async fn request(
+        &self,
+        inner: &dyn Transport,
+        to: NodeId,
+        class: Class,
+        request: Frame,
+    ) -> Result<Frame, TransportError> {
+        let response = inner.request(to, class, request).await?;
         if self.rng.lock().unwrap().random_bool(self.share) {
             return Err(TransportError::Interrupted { peer: to, reason: "the response was lost".into() });
         }
         Ok(response)
-    }
-    fn serve(&self, handler: Arc<dyn Handler>) {
-        self.inner.serve(handler);
-    }
-    fn connected(&self) -> watch::Receiver<Vec<NodeId>> {
-        self.inner.connected()
-    }
-    fn round_trips(&self) -> Vec<(NodeId, Duration)> {
-        self.inner.round_trips()
-    }
-    fn progress(&self, peer: Option<NodeId>) -> u64 {
-        self.inner.progress(peer)
-    }
-
-    fn signer(&self) -> Arc<dyn Signer> {
-        self.inner.signer()
-    }
-    fn traffic(&self) -> Traffic {
-        self.inner.traffic()
-    }
-    async fn close(&self) {
-        self.inner.close().await;
     }
 }
 
@@ -365,13 +341,10 @@ async fn counted(delivery: Delivery) -> i64 {
     let cluster = Cluster::start(11, raft(11)).await;
     let mut tasks = JoinSet::new();
     for number in 0..CLIENTS {
-        let transport = LossyResponses {
-            inner: cluster.outer.join(client_id(number)),
-            share: 0.2,
-            rng: Mutex::new(ChaCha8Rng::seed_from_u64(number)),
-        };
+        let lossy = LossyResponses { share: 0.2, rng: Mutex::new(ChaCha8Rng::seed_from_u64(number)) };
+        let transport = Intercepted::new(cluster.outer.join(client_id(number)), lossy);
         let settings = Settings { delivery, timeout: Duration::from_secs(60), ..Settings::default() };
-        let mut client = Client::new(Arc::new(transport), nodes(), 0, settings);
+        let mut client = Client::new(transport, nodes(), 0, settings);
         tasks.spawn(async move {
             for _ in 0..100 {
                 client.add("counter", 1).await.unwrap();

@@ -15,6 +15,7 @@ use replication::node::{Disk, Network, Planes};
 use replication::settings::{Conditions, GivenOptions, Shared};
 use replication::storage::SimulatedDisk;
 use replication::transport::channel::{ChannelNetwork, LinkSpec};
+use replication::transport::intercept::Intercepted;
 use replication::transport::{Class, Lane, Transport};
 use replication::{
     AdmissionState, BACKENDS, Blobs, Bootstrap, Compression, Digest, Epoch, Exchange, MAX_PARAMETER_BYTES,
@@ -268,7 +269,7 @@ impl Cluster {
             retained: 2,
             ..StoreConfig::new(self.settings.clone(), self.nodes.clone())
         };
-        let transport = Arc::new(Lagging { inner: transport, hosts: self.lagging.subscribe() });
+        let transport = Intercepted::new(transport, Lagging(self.lagging.subscribe()));
         let planes = Planes::new(learning.clone(), transport, None);
         let config = NodeConfig {
             disk: Some(Disk::Simulated(self.host(node).disk.clone())),

@@ -10,6 +10,8 @@ mod count;
 pub mod frame;
 pub mod head;
 pub mod identity;
+#[cfg(feature = "conformance")]
+pub mod intercept;
 pub mod quic;
 pub mod route;
 pub mod signer;
