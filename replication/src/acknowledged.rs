@@ -179,8 +179,11 @@ impl Acknowledged {
     pub(crate) fn overrule(&mut self, record: Record, epoch: Epoch) -> (Admission, Vec<Digest>) {
         let mut dropped = Vec::new();
         if let Some(slot) = self.slots.get_mut(&record.id.slot) {
+            // A late copy of an inherited checkpoint is refused below, so it must not displace its own bytes.
+            let is_late = slot.back().is_some_and(|newest| newest.id.epoch >= epoch);
             slot.retain(|known| {
-                let kept = known.id.epoch >= epoch || *known == record || Self::follows(record.id, known.id);
+                let is_same = *known == record || (is_late && known.digest == record.digest);
+                let kept = known.id.epoch >= epoch || is_same || Self::follows(record.id, known.id);
                 if !kept {
                     dropped.push(known.digest);
                 }
@@ -331,6 +334,17 @@ mod tests {
         assert_eq!(late, (Admission::Repeat, vec![]), "a late message of the same epoch drops nothing");
         let stale = record(1, 5, Phase::AggregateFit, 5);
         assert_eq!(acknowledged.overrule(stale, later.id.epoch).0, Admission::Superseded(later.id));
+    }
+
+    #[test]
+    fn a_late_copy_of_an_inherited_checkpoint_does_not_drop_its_bytes() {
+        let mut acknowledged = Acknowledged::new(4);
+        let (held, newest) = (record(1, 4, Phase::AggregateFit, 4), record(3, 5, Phase::AggregateFit, 5));
+        acknowledged.insert(held.clone());
+        acknowledged.overrule(newest.clone(), newest.id.epoch);
+        let late = acknowledged.overrule(record(2, 4, Phase::AggregateFit, 4), newest.id.epoch);
+        assert_eq!(late, (Admission::Superseded(newest.id), vec![]));
+        assert_eq!(acknowledged.records().cloned().collect::<Vec<_>>(), [held, newest]);
     }
 
     #[test]

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use checkpoint_store::Error;
 use checkpoint_store::jobs::{Catalog, Change, Jobs};
 use replication::conformance::{parameters, simulate};
-use replication::{Bootstrap, Checkpoint, CheckpointId, Digest, Metadata, NodeId, Survivor};
+use replication::storage::DiskFault;
+use replication::{
+    Bootstrap, Checkpoint, CheckpointId, Digest, Metadata, NodeId, RETAIN_KEY, StoreError, Survivor,
+};
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, STORES, job, latest, read, value};
@@ -291,6 +294,90 @@ fn a_receipt_names_no_host_that_has_lost_the_same_bytes_since() {
         cluster.wipe(wiped);
         let stored = cluster.try_put(2, value(1)).await.unwrap();
         assert!(!stored.replicas.contains(&wiped), "{stored:?}");
+    });
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_acknowledges_nothing() {
+    for store in STORES {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let leader = cluster.leader().await;
+            cluster.host(leader).disk.set_fault(Some(DiskFault::Hung));
+            let stored = timeout(Duration::from_secs(60), cluster.try_put(2, value(2))).await;
+            assert!(!matches!(stored, Ok(Ok(_))), "{stored:?}");
+        });
+    }
+}
+
+#[test]
+fn a_fetched_checkpoint_survives_a_power_cut() {
+    for store in ["raft", "ledger"] {
+        simulate(1, async {
+            let cluster = Cluster::running(store).await;
+            let late = *cluster.others(cluster.leader().await).last().unwrap();
+            cluster.kill(late);
+            let digest = cluster.try_put(2, large(2)).await.unwrap().content.digest;
+            // A new leader pushes no old checkpoint, so the late host has to fetch it.
+            cluster.nodes.iter().for_each(|node| cluster.kill(*node));
+            cluster.network(|plane| plane.set_bandwidth(late, 500_000));
+            cluster.start_all();
+            cluster.until("round 2", async || holds(&cluster, late, digest).then_some(())).await;
+            cluster.kill(late);
+            let survivor = Survivor::read(&cluster.host(late).disk.open().unwrap()).await.unwrap().unwrap();
+            assert_eq!(survivor.records().last().map(|record| record.digest), Some(digest));
+        });
+    }
+}
+
+#[test]
+fn a_verified_recovery_counts_a_damaged_round_as_lost() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        let leader = cluster.leader().await;
+        cluster.try_put(2, large(2)).await.unwrap();
+        cluster.ready(leader).await.store().close().await;
+        cluster.kill(leader);
+        let disk = cluster.host(leader).disk.clone();
+        disk.damage(&large(2)[1_000_000..][..32]);
+        let newest = |survivor: Option<Survivor>| {
+            Catalog::all(survivor.unwrap().records())[0].newest().map(|stored| stored.round)
+        };
+        assert_eq!(newest(Survivor::read(&disk.image().open().unwrap()).await.unwrap()), Some(2));
+        assert_eq!(newest(Survivor::read_verified(&disk.image().open().unwrap()).await.unwrap()), Some(1));
+    });
+}
+
+/// A handover can overtake the application's write in this way. Other traffic keeps resetting the timeout of
+/// the overtaken write, so the write must not rely on it.
+#[test]
+fn a_gossip_write_ends_when_a_newer_one_evicts_it() {
+    simulate(1, async {
+        let cluster = Cluster::running("gossip-2").await;
+        let epoch = cluster.epoch().unwrap();
+        cluster.network(|plane| plane.set_bandwidth(epoch.node, 125_000));
+        let store = cluster.ready(epoch.node).await.store().clone();
+        let checkpoint = |round, bytes| {
+            let retains_nothing = [(RETAIN_KEY.into(), String::new())].into();
+            Checkpoint::new(CheckpointId::of_round(round, epoch), bytes, retains_nothing)
+        };
+        let first = checkpoint(1, large(1));
+        let digest = first.record().digest;
+        let overtake = async {
+            cluster
+                .until("the first write", async || holds(&cluster, epoch.node, digest).then_some(()))
+                .await;
+            for round in 2..60 {
+                store.put(checkpoint(round, value(round))).await.unwrap();
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::select! {
+            written = store.put(first) => {
+                assert!(matches!(written, Err(StoreError::Unavailable { .. })), "{written:?}");
+            }
+            () = overtake => panic!("the first write has not ended"),
+        }
     });
 }
 

@@ -563,6 +563,11 @@ impl Blobs {
         }
     }
 
+    /// Starts a flush in the background, for changes that no caller waits for.
+    pub(crate) fn flush_soon(&self) {
+        self.0.upkeep.notify_one();
+    }
+
     /// Backpressure: waits while too many rows are queued for the disk.
     pub(crate) async fn room(&self) {
         if let Some(storage) = &self.0.storage {

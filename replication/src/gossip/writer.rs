@@ -158,6 +158,11 @@ impl Core {
             if let Some(receipt) = receipt {
                 return Ok(receipt);
             }
+            // Acknowledgements are counted in the catalogue, so a write that has left it can never succeed.
+            if self.state().catalogue.find(id).is_none() {
+                let reason = "a newer checkpoint replaced this one during the write".into();
+                return Err(StoreError::Unavailable { reason });
+            }
             let progress = self.timers.progress(None);
             let enough = self.changes.until(|| self.receipt(id, digest));
             if let Ok(receipt) = tokio::time::timeout(self.config.interval(), enough).await {

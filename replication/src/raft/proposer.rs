@@ -180,7 +180,7 @@ impl Proposer {
         }
         let replicas = match replicas {
             Some(replicas) => replicas,
-            None => self.majority_of(log_id).await,
+            None => self.majority_of(log_id).await?,
         };
         let of = self.voters();
         Ok(Receipt { id, digest, guarantee: Guarantee::Majority { of }, replicas })
@@ -256,35 +256,23 @@ impl Proposer {
         }
     }
 
-    /// Returns the voters that hold the committed entry `log_id`. They are read from openraft's metrics,
-    /// which lag behind the commit, so this waits briefly until the metrics show a majority.
-    async fn majority_of(&self, log_id: LogId) -> Vec<NodeId> {
-        let mut metrics = self.raft.data_metrics();
+    /// Waits until a majority of the voters, including this node, has flushed the committed entry `log_id`,
+    /// and returns those voters. The followers can commit an entry before the leader has flushed it. The
+    /// caller must stop waiting when this node loses leadership.
+    async fn majority_of(&self, log_id: LogId) -> Result<Vec<NodeId>, StoreError> {
+        let (mut metrics, local) = (self.raft.data_metrics(), self.transport.local());
         loop {
-            let replicas = self.replicas_of(log_id);
-            if replicas.len() > self.group.voters().len() / 2 {
-                return replicas;
+            let voters = self.group.voters();
+            let replicas: Vec<NodeId> = (metrics.borrow_watched().replication.iter().flatten())
+                .filter(|(_, matched)| matched.is_some_and(|matched| matched.index >= log_id.index))
+                .map(|(node, _)| NodeId(*node))
+                .filter(|node| voters.contains(node))
+                .collect();
+            if replicas.len() > voters.len() / 2 && (replicas.contains(&local) || !voters.contains(&local)) {
+                return Ok(replicas);
             }
-            // Stop waiting if this node has lost leadership, because it then gets no more replication
-            // metrics.
-            let leads = metrics.borrow_watched().replication.is_some();
-            let patience = Duration::from_millis(self.config.heartbeat_ms);
-            if !leads || !matches!(tokio::time::timeout(patience, metrics.changed()).await, Ok(Ok(()))) {
-                return replicas;
-            }
+            metrics.changed().await.map_err(|error| StoreError::Closed { reason: error.to_string() })?;
         }
-    }
-
-    fn replicas_of(&self, log_id: LogId) -> Vec<NodeId> {
-        let metrics = self.raft.data_metrics();
-        let metrics = metrics.borrow_watched();
-        let matched = metrics.replication.iter().flatten();
-        let mut replicas: BTreeSet<NodeId> = matched
-            .filter(|(_, matched)| matched.is_some_and(|matched| matched.index >= log_id.index))
-            .map(|(node, _)| NodeId(*node))
-            .collect();
-        replicas.insert(self.transport.local());
-        replicas.intersection(&self.group.voters()).copied().collect()
     }
 
     pub(super) async fn bytes(&self, record: &Record) -> Result<PinnedBlob, StoreError> {

@@ -66,7 +66,7 @@ impl Transfers {
         let writer = record.id.epoch;
         let leads = aggregator == Some(writer);
         replicas.sort_by_key(|replica| if *replica == writer.node { if leads { 0 } else { 2 } } else { 1 });
-        self.fetch(record, &replicas).await
+        self.fetch(record, &replicas).await.inspect(|_| self.blobs.flush_soon())
     }
 
     /// Returns the blob of `record`. If this node lacks the blob, pulls it from `replicas` and keeps it for
