@@ -1,11 +1,11 @@
 //! The HTTP client with which the subcommands talk to the local daemon.
 
-use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use axum::body::Body;
 use axum::http::{Method, Request, Response, header};
 use bytes::{Buf as _, Bytes};
@@ -14,13 +14,14 @@ use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use indicatif::ProgressBar;
+use replication::FileEntry;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::BadInput;
+use crate::folder::{self, Exclude, OWN_FILES, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR};
 use crate::jobs::{JobName, LeaseState};
 
@@ -29,11 +30,6 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the client waits for a lease update before it considers the daemon hung. The daemon sends the
 /// lease's state every 5 s, so this allows three missed updates.
 const LEASE_SILENCE: Duration = Duration::from_secs(15);
-/// Size of the buffer for reading and writing checkpoint files.
-const PIECE_BYTES: usize = 256 * 1024;
-/// The name prefix of the marker and temporary files that this program creates in a checkpoint folder. They
-/// are left out when the folder is stored.
-pub(crate) const OWN_FILES: &str = ".checkpoint-";
 
 /// The daemon did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -142,17 +138,31 @@ impl Client {
         Ok(Claim { body: response.into_body(), buffer: Vec::new() })
     }
 
-    /// Stores the file or folder at `path`.
+    /// Stores the file or folder at `path`, and repeats the request while the cluster is unavailable, for up
+    /// to `patience`. The folder is scanned only once, so that every attempt sends the same checkpoint even
+    /// if a log grows.
     pub(crate) async fn put(
         &self,
         job: &JobName,
         path: &Path,
+        exclude: &Exclude,
+        put: Put,
+        patience: Duration,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<CheckpointInfo> {
+        let source = Arc::new(Source::scan(path, exclude)?);
+        patiently(patience, async || self.upload(job, source.clone(), put, bar).await).await
+    }
+
+    pub(crate) async fn upload(
+        &self,
+        job: &JobName,
+        source: Arc<Source>,
         put: Put,
         bar: &ProgressBar,
     ) -> anyhow::Result<CheckpointInfo> {
-        let source = Source::scan(path)?;
         bar.reset();
-        bar.set_length(source.files.iter().map(|(_, bytes)| bytes).sum());
+        bar.set_length(source.bytes());
         let round = put.round.map_or("next".into(), |round| round.to_string());
         let query = [
             put.lease.map(|token| format!("lease={token}")),
@@ -201,7 +211,7 @@ impl Client {
             |name| response.headers().get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
         Ok(Download {
             round: text("checkpoint-round").parse().context("invalid checkpoint-round header")?,
-            bytes: text("content-length").parse().unwrap_or(0),
+            bytes: text("content-length").parse().context("invalid content-length header")?,
             is_folder: text("content-type") == TAR,
             body: response.into_body(),
         })
@@ -229,70 +239,6 @@ impl Claim {
                 _ => return LeaseState::Lost { reason: "this host's daemon has stopped".into() },
             }
         }
-    }
-}
-
-/// A file or a folder to upload.
-struct Source {
-    root: PathBuf,
-    is_folder: bool,
-    /// The path and size in bytes of each file. The list is sorted, so that equal folders get equal digests.
-    files: Vec<(PathBuf, u64)>,
-}
-
-impl Source {
-    fn scan(root: &Path) -> Result<Self, BadInput> {
-        let unreadable =
-            |path: &Path, error: io::Error| BadInput(format!("{} cannot be read: {error}", path.display()));
-        let is_folder = root.metadata().map_err(|error| unreadable(root, error))?.is_dir();
-        let (mut files, mut pending) = (Vec::new(), vec![root.to_owned()]);
-        while let Some(path) = pending.pop() {
-            let metadata = if path == root { path.metadata() } else { path.symlink_metadata() };
-            let metadata = metadata.map_err(|error| unreadable(&path, error))?;
-            if metadata.is_dir() {
-                for entry in path.read_dir().map_err(|error| unreadable(&path, error))? {
-                    let entry = entry.map_err(|error| unreadable(&path, error))?;
-                    let is_own = path == root && entry.file_name().to_string_lossy().starts_with(OWN_FILES);
-                    pending.extend((!is_own).then(|| entry.path()));
-                }
-            } else if metadata.is_file() {
-                files.push((path, metadata.len()));
-            } else {
-                return Err(BadInput(format!(
-                    "{} is not a regular file; replace links by their targets",
-                    path.display()
-                )));
-            }
-        }
-        files.sort();
-        Ok(Self { root: root.to_owned(), is_folder, files })
-    }
-
-    /// Writes the file to `to`, or a tar archive if the source is a folder. This function blocks.
-    fn write(&self, to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
-        let mut to = if self.is_folder { Ok(tar::Builder::new(to)) } else { Err(to) };
-        for (path, bytes) in &self.files {
-            let context = || format!("cannot read {}", path.display());
-            let file = File::open(path).with_context(context)?;
-            let modified = file.metadata()?.modified()?;
-            let mut content = bar.wrap_read((&file).take(*bytes));
-            match &mut to {
-                Ok(archive) => {
-                    let mut header = tar::Header::new_gnu();
-                    header.set_size(*bytes);
-                    archive.append_data(&mut header, path.strip_prefix(&self.root)?, content)
-                }
-                Err(plain) => io::copy(&mut content, plain).map(drop),
-            }
-            .with_context(context)?;
-            if file.metadata().and_then(|now| Ok((now.len(), now.modified()?)))? != (*bytes, modified) {
-                bail!(
-                    "{} changed while it was read; store a checkpoint only when it is complete",
-                    path.display()
-                );
-            }
-        }
-        Ok(to.map_or_else(Ok, tar::Builder::into_inner)?.flush()?)
     }
 }
 
@@ -341,7 +287,8 @@ pub(crate) struct Download {
 
 impl Download {
     /// Downloads the checkpoint into a new temporary folder in `parent`, under the name `checkpoint`. Returns
-    /// the temporary folder and the checkpoint's path, so that the caller can move the files into place.
+    /// the temporary folder and the checkpoint's path, so that the caller can move the files into place. The
+    /// checkpoint is then complete, and synced to disk.
     pub(crate) async fn stage_in(
         self,
         parent: &Path,
@@ -356,17 +303,12 @@ impl Download {
             pieces: self.body.into_data_stream(),
             current: Bytes::new(),
         };
-        let (mut body, path) = (bar.wrap_read(body), staging.path().join("checkpoint"));
+        let (body, path) = (bar.wrap_read(body), staging.path().join("checkpoint"));
         let write = move || {
             if self.is_folder {
-                std::fs::create_dir(&path)?;
-                let mut archive = tar::Archive::new(body);
-                archive.set_preserve_mtime(false);
-                archive.unpack(&path)?;
+                folder::unpack(body, &path)?;
             } else {
-                let mut file = BufWriter::with_capacity(PIECE_BYTES, File::create(&path)?);
-                io::copy(&mut body, &mut file)?;
-                file.into_inner()?.sync_all()?;
+                folder::write_file(&path, &FileEntry { bytes: self.bytes, ..FileEntry::default() }, body)?;
             }
             io::Result::Ok((staging, path))
         };

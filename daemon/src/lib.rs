@@ -5,8 +5,7 @@
 //!   cli       the subcommands                  client    the HTTP client that they use
 //!   daemon    one host, from start to stop     http      the local API and the status page
 //!   jobs      checkpoints and leases           cluster   the cluster file, membership, secrets, health
-//!   flower    runs a Flower app on the hosts
-
+//!   flower    runs a Flower app on the hosts    folder    checkpoints on a local disk, and as tar
 //! ```
 //!
 //! Replication itself is in the crate `replication`. This crate has no code for specific backends, and treats
@@ -20,6 +19,7 @@ pub mod cluster;
 pub mod daemon;
 mod error;
 pub mod flower;
+mod folder;
 pub mod http;
 pub mod jobs;
 mod rpc;

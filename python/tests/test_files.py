@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import subprocess
 import tarfile
 import time
 import tracemalloc
@@ -14,7 +15,7 @@ from unittest.mock import patch
 
 from checkpoint_store import Refused, Unavailable, files
 from checkpoint_store.transport import Deadline
-from daemon import DaemonTest
+from daemon import BINARY, DaemonTest
 
 DATA = os.urandom(2 * files.PIECE_BYTES + 1)
 TREE = {"model.bin": DATA, "empty": b"", "nested/größe 1.json": b"{}", f"{'long' * 30}/block": bytes(512)}
@@ -33,7 +34,7 @@ def read_tree(folder: Path) -> dict[str, bytes]:
 
 def archive_of(name: str, kind: bytes) -> bytes:
     entry, buffer = tarfile.TarInfo(name), io.BytesIO()
-    entry.type, entry.linkname = kind, ".."
+    entry.type, entry.linkname = kind, "../.."
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         archive.addfile(entry)
     return buffer.getvalue()
@@ -86,16 +87,50 @@ class FilesTest(DaemonTest):
     def test_a_path_that_cannot_be_stored_fails_before_anything_is_sent(self) -> None:
         with self.assertRaises(FileNotFoundError):
             self.store.put(1, self.source / "missing")
-        (self.source / "link").symlink_to(self.file)
-        with self.assertRaisesRegex(OSError, "only regular files"):
+        (self.source / "link").symlink_to("nested/../..")
+        with self.assertRaisesRegex(OSError, "may lead out of the folder.*exclude=.*source/link"):
             self.store.put(1, self.source)
         self.assertEqual(self.proxy.count("PUT"), 0)
+        self.store.put(1, self.source, exclude=["link"])
+
+    def test_a_folder_keeps_times_modes_links_and_empty_folders_as_the_command_line_does(self) -> None:
+        def listing(folder: Path) -> dict[Path, tuple[int, int]]:
+            return {path.relative_to(folder): (path.lstat().st_mode, path.lstat().st_mtime_ns) for path in folder.rglob("*")}
+
+        (self.source / "nested/empty").mkdir()
+        (self.source / "latest").symlink_to("nested")
+        (self.source / "nested/best").symlink_to(self.file)
+        self.file.chmod(self.source.stat().st_mode)
+        os.utime(self.file, ns=(1, 1_700_000_000_000_000_001))
+        expected = listing(self.source)
+        write_tree(self.source, {"lost+found/x": b"", ".checkpoint-ready": b"", "a.tmp": b"", "logs/x": b""})
+        os.mkfifo(self.source / "pipe")
+        with patch.dict(os.environ, {files.EXCLUDE_VARIABLE: "*.tmp\n/logs/\n"}):
+            self.store.put(1, self.source)
+            # The daemon accepts the same round again only with the same digest.
+            put = [str(BINARY), "put", "--url", self.store.url, "--job", self.store.job, "--round", "1", str(self.source)]
+            subprocess.run(put, check=True, stdout=subprocess.DEVNULL)
+        self.store.download(self.out)
+        self.assertEqual(listing(self.out), expected)
+        self.assertEqual(os.readlink(self.out / "nested/best"), "../model.bin")
+
+    def test_a_log_may_grow_but_not_be_rewritten(self) -> None:
+        log = self.source / "train.log"
+        log.write_bytes(b"1")
+        body = files.read(self.source)
+        first = b"".join(body.pieces)
+        log.write_bytes(b"12")
+        self.assertEqual(b"".join(body.pieces), first)
+        with self.assertRaisesRegex(OSError, "changed while.*train.log"):
+            for piece in body.pieces:
+                if piece == b"1":
+                    log.write_bytes(b"345")
 
     def test_a_file_that_changes_aborts_the_upload(self) -> None:
         read = files.read
 
-        def read_and_change(path: Path) -> files.Body:
-            body = read(path)
+        def read_and_change(path: Path, exclude: list[str]) -> files.Body:
+            body = read(path, exclude)
             self.file.write_bytes(self.file.read_bytes() + b"more")
             return body
 
@@ -136,7 +171,7 @@ class FilesTest(DaemonTest):
         paths = [(name, tarfile.REGTYPE) for name in ("../../escaped", "a/../../../escaped", str(self.out / "escaped"), ".")]
         for name, kind in paths + [("a", kind) for kind in (tarfile.SYMTYPE, tarfile.LNKTYPE, tarfile.FIFOTYPE)]:
             # The daemon never sends such an archive, so it is unpacked directly.
-            with self.assertRaisesRegex(tarfile.TarError, "not a regular file inside the folder"):
+            with self.assertRaisesRegex(tarfile.TarError, "not a file, folder or link inside the folder"):
                 files.write(self.out / "folder", [archive_of(name, kind)], folder=True)
             self.assertEqual(os.listdir(self.out), [])
 

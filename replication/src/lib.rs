@@ -159,9 +159,9 @@ pub use admission::{Bootstrap, admit};
 pub use backend::{BACKENDS, Scheme, Settings, StoreConfig, described, open};
 pub use blobs::{Blobs, PinnedBlob, Upload, UploadError};
 pub use checkpoint::{
-    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry,
-    HeldCheckpoint, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Phase,
-    RETAIN_KEY, Record, Slot,
+    Blob, Checkpoint, CheckpointId, DEFAULT_RETAINED, Digest, EPOCH_BOUND_KEY, Epoch, FileEntry, FileKind,
+    HeldCheckpoint, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_PARAMETER_BYTES, Metadata, NodeId, Paths,
+    Phase, RETAIN_KEY, Record, Slot,
 };
 pub use config::{Compression, ConfigError, ElectionTimeout, Exchange, Payload, Site};
 pub use error::{Outcome, StoreError};

@@ -12,6 +12,7 @@ use super::{Connection, PATIENCE, progress_bar, say, say_json, say_table, stop_s
 use crate::BadInput;
 use crate::client::{Client, Put, patiently};
 use crate::cluster::{Role, Status};
+use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, size};
 use crate::jobs::{JobName, MAX_RETAINED, MAX_ROUND, Mode, Retention};
 
@@ -155,7 +156,7 @@ impl GetArgs {
 
 #[derive(Debug, Args)]
 pub(super) struct PutArgs {
-    /// The file or folder to store. It must not change until the command returns.
+    /// The file or folder to store. It must not change until the command returns, but logs may grow.
     path: PathBuf,
     #[command(flatten)]
     job: JobArgs,
@@ -168,6 +169,8 @@ pub(super) struct PutArgs {
     /// A score for the checkpoint, such as its loss. `retain --best` ranks checkpoints by it.
     #[arg(long, value_name = "X", allow_negative_numbers = true)]
     metric: Option<f64>,
+    #[command(flatten)]
+    exclude: Exclude,
 }
 
 impl PutArgs {
@@ -177,7 +180,7 @@ impl PutArgs {
         // With a lease, retry without a time limit: `run` stops this process if the lease is lost.
         let patience = if put.lease.is_some() { std::time::Duration::MAX } else { PATIENCE };
         let CheckpointInfo { round, bytes, replicas, .. } =
-            patiently(patience, async || client.put(job, &self.path, put, &bar).await).await?;
+            client.put(job, &self.path, &self.exclude.with_environment()?, put, patience, &bar).await?;
         bar.finish_and_clear();
         let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
         say(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));

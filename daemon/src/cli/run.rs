@@ -20,7 +20,8 @@ use tokio::time::{sleep, timeout};
 use super::checkpoints::{JOB_VARIABLE, JobArgs, LEASE_VARIABLE};
 use super::{progress_bar, stop_signal};
 use crate::BadInput;
-use crate::client::{Claim, Client, NoAnswer, OWN_FILES, Put, RETRY_INTERVAL, code_of, patiently};
+use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of, patiently};
+use crate::folder::{Exclude, OWN_FILES};
 use crate::http::{CheckpointInfo, Code, size};
 use crate::jobs::{JobName, LeaseState};
 
@@ -367,8 +368,7 @@ impl Runner {
     async fn store(&self, token: u64) -> anyhow::Result<()> {
         let (put, bar) = (Put { lease: Some(token), ..Put::default() }, indicatif::ProgressBar::hidden());
         let CheckpointInfo { round, bytes, .. } =
-            patiently(Duration::MAX, async || self.client.put(self.job(), &self.dir, put, &bar).await)
-                .await?;
+            self.client.put(self.job(), &self.dir, &Exclude::default(), put, Duration::MAX, &bar).await?;
         log(format_args!("stored round {round} ({})", size(bytes)));
         Ok(())
     }

@@ -1,5 +1,4 @@
-//! Converts folders to and from tar streams. Only file paths and contents are kept: no owners, modes, times
-//! or empty folders.
+//! Converts stored folders to and from tar streams.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -7,14 +6,14 @@ use std::io::{self, Read};
 
 use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, stream};
-use replication::{FileEntry, PinnedBlob, StoreError, Upload};
-use tar::{Archive, Builder, EntryType, Header};
+use replication::{PinnedBlob, StoreError, Upload};
+use tar::Archive;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::Error;
-
-const BLOCK_BYTES: u64 = 512;
+use crate::folder::PIECE_BYTES;
+use crate::folder::tar::{END, describe, header, padding};
 
 /// Maximum size of the headers of one archive entry. The limit is needed because the tar crate reads the
 /// headers into memory.
@@ -22,8 +21,6 @@ const MAX_HEADER_BYTES: u64 = 1024 * 1024;
 
 /// Maximum number of buffers from the request body that are queued for the thread that parses the archive.
 const QUEUED_PORTIONS: usize = 4;
-
-const COPY_BYTES: usize = 256 * 1024;
 
 fn invalid(reason: impl Display) -> Error {
     Error::Invalid(reason.to_string())
@@ -63,7 +60,7 @@ impl Read for Portions<'_> {
     }
 }
 
-/// Stores the regular files of the archive `body` through `upload`.
+/// Stores the entries of the archive `body` through `upload`.
 pub(super) async fn read<E: Display>(
     body: &mut (impl Stream<Item = Result<Bytes, E>> + Unpin),
     upload: Upload,
@@ -82,23 +79,18 @@ pub(super) async fn read<E: Display>(
 }
 
 fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Error> {
-    let (runtime, budget, mut buffer) = (Handle::current(), Cell::new(MAX_HEADER_BYTES), vec![0; COPY_BYTES]);
+    let (runtime, budget, mut buffer) =
+        (Handle::current(), Cell::new(MAX_HEADER_BYTES), vec![0; PIECE_BYTES]);
     let mut archive = Archive::new(Portions { queue, current: Bytes::new(), budget: &budget });
     for entry in archive.entries().map_err(malformed)? {
         let mut entry = entry.map_err(malformed)?;
         budget.set(entry.size().saturating_add(MAX_HEADER_BYTES));
-        let path =
-            String::from_utf8(entry.path_bytes().into_owned()).map_err(|_| invalid("a path is not UTF-8"))?;
-        match entry.header().entry_type() {
-            EntryType::Directory | EntryType::XGlobalHeader => continue,
-            EntryType::Regular | EntryType::Continuous => {}
-            _ => {
-                return Err(invalid(format_args!(
-                    "{path:.200} is not a regular file; replace links by their targets"
-                )));
-            }
+        let Some(described) = describe(&mut entry).map_err(malformed)? else { continue };
+        let has_content = described.kind.has_content();
+        runtime.block_on(upload.next_entry(described))?;
+        if !has_content {
+            continue;
         }
-        runtime.block_on(upload.next_file(path.strip_prefix("./").unwrap_or(&path)))?;
         while let length @ 1.. = entry.read(&mut buffer).map_err(malformed)? {
             runtime.block_on(upload.write(&buffer[..length]))?;
         }
@@ -106,33 +98,17 @@ fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Er
     Ok(upload)
 }
 
-/// Returns the tar header of `file`. A long path needs several header blocks.
-fn header(file: &FileEntry) -> Bytes {
-    let (mut header, mut builder) = (Header::new_gnu(), Builder::new(Vec::new()));
-    header.set_size(file.bytes);
-    header.set_mode(0o644);
-    header.set_uid(0);
-    header.set_gid(0);
-    // Cannot fail: the store has validated the path, and writing to a vector succeeds.
-    let _ = builder.append_data(&mut header, &file.path, io::empty());
-    std::mem::take(builder.get_mut()).into()
-}
-
-fn zeros(length: u64) -> impl Stream<Item = Result<Bytes, StoreError>> {
-    static ZEROS: [u8; 2 * BLOCK_BYTES as usize] = [0; _];
-    stream::iter([Ok(Bytes::from_static(&ZEROS[..length as usize]))])
-}
-
 /// Returns the length in bytes and the content of a tar archive of `folder`.
 pub(super) fn write(folder: &PinnedBlob) -> (u64, impl Stream<Item = Result<Bytes, StoreError>> + use<>) {
     let files = folder.files().unwrap_or_default().to_vec();
     let length: u64 =
-        files.iter().map(|file| header(file).len() as u64 + file.bytes.next_multiple_of(BLOCK_BYTES)).sum();
+        files.iter().map(|file| (header(file).len() + padding(file).len()) as u64 + file.bytes).sum();
     let (folder, mut offset) = (folder.clone(), 0);
+    let once = |bytes: Bytes| stream::iter([Ok(bytes)]);
     let entries = stream::iter(files).flat_map(move |file| {
         offset += file.bytes;
-        let content = stream::iter([Ok(header(&file))]).chain(folder.read(offset - file.bytes..offset));
-        content.chain(zeros(file.bytes.next_multiple_of(BLOCK_BYTES) - file.bytes))
+        let content = folder.read(offset - file.bytes..offset);
+        once(header(&file).into()).chain(content).chain(once(padding(&file).into()))
     });
-    (length + 2 * BLOCK_BYTES, entries.chain(zeros(2 * BLOCK_BYTES)))
+    (length + END.len() as u64, entries.chain(once(END.into())))
 }

@@ -1,5 +1,6 @@
 //! The routes for checkpoints, leases and leadership.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{Stream, StreamExt, stream};
-use replication::{Epoch, NodeId, PinnedBlob};
+use replication::{Epoch, FileEntry, FileKind, NodeId, PinnedBlob};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -419,7 +420,7 @@ struct FileInfo {
     bytes: u64,
 }
 
-/// List the files of a checkpoint that is a folder.
+/// List the regular files of a checkpoint that is a folder.
 #[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}/files", params(OfRound, Reader), responses((status = 200, body = [FileInfo]), (status = "default", body = Problem)))]
 async fn files(
     Ready(jobs): Ready,
@@ -429,7 +430,15 @@ async fn files(
     let Opened { blob, .. } = selected.open(&jobs, lease).await?;
     let files =
         blob.files().ok_or_else(|| Problem::new(Code::NotFound, "the checkpoint is a file, not a folder"))?;
-    Ok(Json(files.iter().map(|file| FileInfo { path: file.path.clone(), bytes: file.bytes }).collect()))
+    let sizes: BTreeMap<&String, u64> = files.iter().map(|file| (&file.path, file.bytes)).collect();
+    let info = |file: &FileEntry| {
+        let bytes = match &file.kind {
+            FileKind::HardLink(target) => *sizes.get(target)?,
+            kind => kind.has_content().then_some(file.bytes)?,
+        };
+        Some(FileInfo { path: file.path.clone(), bytes })
+    };
+    Ok(Json(files.iter().filter_map(info).collect()))
 }
 
 /// Download a checkpoint. A folder is sent as a tar archive. For a file, the `Range` header is supported.

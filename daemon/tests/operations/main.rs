@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
 mod cluster;
+mod folders;
 mod hosts;
 mod run;
 mod runbook;

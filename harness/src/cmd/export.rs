@@ -73,7 +73,9 @@ async fn raw(args: &ExportArgs) -> anyhow::Result<Exit> {
             fs::create_dir(&unfinished)?;
             let mut offset = 0;
             for file in files {
-                copy(&blob, offset..offset + file.bytes, &unfinished.join(&file.path)).await?;
+                if file.kind.has_content() {
+                    copy(&blob, offset..offset + file.bytes, &unfinished.join(&file.path)).await?;
+                }
                 offset += file.bytes;
             }
         }

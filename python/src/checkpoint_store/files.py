@@ -3,44 +3,84 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import io
 import os
 import stat
 import tarfile
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Any
+
+from .errors import Refused
 
 FILE_TYPE = "application/octet-stream"
 FOLDER_TYPE = "application/x-tar"
 PIECE_BYTES = 256 * 1024
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)
+EXCLUDE_VARIABLE = "CHECKPOINT_STORE_EXCLUDE"
+ALWAYS_EXCLUDED = ("/lost+found", "/.checkpoint-*")
+# The files that may grow while they are stored. They are recognised by name, because a half-written checkpoint also only grows.
+LOGS = "*.log *.log.[0-9]* *log*.txt *.out *.err *.csv *.tsv *.jsonl *.tfevents.* *.wandb log stdout stderr".split()
+_EXCLUDE_IT = f"leave it out with exclude= or {EXCLUDE_VARIABLE}"
 
 
 @dataclass(frozen=True)
 class Body:
-    """A request body. `pieces` yields `length` bytes in total, and can be consumed once."""
+    """A request body. `pieces` yields `length` bytes in total, each time it is iterated."""
 
     content_type: str
     length: int
     pieces: Iterable[bytes]
 
 
-def read(path: Path) -> Body:
+@dataclass(frozen=True)
+class _Repeatable:
+    """An iterable that calls `start` for each iteration."""
+
+    start: Callable[[], Iterator[bytes]]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self.start()
+
+
+@dataclass(frozen=True)
+class _Entry:
+    """A file, folder or link as it was when its folder was scanned."""
+
+    path: Path
+    status: os.stat_result
+    header: bytes = b""
+    may_grow: bool = False
+
+    @property
+    def size(self) -> int:
+        return self.status.st_size if stat.S_ISREG(self.status.st_mode) else 0
+
+    @property
+    def padding(self) -> bytes:
+        return bytes(-self.size % tarfile.BLOCKSIZE)
+
+
+def read(path: Path, exclude: Sequence[str] = ()) -> Body:
     """Return a request body that streams the file at `path`, or a tar archive if `path` is a folder.
 
-    If a file changes meanwhile, the stream raises `OSError` before its end, so the daemon discards the upload.
+    A folder is scanned only once, so that a retry sends the same checkpoint even if a log grows. If any other file changes
+    meanwhile, the stream raises `OSError` before its end, so the daemon discards the upload.
     """
     status = path.stat()
-    if not stat.S_ISDIR(status.st_mode):
-        _require_regular(path, status)
-        return Body(FILE_TYPE, status.st_size, _read_file(path, status))
-    files = list(_walk(path))
-    length = sum(len(_header(path, file, found)) + found.st_size + len(_padding(found)) for file, found in files)
-    return Body(FOLDER_TYPE, length + len(END_OF_ARCHIVE), _read_folder(path, files))
+    if stat.S_ISREG(status.st_mode):
+        return Body(FILE_TYPE, status.st_size, _Repeatable(partial(_read_file, _Entry(path, status))))
+    given = [exclude] if isinstance(exclude, str) else exclude
+    patterns = [*ALWAYS_EXCLUDED, *given, *filter(None, os.environ.get(EXCLUDE_VARIABLE, "").splitlines())]
+    entries = list(_walk(path, path, [_parse_pattern(pattern) for pattern in patterns]))
+    length = sum(len(entry.header) + entry.size + len(entry.padding) for entry in entries)
+    return Body(FOLDER_TYPE, length + len(END_OF_ARCHIVE), _Repeatable(partial(_read_folder, entries)))
 
 
 def write(path: Path, pieces: Iterable[bytes], folder: bool) -> int:
@@ -49,7 +89,7 @@ def write(path: Path, pieces: Iterable[bytes], folder: bool) -> int:
     If `folder` is true, the stream is a tar archive and is unpacked. The data is written under a temporary name and
     then renamed, so `path` is never incomplete.
 
-    Raises `tarfile.TarError` for an archive that is malformed, has links, or has paths that leave the folder.
+    Raises `tarfile.TarError` for an archive that is malformed, or has paths or links that leave the folder.
     """
     _require_replaceable(path, folder)
     with tempfile.TemporaryDirectory(dir=path.parent, prefix=".download-") as temporary:
@@ -59,55 +99,111 @@ def write(path: Path, pieces: Iterable[bytes], folder: bool) -> int:
     return size
 
 
-def _require_regular(path: Path, status: os.stat_result) -> None:
-    if not stat.S_ISREG(status.st_mode):
-        raise OSError(errno.EINVAL, "a checkpoint holds only regular files, not links or special files", str(path))
+def _parse_pattern(text: str) -> list[str]:
+    """Split a pattern as in `.gitignore` into components that match a path from the top of the folder."""
+    pattern = text.rstrip("/")
+    if not pattern or pattern.startswith("!"):
+        raise Refused(f"cannot exclude {text!r}: use a pattern such as '*.log' or 'logs/debug'; negation is not supported")
+    return pattern.removeprefix("./").removeprefix("/").split("/") if "/" in pattern else ["**", pattern]
 
 
-def _require_unchanged(path: Path, before: os.stat_result) -> None:
-    now = path.stat()
-    if (now.st_ino, now.st_size, now.st_mtime_ns) != (before.st_ino, before.st_size, before.st_mtime_ns):
-        raise OSError(errno.EBUSY, "the file changed while it was being stored", str(path))
+def _matches(pattern: Sequence[str], parts: Sequence[str]) -> bool:
+    if not pattern or not parts:
+        return not pattern and not parts
+    if pattern[0] == "**":
+        return len(pattern) == 1 or _matches(pattern[1:], parts) or _matches(pattern, parts[1:])
+    return fnmatchcase(parts[0], pattern[0]) and _matches(pattern[1:], parts[1:])
 
 
-def _walk(folder: Path) -> Iterator[tuple[Path, os.stat_result]]:
-    """Yield the files below `folder` in a fixed order, so that a repeated put sends the same bytes."""
+def _stays_inside(link: PurePosixPath, target: str) -> bool:
+    """Return whether a symbolic link resolves inside the folder. After a name, `..` could climb from wherever another link leads."""
+    parts = PurePosixPath(target).parts
+    climbs = parts.count("..")
+    return not target.startswith("/") and climbs < len(link.parts) and ".." not in parts[climbs:]
+
+
+def _link_target(root: Path, link: PurePosixPath) -> str:
+    """Return the target of a symbolic link. An absolute one inside `root` becomes relative, so that it works on any host."""
+    target = os.readlink(root / link)
+    if target.startswith("/"):
+        for top in (*reversed(Path(target).parents), Path(target)):
+            if os.path.realpath(top) == os.path.realpath(root):
+                target = str(PurePosixPath(*[".."] * (len(link.parts) - 1), Path(target).relative_to(top)))
+                break
+    if not _stays_inside(link, target):
+        raise OSError(errno.EINVAL, f"the link may lead out of the folder; change it, or {_EXCLUDE_IT}", str(root / link))
+    return target
+
+
+def _walk(root: Path, folder: Path, exclude: list[list[str]]) -> Iterator[_Entry]:
+    """Yield the entries below `folder` in a fixed order, so that equal folders get equal digests."""
     for path in sorted(folder.iterdir()):
-        status = path.lstat()
+        name = PurePosixPath(path.relative_to(root))
+        if any(_matches(pattern, name.parts) for pattern in exclude):
+            continue
+        status, header = path.lstat(), tarfile.TarInfo(str(name))
         if stat.S_ISDIR(status.st_mode):
-            yield from _walk(path)
+            header.type, header.mode = tarfile.DIRTYPE, 0o755
+        elif stat.S_ISLNK(status.st_mode):
+            header.type, header.linkname = tarfile.SYMTYPE, _link_target(root, name)
+        elif stat.S_ISREG(status.st_mode):
+            header.size, header.mode = status.st_size, stat.S_IMODE(status.st_mode)
         else:
-            _require_regular(path, status)
-            yield path, status
+            continue
+        # As text, because a float cannot hold nanoseconds.
+        header.pax_headers = {"mtime": "{}.{:09}".format(*divmod(status.st_mtime_ns, 10**9))}
+        is_log = any(fnmatchcase(name.name, log) for log in LOGS)
+        yield _Entry(path, status, header.tobuf(tarfile.PAX_FORMAT, "utf-8"), is_log)
+        if header.isdir():
+            yield from _walk(root, path, exclude)
 
 
-def _read_file(path: Path, status: os.stat_result) -> Iterator[bytes]:
-    with path.open("rb") as file:
-        for start in range(0, status.st_size, PIECE_BYTES):
-            piece = file.read(min(PIECE_BYTES, status.st_size - start))
-            # Check that the file is unchanged before yielding the piece: the daemon commits the checkpoint as
-            # soon as it has received the last piece.
-            _require_unchanged(path, status)
+def _changed(path: Path) -> OSError:
+    return OSError(errno.EBUSY, f"the file changed while it was being stored; if it is not part of the checkpoint, {_EXCLUDE_IT}", str(path))
+
+
+def _require_unchanged(entry: _Entry) -> None:
+    now, before = entry.path.stat(), entry.status
+    if (now.st_ino, now.st_size, now.st_mtime_ns) != (before.st_ino, before.st_size, before.st_mtime_ns):
+        raise _changed(entry.path)
+
+
+def _read_file(entry: _Entry) -> Iterator[bytes]:
+    """Yield as many bytes as the file had at the scan. Raises unless it is unchanged, or is a log that still begins with them."""
+    with entry.path.open("rb", buffering=0) as file:
+
+        def pieces() -> Iterator[bytes]:
+            file.seek(0)
+            while left := entry.size - file.tell():
+                if not (piece := file.read(min(PIECE_BYTES, left))):
+                    raise _changed(entry.path)
+                yield piece
+
+        sent, again = hashlib.sha256(), hashlib.sha256()
+        for piece in pieces():
+            if entry.may_grow:
+                sent.update(piece)
+            else:
+                # Check before yielding: the daemon commits a single file as soon as it has received the last piece.
+                _require_unchanged(entry)
             yield piece
+        if entry.may_grow:
+            for piece in pieces():
+                again.update(piece)
+            if sent.digest() != again.digest():
+                raise _changed(entry.path)
 
 
-def _header(folder: Path, path: Path, status: os.stat_result) -> bytes:
-    entry = tarfile.TarInfo(path.relative_to(folder).as_posix())
-    entry.size = status.st_size
-    return entry.tobuf(tarfile.GNU_FORMAT, "utf-8")
-
-
-def _padding(status: os.stat_result) -> bytes:
-    return bytes(-status.st_size % tarfile.BLOCKSIZE)
-
-
-def _read_folder(folder: Path, files: list[tuple[Path, os.stat_result]]) -> Iterator[bytes]:
-    for path, status in files:
-        yield _header(folder, path, status)
-        yield from _read_file(path, status)
-        yield _padding(status)
-    for path, status in files:
-        _require_unchanged(path, status)
+def _read_folder(entries: list[_Entry]) -> Iterator[bytes]:
+    for entry in entries:
+        yield entry.header
+        if entry.size:
+            yield from _read_file(entry)
+            yield entry.padding
+    # The writer of a file may only have paused while that file was read.
+    for entry in entries:
+        if stat.S_ISREG(entry.status.st_mode) and not entry.may_grow:
+            _require_unchanged(entry)
     yield END_OF_ARCHIVE
 
 
@@ -119,8 +215,8 @@ def _require_replaceable(path: Path, folder: bool) -> None:
         raise FileExistsError(errno.EEXIST, "the checkpoint is a folder, and needs a new path or an empty folder", str(path))
 
 
-def _write_file(path: Path, pieces: Iterable[bytes]) -> int:
-    with path.open("xb") as file:
+def _write_file(path: Path, pieces: Iterable[bytes], mode: int = 0o666) -> int:
+    with open(path, "xb", opener=partial(os.open, mode=mode)) as file:
         file.writelines(pieces)
         file.flush()
         os.fsync(file.fileno())
@@ -134,16 +230,33 @@ def _unpack(folder: Path, pieces: Iterable[bytes]) -> int:
     """
     folder.mkdir()
     size, stream = 0, _Reader(pieces)
+    entries: dict[PurePosixPath, tarfile.TarInfo] = {}
     with tarfile.open(fileobj=stream, mode="r|", bufsize=PIECE_BYTES, encoding="utf-8") as archive:
         for entry in archive:
-            if entry.isdir():
-                continue
             name = PurePosixPath(entry.name)
-            content = archive.extractfile(entry) if entry.isreg() else None
-            if content is None or name.is_absolute() or not name.parts or ".." in name.parts:
-                raise tarfile.TarError(f"{entry.name!r} is not a regular file inside the folder")
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            size += _write_file(folder / name, iter(partial(content.read, PIECE_BYTES), b""))
+            if entry.isdir() and not name.parts:
+                continue
+            linked = entries.get(PurePosixPath(entry.linkname))
+            is_safe_link = _stays_inside(name, entry.linkname) if entry.issym() else entry.islnk() and linked and linked.isreg()
+            if name.is_absolute() or not name.parts or ".." in name.parts or not (entry.isreg() or entry.isdir() or is_safe_link):
+                raise tarfile.TarError(f"{entry.name!r} is not a file, folder or link inside the folder")
+            (folder / (name if entry.isdir() else name.parent)).mkdir(parents=True, exist_ok=True)
+            if entry.isreg() and (content := archive.extractfile(entry)):
+                mode = 0o777 if entry.mode & stat.S_IXUSR else 0o666
+                size += _write_file(folder / name, iter(partial(content.read, PIECE_BYTES), b""), mode)
+            entries[name] = entry
+    # tarfile takes a cut between two entries for the end. Reading on lets the transport notice the cut.
+    stream.readall()
+    # Links come last, when all folders exist, so that nothing can be written through one.
+    for name, entry in entries.items():
+        if entry.issym():
+            os.symlink(entry.linkname, folder / name)
+        elif entry.islnk():
+            os.link(folder / entry.linkname, folder / name)
+    # Creating an entry changes the time of its folder, so times are set at the end. 0 means unknown.
+    for name, entry in entries.items():
+        if modified_ns := int(Decimal(entry.pax_headers.get("mtime", entry.mtime)) * 10**9):
+            os.utime(folder / name, ns=(modified_ns, modified_ns), follow_symlinks=False)
     return size
 
 

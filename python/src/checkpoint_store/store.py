@@ -11,7 +11,7 @@ import re
 import tarfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -152,26 +152,27 @@ class Store:
         self.wait()
         self._require_lease("finish").finish()
 
-    def put(self, round: int | Literal["next"], data: Data, *, metric: float | None = None) -> CheckpointInfo:
+    def put(self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = ()) -> CheckpointInfo:
         """Store `data` as the checkpoint of `round`, and return once it is replicated.
 
         `round` is a number, or "next" for the round after the newest. `metric` ranks the checkpoint for
         `set_retention(best=...)`.
 
         `data` is bytes, or the path of a file or folder. A retry reads the files again, so they must not change until
-        this method returns. Raises `OSError` if a file changes, cannot be read or is a link inside the folder.
+        this method returns; only logs may grow. Raises `OSError` if a file changes, cannot be read or is a link that leads out of
+        the folder. `exclude` lists patterns, as in `.gitignore`, of paths to leave out.
 
         After `acquire()` every write carries the lease's token, and after `lead()` the leader's epoch. So a process that
         was cut off cannot overwrite the rounds of its successor.
         """
-        return self._prepare_put(round, data, metric)()
+        return self._prepare_put(round, data, metric, exclude)()
 
-    def put_in_background(self, round: int | Literal["next"], data: Data, *, metric: float | None = None) -> None:
+    def put_in_background(self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = ()) -> None:
         """Start a `put()` in a thread, after waiting for the previous one. A path must not change until `wait()` returns.
 
         A failure is logged at once, and raised by the next call that reads or writes checkpoints, `progress()` or `wait()`.
         """
-        put = self._prepare_put(round, bytes(data) if isinstance(data, (bytearray, memoryview)) else data, metric)
+        put = self._prepare_put(round, bytes(data) if isinstance(data, (bytearray, memoryview)) else data, metric, exclude)
 
         def save() -> None:
             try:
@@ -337,7 +338,7 @@ class Store:
         self.wait()
         self._transport.request(method, self._path + path, body)
 
-    def _prepare_put(self, round: int | Literal["next"], data: Data, metric: float | None) -> Callable[[], CheckpointInfo]:
+    def _prepare_put(self, round: int | Literal["next"], data: Data, metric: float | None, exclude: Sequence[str]) -> Callable[[], CheckpointInfo]:
         """Validate the arguments and the lease locally, and return a function that sends the write.
 
         A background save thus raises these errors in the calling thread, before it starts.
@@ -356,10 +357,11 @@ class Store:
         elif self._lease is not None:
             self._lease.check()
             query["lease"] = self._lease.token
-        return partial(self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data)
+        return partial(self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data, exclude)
 
-    def _put(self, path: str, data: Data) -> CheckpointInfo:
-        return _info(json.loads(self._transport.request("PUT", path, data)))
+    def _put(self, path: str, data: Data, exclude: Sequence[str]) -> CheckpointInfo:
+        body = files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data
+        return _info(json.loads(self._transport.request("PUT", path, body)))
 
     def _read_path(self, round: int | None) -> str:
         return self._with_lease(f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import selectors
 import socket
 import time
@@ -11,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from http.client import HTTPConnection, HTTPException, HTTPResponse, IncompleteRead
-from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -20,7 +18,7 @@ from .errors import NoDaemon, Refused, StoreError, Unavailable
 
 _T = TypeVar("_T")
 # Bytes and paths are checkpoints; a dictionary is sent as JSON.
-Payload = bytes | bytearray | memoryview | os.PathLike[str] | dict[str, Any] | None
+Payload = bytes | bytearray | memoryview | files.Body | dict[str, Any] | None
 
 DEFAULT_URL = "http://127.0.0.1:9465"
 RETRY_PAUSE_S = 0.25
@@ -236,9 +234,8 @@ def _body(data: Payload) -> files.Body:
     if data is None or isinstance(data, dict):
         text = b"" if data is None else json.dumps(data).encode()
         return files.Body("application/json", len(text), [text])
-    if isinstance(data, os.PathLike):
-        body = files.read(Path(data))
-        return replace(body, pieces=_local_pieces(body.pieces))
+    if isinstance(data, files.Body):
+        return replace(data, pieces=_local_pieces(data.pieces))
     view = memoryview(data).cast("B")
     pieces = (bytes(view[start : start + files.PIECE_BYTES]) for start in range(0, len(view), files.PIECE_BYTES))
     return files.Body(files.FILE_TYPE, len(view), pieces)

@@ -11,7 +11,8 @@ use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use super::index::{Content, Entry, Purpose};
 use super::{Blobs, Promise, Renewal, offload};
 use crate::checkpoint::{
-    Blob, Checkpoint, CheckpointId, Digest, FileEntry, MAX_PARAMETER_BYTES, Manifest, Metadata, Record,
+    Blob, Checkpoint, CheckpointId, Digest, FileEntry, FileKind, MAX_PARAMETER_BYTES, Manifest, Metadata,
+    Record,
 };
 use crate::error::StoreError;
 use crate::storage::StorageError;
@@ -74,17 +75,22 @@ impl PinnedBlob {
         self.0.size
     }
 
-    /// Returns the files of a folder, in the order in which they are stored. `None` for a single file.
+    /// Returns the entries of a folder, in the order in which they are stored. `None` for a single file.
     #[must_use]
     pub fn files(&self) -> Option<&[FileEntry]> {
         self.manifest()?.files()
     }
 
-    /// Returns the byte range of the file `path` within this folder.
+    /// Returns the byte range of the file `path` within this folder. Follows a hard link, but no symbolic one.
     #[must_use]
     pub fn range_of(&self, path: &str) -> Option<Range<u64>> {
         let files = self.files()?;
         let at = files.iter().position(|file| file.path == path)?;
+        match &files[at].kind {
+            FileKind::HardLink(target) => return self.range_of(target),
+            kind if !kind.has_content() => return None,
+            _ => {}
+        }
         let start = files[..at].iter().map(|file| file.bytes).sum();
         Some(start..start + files[at].bytes)
     }

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::chunker::Chunker;
 use super::{Blobs, PinnedBlob, offload};
 use crate::checkpoint::{
-    Anchor, Blob, Chunk, FileEntry, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES, MAX_MANIFEST_BYTES,
-    MAX_PARAMETER_BYTES, Manifest, Paths,
+    Anchor, Blob, Chunk, FileEntry, FileKind, InvalidPath, MAX_CHECKPOINT_BYTES, MAX_CHUNK_BYTES,
+    MAX_MANIFEST_BYTES, MAX_PARAMETER_BYTES, Manifest, Paths,
 };
 use crate::storage::StorageError;
 
@@ -107,15 +107,32 @@ impl Upload {
     /// # Panics
     /// If this is the upload of a single file.
     pub async fn next_file(&mut self, path: &str) -> Result<(), UploadError> {
-        locked(&self.0).paths.insert(path)?;
+        self.next_entry(FileEntry { path: path.into(), ..FileEntry::default() }).await
+    }
+
+    /// Like [`next_file`](Self::next_file), for any kind of entry. The size of a file is that of the bytes
+    /// that are then written, whatever `entry` says.
+    ///
+    /// # Errors
+    /// See [`UploadError`].
+    ///
+    /// # Panics
+    /// If this is the upload of a single file.
+    pub async fn next_entry(&mut self, entry: FileEntry) -> Result<(), UploadError> {
+        locked(&self.0).paths.insert(&entry)?;
+        let path = &entry.path.clone();
+        let target_bytes = match &entry.kind {
+            FileKind::Symlink(target) | FileKind::HardLink(target) => target.len(),
+            _ => 0,
+        };
         if !locked(&self.0).pack_small_file() {
             self.blocking(|state| state.cut(true)).await?;
         }
         let mut state = locked(&self.0);
         let Some(files) = &mut state.files else { panic!("next_file requires a folder upload") };
-        files.push(FileEntry { path: path.into(), bytes: 0 });
+        files.push(FileEntry { bytes: 0, ..entry });
         state.chunker = Chunker::new(path);
-        state.count_in_manifest(path.len())
+        state.count_in_manifest(path.len() + target_bytes)
     }
 
     /// Appends `bytes` to the current file.
@@ -124,7 +141,7 @@ impl Upload {
     /// See [`UploadError`].
     ///
     /// # Panics
-    /// If this is a folder and [`next_file`](Self::next_file) has not been called yet.
+    /// If this is a folder and its current entry is not a regular file.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), UploadError> {
         for bytes in bytes.chunks(BATCH_BYTES) {
             if locked(&self.0).append(bytes)? >= BATCH_BYTES {
@@ -172,7 +189,8 @@ impl State {
             return Err(UploadError::TooLarge { limit });
         }
         if let Some(files) = &mut self.files {
-            let Some(file) = files.last_mut() else { panic!("call next_file before writing to a folder") };
+            let file = files.last_mut().filter(|file| file.kind.has_content());
+            let Some(file) = file else { panic!("call next_file before writing to a folder") };
             file.bytes += bytes.len() as u64;
         }
         self.buffer.extend_from_slice(bytes);

@@ -3,7 +3,7 @@
 //! A file that fits into one chunk has no manifest, and its digest is the BLAKE3 hash of its bytes. The
 //! digest of any other blob is the hash of its encoded manifest, so each chunk can be verified independently.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::OnceLock;
@@ -52,13 +52,72 @@ impl Chunk {
     }
 }
 
-/// One file of a folder. The bytes of a folder are those of its files, in order.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// One entry of a folder. The bytes of a folder are those of its files, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
     /// Relative path with `/` as separator. It has no empty, `.` or `..` component.
     pub path: String,
-    /// Size of the file in bytes.
+    /// Size of the file in bytes, or 0 for an entry [without content](FileKind::has_content).
     pub bytes: u64,
+    /// Whether the entry is a file, a folder or a link.
+    pub kind: FileKind,
+    /// The modification time in nanoseconds since 1970, or 0 if it is unknown.
+    pub modified_ns: u64,
+}
+
+/// The type of a [`FileEntry`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FileKind {
+    /// A regular file.
+    #[default]
+    File,
+    /// A regular file that its owner may execute.
+    Executable,
+    /// A folder. The parents of an entry need no entries of their own.
+    Folder,
+    /// A symbolic link with this target, which is relative and stays inside the folder.
+    Symlink(String),
+    /// Another name of the earlier regular file with this path.
+    HardLink(String),
+}
+
+impl FileKind {
+    /// Returns whether this is a regular file, the only kind of entry that has bytes.
+    #[must_use]
+    pub fn has_content(&self) -> bool {
+        matches!(self, Self::File | Self::Executable)
+    }
+}
+
+/// How a manifest encodes its entries.
+#[derive(Serialize, Deserialize)]
+enum Listing {
+    File,
+    /// The paths and sizes of a folder that has only regular files, without times.
+    Plain(Vec<(String, u64)>),
+    Full(Vec<FileEntry>),
+}
+
+impl Listing {
+    fn of(files: Option<&[FileEntry]>) -> Self {
+        match files {
+            None => Self::File,
+            Some(files) if files.iter().all(|file| file.kind == FileKind::File && file.modified_ns == 0) => {
+                Self::Plain(files.iter().map(|file| (file.path.clone(), file.bytes)).collect())
+            }
+            Some(files) => Self::Full(files.to_vec()),
+        }
+    }
+
+    fn into_files(self) -> Option<Vec<FileEntry>> {
+        let plain = |(path, bytes)| FileEntry { path, bytes, ..FileEntry::default() };
+        match self {
+            Self::File => None,
+            Self::Plain(files) => Some(files.into_iter().map(plain).collect()),
+            Self::Full(files) => Some(files),
+        }
+    }
 }
 
 /// The error for a path that is not allowed in a folder checkpoint.
@@ -71,32 +130,65 @@ pub struct InvalidPath {
     pub problem: &'static str,
 }
 
-/// The paths that have been added to a folder so far.
+/// Validates the entries of a folder. Entries that it accepts can be created without writing through a link or
+/// outside the folder.
 #[derive(Debug, Default)]
-pub(crate) struct Paths(BTreeSet<String>);
+pub struct Paths(BTreeMap<String, FileKind>);
 
 impl Paths {
-    /// Adds `path`, unless it escapes the folder or conflicts with another path.
-    pub(crate) fn insert(&mut self, path: &str) -> Result<(), InvalidPath> {
+    /// Adds `entry`.
+    ///
+    /// # Errors
+    /// If its path or its target escapes the folder, or it conflicts with an earlier entry.
+    pub fn insert(&mut self, entry: &FileEntry) -> Result<(), InvalidPath> {
+        let FileEntry { path, kind, .. } = entry;
         let as_folder = format!("{path}/");
+        let is_no_folder = |path: &str| self.0.get(path).is_some_and(|kind| *kind != FileKind::Folder);
+        let has_children =
+            || self.0.range(as_folder.clone()..).next().is_some_and(|(next, _)| next.starts_with(&as_folder));
         let problem = if path.len() > MAX_PATH_BYTES {
             "is longer than 1024 bytes"
         } else if path.split('/').any(|component| matches!(component, "" | "." | "..")) {
             "must be relative, without empty, \".\" or \"..\" components"
-        } else if path.contains(|character: char| character == '\\' || character.is_control()) {
+        } else if path.contains(is_forbidden) {
             "contains a backslash or a control character"
-        } else if self.0.contains(path) {
+        } else if self.0.contains_key(path) {
             "occurs twice"
-        } else if path.match_indices('/').any(|(at, _)| self.0.contains(&path[..at]))
-            || self.0.range(as_folder.clone()..).next().is_some_and(|next| next.starts_with(&as_folder))
+        } else if path.match_indices('/').any(|(at, _)| is_no_folder(&path[..at]))
+            || (*kind != FileKind::Folder && has_children())
         {
-            "uses one name for a file and for a folder"
+            "uses one name for a folder and for a file or link"
+        } else if matches!(kind, FileKind::Symlink(target) if !stays_inside(path, target)) {
+            "is a link that may lead out of the folder"
+        } else if matches!(kind, FileKind::HardLink(to) if !self.0.get(to).is_some_and(FileKind::has_content))
+        {
+            "is a hard link to a file that is not in the folder"
+        } else if entry.bytes > 0 && !kind.has_content() {
+            "has content, but is not a regular file"
         } else {
-            self.0.insert(path.to_owned());
+            self.0.insert(path.clone(), kind.clone());
             return Ok(());
         };
         Err(InvalidPath { path: path.chars().take(200).collect(), problem })
     }
+}
+
+fn is_forbidden(character: char) -> bool {
+    character == '\\' || character.is_control()
+}
+
+/// Returns whether the symbolic link at `path` resolves inside the folder, whatever other links it passes.
+///
+/// `..` is allowed only at the start of `target`, where it climbs the link's own parents, which are real
+/// folders. After a name it could climb from wherever another link leads.
+fn stays_inside(path: &str, target: &str) -> bool {
+    let components = || target.split('/').filter(|component| !matches!(*component, "" | "."));
+    let climbs = components().take_while(|component| *component == "..").count();
+    (1..=MAX_PATH_BYTES).contains(&target.len())
+        && !target.starts_with('/')
+        && !target.contains(is_forbidden)
+        && climbs <= path.matches('/').count()
+        && components().skip(climbs).all(|component| component != "..")
 }
 
 /// The chunks of a blob in order, and its files if it is a folder.
@@ -130,7 +222,10 @@ fn digest_of(encoded: &[u8]) -> Digest {
 
 impl Manifest {
     pub(crate) fn new(files: Option<Vec<FileEntry>>, chunks: Vec<Chunk>) -> Self {
-        let Ok(encoded) = postcard::to_stdvec(&(&files, &chunks)) else { unreachable!("plain data encodes") };
+        let listing = Listing::of(files.as_deref());
+        let Ok(encoded) = postcard::to_stdvec(&(listing, &chunks)) else {
+            unreachable!("plain data encodes")
+        };
         Self::assemble(digest_of(&encoded), encoded.into(), files, chunks)
     }
 
@@ -159,12 +254,12 @@ impl Manifest {
         if encoded.len() > MAX_MANIFEST_BYTES {
             return None;
         }
-        let (files, chunks) = postcard::from_bytes(&encoded).ok()?;
-        let manifest = Self::assemble(digest_of(&encoded), encoded, files, chunks);
+        let (listing, chunks): (Listing, _) = postcard::from_bytes(&encoded).ok()?;
+        let manifest = Self::assemble(digest_of(&encoded), encoded, listing.into_files(), chunks);
         let files_are_valid = manifest.files().is_none_or(|files| {
             let mut paths = Paths::default();
             let total = files.iter().try_fold(0_u64, |total, file| total.checked_add(file.bytes));
-            total == Some(manifest.size()) && files.iter().all(|file| paths.insert(&file.path).is_ok())
+            total == Some(manifest.size()) && files.iter().all(|file| paths.insert(file).is_ok())
         });
         let fits = |chunk: &Chunk| (1..=MAX_CHUNK_BYTES).contains(&(chunk.bytes as usize));
         (files_are_valid && manifest.chunks.iter().all(fits) && manifest.size() <= MAX_CHECKPOINT_BYTES)
@@ -235,7 +330,10 @@ mod tests {
     use super::*;
 
     fn folder(paths: &[&str]) -> Manifest {
-        let files = paths.iter().map(|path| FileEntry { path: (*path).into(), bytes: 1 }).collect();
+        let files = paths
+            .iter()
+            .map(|path| FileEntry { path: (*path).into(), bytes: 1, ..FileEntry::default() })
+            .collect();
         Manifest::new(Some(files), paths.iter().map(|_| Chunk::of(b"x", [0; 4])).collect())
     }
 
@@ -253,6 +351,28 @@ mod tests {
         for paths in [["a", "a"], ["a", "a/b"], ["a/b", "a"]] {
             assert!(!is_accepted(&folder(&paths)), "{paths:?}");
         }
+    }
+
+    #[test]
+    fn links_cannot_leave_the_folder_or_have_entries_below_them() {
+        let accepts = |entries: &[(&str, FileKind)]| {
+            let entry = |(path, kind): &(&str, FileKind)| FileEntry {
+                path: (*path).into(),
+                kind: kind.clone(),
+                ..FileEntry::default()
+            };
+            is_accepted(&Manifest::new(Some(entries.iter().map(entry).collect()), Vec::new()))
+        };
+        let link = |target: &str| FileKind::Symlink(target.into());
+        assert!(accepts(&[("a/up", link("..")), ("a", FileKind::Folder), ("b", link("./a/up/c/"))]));
+        for target in ["", "/etc", "../..", "./.././../x", "up/..", "../a/up/../x", "x\0"] {
+            assert!(!accepts(&[("a/up", link("..")), ("a/b", link(target))]), "{target:?}");
+        }
+        assert!(!accepts(&[("a", link(".")), ("a/b", link(".."))]));
+        assert!(!accepts(&[("a/b", link("..")), ("a", link("."))]));
+        let hard = FileKind::HardLink("a/b".into());
+        assert!(accepts(&[("a/b", FileKind::File), ("c", hard.clone())]));
+        assert!(!accepts(&[("a/b", link("..")), ("c", hard)]));
     }
 
     #[test]

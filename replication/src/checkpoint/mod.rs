@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES, Manifest, Paths};
-pub use self::manifest::{FileEntry, InvalidPath, MAX_CHUNK_BYTES};
+pub(crate) use self::manifest::{Anchor, Chunk, MAX_MANIFEST_BYTES, Manifest};
+pub use self::manifest::{FileEntry, FileKind, InvalidPath, MAX_CHUNK_BYTES, Paths};
 use crate::work;
 
 /// The id of a node, which is unique within its cluster.

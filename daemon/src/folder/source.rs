@@ -1,0 +1,200 @@
+//! Reads a file or a folder for an upload, and detects files that change meanwhile. All functions block.
+
+use std::fs::{File, Metadata};
+use std::io::{self, BufReader, Read, Seek as _, Write};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use indicatif::ProgressBar;
+use replication::{FileEntry, FileKind, Paths};
+
+use super::exclude::Pattern;
+use super::{Exclude, NANOS_PER_SECOND, PIECE_BYTES, tar};
+use crate::BadInput;
+
+/// The files that may grow while they are stored. They are recognised by name, because a half-written
+/// checkpoint also only grows, and may be text (JSON), while some logs are binary (TensorBoard).
+const LOGS: &str =
+    "*.log *.log.[0-9]* *log*.txt *.out *.err *.csv *.tsv *.jsonl *.tfevents.* *.wandb log stdout stderr";
+
+const EXCLUDE_IT: &str = "leave it out with --exclude";
+
+/// A file changed between the scan of its folder and the end of the upload. Nothing was stored.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} changed while it was read; store a checkpoint only when it is complete, or if the file is not part of it, \
+     {EXCLUDE_IT}", .0.display()
+)]
+pub(crate) struct Changed(PathBuf);
+
+/// A file or a folder as it was at one time. Every upload of it sends the same bytes, so a retry is safe.
+#[derive(Debug)]
+pub(crate) struct Source {
+    pub(crate) is_folder: bool,
+    /// Sorted by path, so that equal folders get equal digests.
+    items: Vec<Item>,
+}
+
+#[derive(Debug)]
+struct Item {
+    path: PathBuf,
+    entry: FileEntry,
+    inode: u64,
+}
+
+fn modified_ns(metadata: &Metadata) -> u64 {
+    let seconds = u64::try_from(metadata.mtime()).unwrap_or(0);
+    seconds.saturating_mul(NANOS_PER_SECOND).saturating_add(metadata.mtime_nsec().unsigned_abs())
+}
+
+impl Source {
+    /// Lists the file or folder `root`. Sockets, FIFOs and devices in a folder are left out.
+    ///
+    /// # Errors
+    /// [`BadInput`] for a path that cannot be read or stored, and [`Changed`] for one that disappears.
+    pub(crate) fn scan(root: &Path, exclude: &Exclude) -> anyhow::Result<Self> {
+        let unreadable = |path: &Path, error: io::Error| -> anyhow::Error {
+            match error.kind() {
+                _ if path == root => BadInput(format!("{} cannot be read: {error}", path.display())).into(),
+                io::ErrorKind::NotFound => Changed(path.into()).into(),
+                _ => BadInput(format!("{} cannot be read: {error}; {EXCLUDE_IT}", path.display())).into(),
+            }
+        };
+        let metadata = root.metadata().map_err(|error| unreadable(root, error))?;
+        if !metadata.is_dir() {
+            ensure!(metadata.is_file(), BadInput(format!("{} is not a file or a folder", root.display())));
+            let item = Item::new(root.into(), String::new(), FileKind::File, &metadata);
+            return Ok(Self { is_folder: false, items: vec![item] });
+        }
+        let (mut items, mut paths, mut pending) = (Vec::new(), Paths::default(), vec![root.to_owned()]);
+        while let Some(folder) = pending.pop() {
+            for found in folder.read_dir().map_err(|error| unreadable(&folder, error))? {
+                let path = found.map_err(|error| unreadable(&folder, error))?.path();
+                let relative = path.strip_prefix(root)?;
+                if exclude.matches(relative) {
+                    continue;
+                }
+                let refuse =
+                    |problem| BadInput(format!("{} {problem}; change it, or {EXCLUDE_IT}", path.display()));
+                let text =
+                    |path: &Path| path.to_str().map(str::to_owned).ok_or_else(|| refuse("is not UTF-8"));
+                let metadata = path.symlink_metadata().map_err(|error| unreadable(&path, error))?;
+                let kind = if metadata.is_dir() {
+                    pending.push(path.clone());
+                    FileKind::Folder
+                } else if metadata.is_symlink() {
+                    let target = path.read_link().map_err(|error| unreadable(&path, error))?;
+                    FileKind::Symlink(text(&relative_target(root, relative, &target).unwrap_or(target))?)
+                } else if !metadata.is_file() {
+                    continue;
+                } else if metadata.mode() & 0o100 != 0 {
+                    FileKind::Executable
+                } else {
+                    FileKind::File
+                };
+                let item = Item::new(path.clone(), text(relative)?, kind, &metadata);
+                paths.insert(&item.entry).map_err(|invalid| refuse(invalid.problem))?;
+                items.push(item);
+            }
+        }
+        items.sort_by(|a, b| a.path.cmp(&b.path));
+        Ok(Self { is_folder: true, items })
+    }
+
+    /// Returns the total size of the files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.items.iter().map(|item| item.entry.bytes).sum()
+    }
+
+    /// Writes the file to `to`, or a tar archive if the source is a folder. After an error, the caller must
+    /// discard what was written.
+    ///
+    /// # Errors
+    /// [`Changed`], or an I/O error.
+    pub(crate) fn write(&self, mut to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
+        let logs: Vec<Pattern> = LOGS.split(' ').flat_map(str::parse).collect();
+        let mut checkpoint_files = Vec::new();
+        for item in &self.items {
+            if self.is_folder {
+                to.write_all(&tar::header(&item.entry))?;
+            }
+            if item.entry.kind.has_content() {
+                let is_log = logs.iter().any(|log| log.matches(Path::new(&item.entry.path)));
+                let copied = item.copy(is_log, &mut to, bar);
+                let is_intact = copied.with_context(|| format!("cannot read {}", item.path.display()))?;
+                ensure!(is_intact, Changed(item.path.clone()));
+                checkpoint_files.extend((!is_log).then_some(item));
+            }
+            if self.is_folder {
+                to.write_all(tar::padding(&item.entry))?;
+            }
+        }
+        // The writer of a file may only have paused while that file was read.
+        if let Some(item) = checkpoint_files.iter().find(|item| !item.is_unchanged()) {
+            return Err(Changed(item.path.clone()).into());
+        }
+        if self.is_folder {
+            to.write_all(tar::END)?;
+        }
+        Ok(to.flush()?)
+    }
+}
+
+/// If the absolute `target` of the symbolic link `link` is inside `root`, returns it relative to the link, so
+/// that it still works on a host where the folder has another path.
+fn relative_target(root: &Path, link: &Path, target: &Path) -> Option<PathBuf> {
+    let root = root.canonicalize().ok()?;
+    let is_root = |path: &&Path| path.is_absolute() && path.canonicalize().is_ok_and(|path| path == root);
+    let inside = target.strip_prefix(target.ancestors().filter(is_root).last()?).ok()?;
+    let relative: PathBuf = link.iter().skip(1).map(|_| "..".as_ref()).chain(inside).collect();
+    Some(if relative.as_os_str().is_empty() { ".".into() } else { relative })
+}
+
+impl Item {
+    fn new(path: PathBuf, name: String, kind: FileKind, metadata: &Metadata) -> Self {
+        let bytes = if kind.has_content() { metadata.len() } else { 0 };
+        let entry = FileEntry { path: name, bytes, kind, modified_ns: modified_ns(metadata) };
+        Self { path, entry, inode: metadata.ino() }
+    }
+
+    fn is_unchanged(&self) -> bool {
+        let scanned = (self.inode, self.entry.bytes, self.entry.modified_ns);
+        self.path.metadata().is_ok_and(|now| (now.ino(), now.len(), modified_ns(&now)) == scanned)
+    }
+
+    /// Copies as many bytes as the file had at the scan. Returns whether they are intact: the file is
+    /// unchanged, or it is a log that still begins with them.
+    fn copy(&self, is_log: bool, to: &mut impl Write, bar: &ProgressBar) -> io::Result<bool> {
+        let mut file = match File::open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            opened => opened?,
+        };
+        let mut sent = blake3::Hasher::new();
+        let mut content =
+            BufReader::with_capacity(PIECE_BYTES, bar.wrap_read((&file).take(self.entry.bytes)));
+        let length = if is_log {
+            io::copy(&mut Hashing(content, &mut sent), to)?
+        } else {
+            io::copy(&mut content, to)?
+        };
+        if length < self.entry.bytes {
+            return Ok(false);
+        } else if !is_log {
+            return Ok(self.is_unchanged());
+        }
+        file.rewind()?;
+        Ok(blake3::Hasher::new().update_reader(file.take(length))?.finalize() == sent.finalize())
+    }
+}
+
+/// A reader that hashes what is read from it.
+pub(super) struct Hashing<'a, R>(pub(super) R, pub(super) &'a mut blake3::Hasher);
+
+impl<R: Read> Read for Hashing<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        self.1.update(&buffer[..length]);
+        Ok(length)
+    }
+}
