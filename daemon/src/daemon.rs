@@ -84,7 +84,8 @@ pub fn jobs_on(node: &Node, settings: &Settings, observer: jobs::Observer) -> an
     let (random, lease_timeout) =
         (identity::secret()?, Duration::from_nanos(settings.shared.election_timeout_hi_ns));
     let nonce = u64::from_le_bytes(std::array::from_fn(|index| random[index]));
-    Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, observer)))
+    let clock = || std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
+    Ok(Arc::new(Jobs::new(node.clone(), lease_timeout, nonce, clock, observer)))
 }
 
 impl Daemon {

@@ -213,7 +213,7 @@ impl Runner {
                 Ok(mut claim) => loop {
                     match claim.next().await {
                         LeaseState::Waiting => {}
-                        LeaseState::Held { token } => {
+                        LeaseState::Held { token, .. } => {
                             *has_connected = true;
                             return Ok(Some((claim, token)));
                         }

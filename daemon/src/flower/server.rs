@@ -14,7 +14,7 @@ use super::session::{self, Ending, Failures, Host};
 use super::worker::Worker;
 use super::{App, Event, Observer, Participants};
 use crate::cluster::Log;
-use crate::jobs::{JobName, Jobs, LeaseClaim, LeaseState};
+use crate::jobs::{JobName, Jobs, LeaseClaim, LeaseState, Terms};
 use crate::{BadInput, lock};
 
 /// How long a newly started host waits for the other machines to connect before it runs the ServerApp without
@@ -91,9 +91,10 @@ impl Server {
 
             let ending = tokio::select! {
                 biased;
-                state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. })) => match state.as_deref() {
+                state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. } | LeaseState::Held { stop: true, .. })) => match state.as_deref() {
                     Ok(LeaseState::Lost { reason }) => Ending::LeaseLost(reason.clone()),
-                    _ => Ending::LeaseLost("the claim has ended".into()),
+                    Ok(_) => Ending::LeaseLost("the job was stopped".into()),
+                    Err(_) => Ending::LeaseLost("the claim has ended".into()),
                 },
                 ending = Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures)) => ending,
             };
@@ -137,14 +138,14 @@ impl Server {
         let mut is_finished = false;
         loop {
             self.until_needed(has_run).await;
-            let mut claim = self.host.jobs.claim(job.clone(), None);
+            let mut claim = self.host.jobs.claim(job.clone(), Terms::default());
             let state = tokio::select! {
                 biased;
                 state = claim.state.wait_for(|state| *state != LeaseState::Waiting) => state.ok().as_deref().cloned(),
                 () = self.until_spare() => None,
             };
             match state {
-                Some(LeaseState::Held { token }) => return (claim, token),
+                Some(LeaseState::Held { token, .. }) => return (claim, token),
                 Some(LeaseState::Finished) => {
                     if !std::mem::replace(&mut is_finished, true) {
                         (self.host.log)(format!(

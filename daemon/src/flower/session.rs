@@ -20,7 +20,7 @@ use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG,
 use super::worker::{Worker, fetch};
 use super::{Event, Observer, Participants, name_of};
 use crate::cluster::{Directory, Log, Trainers};
-use crate::jobs::{Fence, Jobs};
+use crate::jobs::{Fence, Jobs, Release};
 use crate::{Error, lock, rpc};
 
 /// Before a session starts the ServerApp, it asks each node whether its ClientApp is ready, and waits this
@@ -390,7 +390,7 @@ impl Session {
                     self.tell(ToPython::Saved, None).await;
                 }
                 (FromPython::Finished, _) => {
-                    self.patiently(|| jobs.finish(job, self.token)).await?;
+                    self.patiently(|| jobs.release(job, self.token, Release::Finished)).await?;
                     return Ok(Ending::Finished);
                 }
                 (FromPython::Failed { reason, details }, _) => return Ok(Ending::Failed { reason, details }),

@@ -24,7 +24,8 @@ use super::server::MAX_CONNECTIONS;
 use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
-    Activity, Catalog, Change, Fence, JobName, Jobs, LeaseClaim, LeaseState, Retention, Stored,
+    Activity, Catalog, Change, Control, Fence, JobName, JobStatus, Jobs, LeaseClaim, LeaseState, Release,
+    Retention, Stored, Terms,
 };
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
@@ -47,6 +48,10 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(lease))
         .routes(routes!(progress))
         .routes(routes!(finish))
+        .routes(routes!(release))
+        .routes(routes!(statuses))
+        .routes(routes!(stop))
+        .routes(routes!(resume))
         .routes(routes!(retention, set_retention))
         .routes(routes!(rollback))
         .routes(routes!(history))
@@ -222,6 +227,18 @@ struct LeaseRequest {
     /// End the lease if its holder neither stores a checkpoint, reads one nor reports progress for this many
     /// seconds. A slow request counts as progress while it moves bytes; one that hangs or keeps failing does not.
     progress_timeout_s: Option<f64>,
+    /// Give the lease to a standby only after this host has been silent for this many seconds. The default and
+    /// minimum is the upper election timeout.
+    lease_timeout_s: Option<f64>,
+    /// Refuse checkpoints under this lease that are not folders, or that have no data.
+    #[serde(default)]
+    folders_only: bool,
+}
+
+fn duration(field: &str, seconds: Option<f64>) -> Result<Option<Duration>, Problem> {
+    let positive = |seconds| Duration::try_from_secs_f64(seconds).ok().filter(|limit| !limit.is_zero());
+    let invalid = || Problem::bad(format_args!("{field} must be above 0 and below 1e19"));
+    seconds.map(|seconds| positive(seconds).ok_or_else(invalid)).transpose()
 }
 
 /// Wait for a job's lease, and hold it while the connection stays open.
@@ -238,12 +255,13 @@ async fn lease(
     Extension(streams): Extension<Streams>,
     Json(request): Json<LeaseRequest>,
 ) -> Result<Response, Problem> {
-    let positive = |seconds| Duration::try_from_secs_f64(seconds).ok().filter(|limit| !limit.is_zero());
-    let limit = request.progress_timeout_s.map(|seconds| {
-        positive(seconds).ok_or(Problem::bad("progress_timeout_s must be above 0 and below 1e19"))
-    });
+    let terms = Terms {
+        progress_timeout: duration("progress_timeout_s", request.progress_timeout_s)?,
+        lease_timeout: duration("lease_timeout_s", request.lease_timeout_s)?,
+        folders_only: request.folders_only,
+    };
     let place = streams.reserve()?;
-    let mut claim = jobs.claim(job, limit.transpose()?);
+    let mut claim = jobs.claim(job, terms);
     claim.state.mark_changed();
     Ok(json_lines(
         place,
@@ -265,19 +283,39 @@ struct LeaseQuery {
     lease: u64,
 }
 
-/// Report that the lease holder is making progress, which restarts the lease's progress timeout.
-#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, LeaseQuery), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ProgressReport {
+    /// Replaces the lease's progress timeout.
+    progress_timeout_s: Option<f64>,
+    /// Why a save has failed. Such a report is not progress, and the job cannot be finished until a later save
+    /// succeeds.
+    error: Option<String>,
+}
+
+/// Report that the lease holder is making progress, which restarts the lease's progress timeout, or that it
+/// could not save.
+#[utoipa::path(post, path = "/v1/jobs/{job}/progress", params(OfJob, LeaseQuery), request_body = ProgressReport, responses((status = 204), (status = "default", body = Problem)))]
 async fn progress(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
     Query(LeaseQuery { lease }): Query<LeaseQuery>,
-    _: Json<Empty>,
+    Json(report): Json<ProgressReport>,
 ) -> Result<StatusCode, Problem> {
-    jobs.begin(&job, Fence::Lease(lease))?.succeeded();
+    let limit = duration("progress_timeout_s", report.progress_timeout_s)?;
+    match report.error {
+        Some(error) => jobs.report_error(&job, lease, &error)?,
+        None => jobs.begin(&job, Fence::Lease(lease))?.succeeded(),
+    }
+    if let Some(limit) = limit {
+        jobs.set_progress_timeout(&job, lease, limit)?;
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Mark a job as finished. It gets no new lease until it is rolled back or deleted.
+/// Mark a job as finished. It gets no new lease until it is resumed, rolled back or deleted.
+///
+/// The error is `refused` if the last save has failed.
 #[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, LeaseQuery), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn finish(
     Ready(jobs): Ready,
@@ -285,7 +323,64 @@ async fn finish(
     Query(LeaseQuery { lease }): Query<LeaseQuery>,
     _: Json<Empty>,
 ) -> Result<StatusCode, Problem> {
-    jobs.finish(&job, lease).await?;
+    jobs.release(&job, lease, Release::Finished).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ReleaseRequest {
+    /// Why the trainer has failed. Without it, the trainer was stopped on purpose.
+    error: Option<String>,
+}
+
+/// End a lease without finishing the job, so that a standby can continue.
+///
+/// A trainer that only closes its connection counts as failed.
+#[utoipa::path(post, path = "/v1/jobs/{job}/release", params(OfJob, LeaseQuery), request_body = ReleaseRequest, responses((status = 204), (status = "default", body = Problem)))]
+async fn release(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(LeaseQuery { lease }): Query<LeaseQuery>,
+    Json(ReleaseRequest { error }): Json<ReleaseRequest>,
+) -> Result<StatusCode, Problem> {
+    jobs.release(&job, lease, error.map_or(Release::Stopped, Release::Failed)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// List the state of every job.
+#[utoipa::path(get, path = "/v1/status/jobs", responses((status = 200, body = [JobStatus]), (status = "default", body = Problem)))]
+async fn statuses(Ready(jobs): Ready) -> Answer<Vec<JobStatus>> {
+    Ok(Json(jobs.statuses().await?))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct StopRequest {
+    /// End the lease at once, so that its holder cannot save.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Stop a job: ask its trainer to save and release the lease, and grant no new lease until the job is resumed.
+#[utoipa::path(post, path = "/v1/jobs/{job}/stop", params(OfJob), request_body = StopRequest, responses((status = 204), (status = "default", body = Problem)))]
+async fn stop(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Json(StopRequest { force }): Json<StopRequest>,
+) -> Result<StatusCode, Problem> {
+    jobs.control(&job, Control::Stop { force }).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Let a stopped or finished job run again, from its newest checkpoint.
+#[utoipa::path(post, path = "/v1/jobs/{job}/resume", params(OfJob), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+async fn resume(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    _: Json<Empty>,
+) -> Result<StatusCode, Problem> {
+    jobs.control(&job, Control::Resume).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -557,6 +652,10 @@ struct Writer {
     epoch: Option<String>,
     /// A score, such as the loss, by which the job's retention policy selects the best checkpoints.
     metric: Option<f64>,
+    /// With `lease`: if the cluster is unavailable, keep the checkpoint on this host, answer 202, and store it
+    /// when the quorum returns. It is dropped if a newer one replaces it or the lease ends before that.
+    #[serde(default)]
+    defer: bool,
 }
 
 impl Writer {
@@ -590,14 +689,14 @@ impl Writer {
 /// uploaded again, which changes nothing, so a retry is safe.
 #[utoipa::path(put, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Writer),
     request_body(content(("application/octet-stream"), ("application/x-tar"))),
-    responses((status = 200, body = CheckpointInfo), (status = "default", body = Problem)))]
+    responses((status = 200, body = CheckpointInfo), (status = 202, description = "Deferred: not replicated yet."), (status = "default", body = Problem)))]
 async fn upload(
     ready: Result<Ready, Problem>,
     selected: Result<Path<OfRound>, Problem>,
     writer: Result<Query<Writer>, Problem>,
     headers: HeaderMap,
     body: Body,
-) -> Answer<CheckpointInfo> {
+) -> Result<Response, Problem> {
     let mut body = body.into_data_stream();
     let answer = async {
         let (Ready(jobs), Path(selected), Query(writer)) = (ready?, selected?, writer?);
@@ -606,12 +705,20 @@ async fn upload(
             let mut activity = jobs.begin(job, fence)?;
             let blob =
                 receive(&jobs, &headers, &mut body.by_ref().inspect(|_| activity.moved_bytes())).await?;
-            jobs.commit(job, round, fence, &blob, writer.metric).await.inspect(|_| activity.succeeded())
+            let stored = match fence {
+                Fence::Lease(token) if writer.defer => {
+                    jobs.commit_or_defer(job, round, token, blob, writer.metric).await
+                }
+                _ => jobs.commit(job, round, fence, &blob, writer.metric).await.map(Some),
+            };
+            stored.inspect(|_| activity.succeeded())
         };
-        let stored = stored.await.map_err(|error| Problem::of(&jobs, error))?;
-        Ok(Json(CheckpointInfo::new(job, &stored)))
+        Ok(match stored.await.map_err(|error| Problem::of(&jobs, error))? {
+            Some(stored) => Json(CheckpointInfo::new(job, &stored)).into_response(),
+            None => StatusCode::ACCEPTED.into_response(),
+        })
     };
-    let answer: Answer<CheckpointInfo> = answer.await;
+    let answer: Result<Response, Problem> = answer.await;
     if answer.as_ref().is_err_and(|problem| problem.error != Code::TooLarge) {
         // Read the rest of the body before responding: many clients read the response only after they have
         // sent the whole request.

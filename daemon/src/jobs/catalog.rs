@@ -105,6 +105,9 @@ pub enum Change {
         content: Content,
         /// A score, such as the loss, by which the retention policy ranks the checkpoint.
         metric: Option<f64>,
+        /// The time of the put, in seconds since 1970.
+        #[serde(default)]
+        unix_s: u64,
     },
     /// Pins or unpins a checkpoint. The retention policy never deletes a pinned checkpoint.
     Pin {
@@ -136,6 +139,9 @@ pub struct Catalog {
     /// The rule that selects which checkpoints the job retains.
     #[serde(default, skip_serializing_if = "is_default")]
     pub retention: Retention,
+    /// The time of the last put, in seconds since 1970, or 0 if it is unknown.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub put_unix_s: u64,
     /// The retained checkpoints, newest first.
     pub checkpoints: Vec<Stored>,
 }
@@ -160,7 +166,7 @@ impl Versioned for Catalog {
 
 impl Catalog {
     pub(super) fn empty(job: JobName) -> Self {
-        Self { job, version: 0, retention: Retention::default(), checkpoints: Vec::new() }
+        Self { job, version: 0, retention: Retention::default(), put_unix_s: 0, checkpoints: Vec::new() }
     }
 
     /// Returns the newest catalog of each job in `records`, sorted by job name. `records` must be ordered
@@ -215,7 +221,7 @@ impl Catalog {
     pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         match change {
-            Change::Put { round, content, metric } => {
+            Change::Put { round, content, metric, unix_s } => {
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -236,6 +242,7 @@ impl Catalog {
                     let stored =
                         Stored { round, epoch, content, metric, pinned: false, replicas: Vec::new() };
                     next.checkpoints.insert(0, stored);
+                    next.put_unix_s = unix_s;
                 }
                 next.version = self.version + (round - newest);
             }
@@ -291,7 +298,7 @@ mod tests {
 
     fn put(round: u64, metric: f64) -> Change {
         let content = Content { digest: Digest::of(&round.to_le_bytes()), bytes: u64::MAX, is_folder: true };
-        Change::Put { round: Some(round), content, metric: Some(metric) }
+        Change::Put { round: Some(round), content, metric: Some(metric), unix_s: u64::MAX }
     }
 
     fn after(changes: impl IntoIterator<Item = Change>) -> Result<Catalog, Error> {

@@ -5,29 +5,66 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use replication::PinnedBlob;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::JobName;
-use super::lease::{Claim, Claims, LeaseState};
+use super::lease::{Claim, Claims, LeaseState, error_line};
 use crate::{Error, lock};
-
-/// How long a training process keeps its lease without confirmation from a leader. This is long enough for
-/// several elections. The timeout only limits wasted training. Safety does not depend on it, because the
-/// fencing token already blocks the writes of a replaced lease holder.
-const UNCONFIRMED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Prefix of the reason given when a lease ends because of its progress timeout.
 pub(crate) const NO_PROGRESS: &str = "the trainer made no progress";
 
+/// The reason given when a lease ends because its holder has released it.
+pub(crate) const RELEASED: &str = "it was released";
+
 /// Prefix of the reason given when a lease ends because its host has a problem.
 const CANNOT_STORE: &str = "this host cannot store checkpoints";
+
+/// Maximum number of ended leases that wait to be reported to the leader.
+const MAX_ENDED: usize = 16;
+
+/// The conditions under which a training process holds a lease.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Terms {
+    /// The lease ends if its holder makes no progress (see [`Activity`]) for this long.
+    pub progress_timeout: Option<Duration>,
+    /// A standby gets the lease if the holder's host is silent for this long. It cannot be shorter than the
+    /// cluster's default.
+    pub lease_timeout: Option<Duration>,
+    /// Whether to refuse checkpoints that are not folders with at least one file.
+    pub folders_only: bool,
+}
+
+/// A checkpoint in this host's chunk store that the leader has yet to commit.
+#[derive(Debug)]
+pub(super) struct Upload {
+    pub(super) round: Option<u64>,
+    pub(super) blob: PinnedBlob,
+    pub(super) metric: Option<f64>,
+}
+
+/// A lease holder's checkpoint that waits for a quorum. The lock is held during every commit under the lease, so
+/// that an older checkpoint never overtakes a newer one.
+pub(super) type Deferred = Arc<tokio::sync::Mutex<Option<Upload>>>;
+
+/// This host's state of a lease that one of its processes holds.
+#[derive(Debug)]
+pub(super) struct Held {
+    pub(super) terms: Terms,
+    pub(super) deferred: Deferred,
+    /// Why the last save failed, unless a later one has succeeded.
+    pub(super) error: Option<String>,
+    /// Whether the holder has asked to release the lease.
+    pub(super) is_released: bool,
+}
 
 #[derive(Debug)]
 struct Entry {
     job: JobName,
     state: watch::Sender<LeaseState>,
-    progress_timeout: Option<Duration>,
+    held: Held,
     progressed: Instant,
     /// Number of the lease holder's requests in progress.
     active: usize,
@@ -36,7 +73,6 @@ struct Entry {
     moved: Instant,
     /// Whether the last request has failed.
     is_failing: bool,
-    confirmed: Instant,
 }
 
 /// The state of the host and its cluster, as far as it decides when leases end.
@@ -52,14 +88,28 @@ pub(super) struct Circumstances {
 impl Entry {
     fn token(&self) -> Option<u64> {
         match *self.state.borrow() {
-            LeaseState::Held { token } => Some(token),
+            LeaseState::Held { token, .. } => Some(token),
             _ => None,
         }
     }
 
+    fn claim(&self, id: u64) -> Claim {
+        let timeout_ms =
+            self.held.terms.lease_timeout.map(|limit| limit.as_millis().try_into().unwrap_or(u64::MAX));
+        Claim { id, job: self.job.clone(), token: self.token(), timeout_ms, error: self.held.error.clone() }
+    }
+
+    /// Ends the lease, and adds it to `ended`, so that the leader learns the reason.
+    fn end(&self, id: u64, reason: String, ended: &mut Vec<Claim>) {
+        if ended.len() < MAX_ENDED {
+            ended.push(Claim { error: Some(error_line(&reason)), ..self.claim(id) });
+        }
+        self.state.send_replace(LeaseState::Lost { reason });
+    }
+
     fn lack_of_progress(&self, now: Instant) -> Option<String> {
         let progressed = if self.active > 0 { self.progressed.max(self.moved) } else { self.progressed };
-        let limit = self.progress_timeout.filter(|limit| now - progressed > *limit)?;
+        let limit = self.held.terms.progress_timeout.filter(|limit| now - progressed > *limit)?;
         let cause =
             if self.active > 0 || self.is_failing { ", because its requests hang or fail" } else { "" };
         Some(format!("{NO_PROGRESS} for {limit:?}{cause}"))
@@ -75,19 +125,32 @@ impl Entry {
             self.progressed = now;
         }
         let problem = circumstances.problem.as_ref().map(|problem| format!("{CANNOT_STORE}: {problem}"));
-        problem.or_else(|| self.lack_of_progress(now)).or_else(|| {
-            (now - self.confirmed > UNCONFIRMED_TIMEOUT)
-                .then(|| format!("this host has been unable to reach a leader for {UNCONFIRMED_TIMEOUT:?}"))
-        })
+        // A lease does not end for lack of a leader. Without a quorum no standby can take over, and if there is
+        // one elsewhere, the fencing token blocks this trainer's writes.
+        problem.or_else(|| self.lack_of_progress(now))
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Supplies both claim ids and the sequence numbers of reports to the leader.
+    counter: u64,
+    entries: BTreeMap<u64, Entry>,
+    ended: Vec<Claim>,
+}
+
+impl State {
+    fn holder(&mut self, job: &JobName, token: u64) -> Result<(&u64, &mut Entry), Error> {
+        let found =
+            self.entries.iter_mut().find(|(_, entry)| entry.job == *job && entry.token() == Some(token));
+        found.ok_or(Error::LeaseLost)
     }
 }
 
 #[derive(Debug)]
 pub(super) struct LocalClaims {
     process: u64,
-    /// A counter, and the claims by id. The counter supplies both claim ids and the sequence numbers of
-    /// reports to the leader.
-    state: Mutex<(u64, BTreeMap<u64, Entry>)>,
+    state: Mutex<State>,
     /// Notified when a claim is added, dropped or ended.
     pub(super) changed: Notify,
 }
@@ -98,46 +161,59 @@ impl LocalClaims {
         Self { process, state: Mutex::default(), changed: Notify::new() }
     }
 
-    pub(super) fn add(self: &Arc<Self>, job: JobName, progress_timeout: Option<Duration>) -> LeaseClaim {
+    pub(super) fn add(self: &Arc<Self>, job: JobName, terms: Terms) -> LeaseClaim {
         let ((state, watched), now) = (watch::channel(LeaseState::Waiting), Instant::now());
-        let (counter, entries) = &mut *lock(&self.state);
+        let State { counter, entries, .. } = &mut *lock(&self.state);
         *counter += 1;
         let id = self.process.wrapping_add(*counter);
-        let (progressed, moved, confirmed) = (now, now, now);
+        let held = Held { terms, deferred: Deferred::default(), error: None, is_released: false };
         entries.insert(
             id,
-            Entry {
-                job,
-                state,
-                progress_timeout,
-                progressed,
-                active: 0,
-                moved,
-                is_failing: false,
-                confirmed,
-            },
+            Entry { job, state, held, progressed: now, active: 0, moved: now, is_failing: false },
         );
         self.changed.notify_one();
         LeaseClaim { claims: self.clone(), id, state: watched }
     }
 
     pub(super) fn activity(self: &Arc<Self>, job: &JobName, token: u64) -> Result<Activity, Error> {
-        let (_, entries) = &mut *lock(&self.state);
-        let found = entries.iter_mut().find(|(_, entry)| entry.job == *job && entry.token() == Some(token));
-        let (id, entry) = found.ok_or(Error::LeaseLost)?;
+        let mut state = lock(&self.state);
+        let (id, entry) = state.holder(job, token)?;
         (entry.active, entry.moved) = (entry.active + 1, Instant::now());
         Ok(Activity { claim: Some((self.clone(), *id)), is_active: true })
     }
 
+    /// Reads or changes the state of a lease. Fails with [`Error::LeaseLost`] unless this host holds it.
+    pub(super) fn with<T>(
+        &self,
+        job: &JobName,
+        token: u64,
+        access: impl FnOnce(&mut Held) -> T,
+    ) -> Result<T, Error> {
+        Ok(access(&mut lock(&self.state).holder(job, token)?.1.held))
+    }
+
+    /// Returns the job and token of each lease that may have a deferred checkpoint.
+    pub(super) fn deferring(&self) -> Vec<(JobName, u64)> {
+        let is_deferring =
+            |entry: &&Entry| entry.held.deferred.try_lock().map_or(true, |upload| upload.is_some());
+        let State { entries, .. } = &*lock(&self.state);
+        entries
+            .values()
+            .filter(is_deferring)
+            .filter_map(|entry| Some((entry.job.clone(), entry.token()?)))
+            .collect()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        lock(&self.state).1.is_empty()
+        lock(&self.state).entries.is_empty()
     }
 
     /// Ends the leases that have expired, or that this host must give up.
     pub(super) fn expire(&self, circumstances: &Circumstances, now: Instant) {
-        for entry in lock(&self.state).1.values_mut() {
+        let State { entries, ended, .. } = &mut *lock(&self.state);
+        for (id, entry) in entries {
             if let Some(reason) = entry.expiry(circumstances, now) {
-                entry.state.send_replace(LeaseState::Lost { reason });
+                entry.end(*id, reason, ended);
                 self.changed.notify_one();
             }
         }
@@ -146,26 +222,31 @@ impl LocalClaims {
     /// Returns the claims as a report for the leader. Unless the host `takes_new` leases, the report omits
     /// the claims that are waiting, so that they keep waiting.
     pub(super) fn report(&self, takes_new: bool) -> Claims {
-        let (counter, entries) = &mut *lock(&self.state);
+        let State { counter, entries, ended } = &mut *lock(&self.state);
         entries.retain(|_, entry| !entry.state.borrow().is_final());
         *counter += 1;
-        let claims =
-            entries.iter().map(|(id, entry)| Claim { id: *id, job: entry.job.clone(), token: entry.token() });
-        let claims = claims.filter(|claim| takes_new || claim.token.is_some());
-        Claims { process: self.process, sequence: *counter, claims: claims.collect() }
+        let claims = entries.iter().map(|(id, entry)| entry.claim(*id));
+        let claims = claims.filter(|claim| takes_new || claim.token.is_some()).collect();
+        Claims { process: self.process, sequence: *counter, claims, ended: std::mem::take(ended) }
     }
 
     /// Updates the state of each claim, by id, from the leader's answer to a report.
     pub(super) fn update(&self, answers: BTreeMap<u64, LeaseState>) {
-        let (_, entries) = &mut *lock(&self.state);
+        let State { entries, .. } = &mut *lock(&self.state);
         for (id, state) in answers {
             // The lease may have ended on this host while the report was under way.
             let Some(entry) = entries.get_mut(&id).filter(|entry| !entry.state.borrow().is_final()) else {
                 continue;
             };
-            entry.confirmed = Instant::now();
+            let state = match state {
+                // The leader's reason may be that a standby holds the lease by now.
+                LeaseState::Lost { .. } if entry.held.is_released => {
+                    LeaseState::Lost { reason: RELEASED.into() }
+                }
+                state => state,
+            };
             if *entry.state.borrow() != state {
-                entry.progressed = entry.confirmed;
+                entry.progressed = Instant::now();
                 entry.state.send_replace(state);
             }
         }
@@ -184,7 +265,7 @@ pub struct LeaseClaim {
 
 impl Drop for LeaseClaim {
     fn drop(&mut self) {
-        lock(&self.claims.state).1.remove(&self.id);
+        lock(&self.claims.state).entries.remove(&self.id);
         self.claims.changed.notify_one();
     }
 }
@@ -201,7 +282,7 @@ pub struct Activity {
 impl Activity {
     fn update(&self, change: impl FnOnce(&mut Entry, Instant)) {
         if let Some((claims, id)) = &self.claim
-            && let Some(entry) = lock(&claims.state).1.get_mut(id)
+            && let Some(entry) = lock(&claims.state).entries.get_mut(id)
         {
             change(entry, Instant::now());
         }
@@ -224,18 +305,16 @@ impl Activity {
 
 impl Drop for Activity {
     fn drop(&mut self) {
-        if !self.is_active {
-            return;
+        let Some((claims, id)) = self.claim.as_ref().filter(|_| self.is_active) else { return };
+        let State { entries, ended, .. } = &mut *lock(&claims.state);
+        let Some(entry) = entries.get_mut(id) else { return };
+        entry.active -= 1;
+        // A long put may fail once, for example in a failover, so the first attempt keeps its credit. After a
+        // later one, check the timeout at once, before the next attempt moves bytes again.
+        if !std::mem::replace(&mut entry.is_failing, true) {
+            entry.progressed = entry.progressed.max(entry.moved);
+        } else if let Some(reason) = entry.token().and_then(|_| entry.lack_of_progress(Instant::now())) {
+            entry.end(*id, reason, ended);
         }
-        self.update(|entry, now| {
-            entry.active -= 1;
-            // A long put may fail once, for example in a failover, so the first attempt keeps its credit.
-            // After a later one, check the timeout at once, before the next attempt moves bytes again.
-            if !std::mem::replace(&mut entry.is_failing, true) {
-                entry.progressed = entry.progressed.max(entry.moved);
-            } else if let Some(reason) = entry.token().and_then(|_| entry.lack_of_progress(now)) {
-                entry.state.send_replace(LeaseState::Lost { reason });
-            }
-        });
     }
 }

@@ -10,8 +10,9 @@ use replication::{Confirmation, Epoch, Node, NodeId, PinnedBlob, Slot, StoreErro
 use tokio::time::{Instant, timeout};
 
 use super::catalog::{Catalog, Change};
-use super::lease::{Claim, Claims, Holder, Lease, LeaseState, Status};
-use super::register::Register;
+use super::lease::{Claim, Claims, Control, Holder, JobStatus, Lease, LeaseState, Release, Status};
+use super::outage::Outage;
+use super::register::{Register, Versioned as _};
 use super::{JobName, Observer, Use, fetch, read};
 use crate::{Error, lock};
 
@@ -27,6 +28,14 @@ const MAX_ATTEMPTS: usize = 3;
 struct Job {
     catalog: Register<Catalog>,
     lease: Register<Lease>,
+    /// The last error that a holder's host has reported, with the token of that lease.
+    error: Mutex<Option<(u64, String)>>,
+}
+
+impl Job {
+    fn error_of(&self, lease: &Lease) -> Option<String> {
+        lock(&self.error).clone().filter(|(token, _)| *token == lease.token).map(|(_, error)| error)
+    }
 }
 
 pub(super) struct Leader {
@@ -36,6 +45,7 @@ pub(super) struct Leader {
     /// The previous leader, if this node knows it.
     predecessor: Option<NodeId>,
     lease_timeout: Duration,
+    outage: Arc<Mutex<Outage>>,
     observer: Observer,
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
     /// The latest list of lease claims from each host, and when it arrived.
@@ -48,10 +58,11 @@ impl Leader {
         epoch: Epoch,
         predecessor: Option<NodeId>,
         lease_timeout: Duration,
+        outage: Arc<Mutex<Outage>>,
         observer: Observer,
     ) -> Self {
         let (jobs, hosts) = Default::default();
-        Self { node, epoch, since: Instant::now(), predecessor, lease_timeout, observer, jobs, hosts }
+        Self { node, epoch, since: Instant::now(), predecessor, lease_timeout, outage, observer, jobs, hosts }
     }
 
     fn job(&self, name: &JobName) -> Arc<Job> {
@@ -60,7 +71,7 @@ impl Leader {
             let catalog = Register::new(store.clone(), name.slot(), epoch, Catalog::empty(name.clone()));
             let lease =
                 Register::new(store.clone(), Slot::named(&format!("{name}/lease")), epoch, Lease::default());
-            Arc::new(Job { catalog, lease })
+            Arc::new(Job { catalog, lease, error: Mutex::default() })
         };
         lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
     }
@@ -78,6 +89,45 @@ impl Leader {
         }
         all.retain(|catalog| catalog.newest().is_some());
         Ok(all)
+    }
+
+    /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name. `unix_s` is
+    /// the current time.
+    pub(super) async fn statuses(&self, unix_s: u64) -> Result<Vec<JobStatus>, Error> {
+        let (catalogs, records) = (self.list().await?, self.node.store.list().await?);
+        let newest: BTreeMap<_, _> = records.iter().map(|record| (record.id.slot, record)).collect();
+        let leases = newest.into_values().filter_map(Lease::of);
+        let mut leases: BTreeMap<_, _> =
+            leases.filter_map(|lease| Some((lease.job.clone()?, lease))).collect();
+        for catalog in &catalogs {
+            leases.entry(catalog.job.clone()).or_default();
+        }
+        let describe = |(name, stored): (JobName, Lease)| {
+            let job = self.job(&name);
+            let lease = job.lease.known().unwrap_or(stored);
+            let catalog = catalogs.iter().find(|catalog| catalog.job == name);
+            let put_unix_s = catalog.map(|catalog| catalog.put_unix_s).filter(|time| *time > 0);
+            let claimants = self.claimants(&name);
+            JobStatus {
+                round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
+                checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
+                ..lease.describe(name, self.is_held(&lease), &claimants, job.error_of(&lease))
+            }
+        };
+        let statuses = leases.into_iter().map(describe).collect();
+        self.node.store.confirm(self.epoch, Confirmation::Index).await?;
+        Ok(statuses)
+    }
+
+    /// Returns the live trainers that wait for the lease of `job`.
+    fn claimants(&self, job: &JobName) -> Vec<Holder> {
+        let of_host = |(node, (report, _)): (&NodeId, &(Claims, Instant))| {
+            let claims = report.claims.iter().filter(|claim| claim.job == *job && claim.token.is_none());
+            claims.map(|claim| claim.holder(*node)).collect::<Vec<_>>()
+        };
+        let mut claimants: Vec<Holder> = lock(&self.hosts).iter().flat_map(of_host).collect();
+        claimants.retain(|claimant| self.is_alive(Holder { timeout_ms: None, ..*claimant }));
+        claimants
     }
 
     /// Returns the current catalog of a job. If the caller passes its lease `token`, waits for any write in
@@ -151,7 +201,7 @@ impl Leader {
                 next => next?,
             };
             if change == Change::Delete && current.version == 0 && writer.confirm().await?.version == 0 {
-                return self.revoke(&job).await.map(|()| current);
+                return self.update_lease(&job, Lease::delete).await.map(|_| current);
             }
             let blob = match next.newest() {
                 Some(newest) => match read(&self.node, &current, newest).await {
@@ -166,7 +216,8 @@ impl Leader {
             };
             match change {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
-                Change::Rollback { .. } | Change::Delete => self.revoke(&job).await?,
+                Change::Rollback { .. } => drop(self.update_lease(&job, Lease::revoke).await?),
+                Change::Delete => drop(self.update_lease(&job, Lease::delete).await?),
                 Change::Pin { .. } | Change::Retain(_) => {}
             }
             if let Some(receipt) = writer.receipt().filter(|_| next.version == current.version) {
@@ -205,48 +256,76 @@ impl Leader {
         }
     }
 
-    /// Ends the lease, and lets a finished job run again.
-    async fn revoke(&self, job: &Job) -> Result<(), Error> {
+    /// Writes the record that `change` returns, if any. Returns the current record.
+    async fn update_lease(
+        &self,
+        job: &Job,
+        change: impl FnOnce(&Lease) -> Option<Lease>,
+    ) -> Result<Lease, Error> {
         let mut writer = job.lease.writer().await;
-        let lease = writer.read().await?;
-        if lease.status != Status::Free {
-            writer.write(lease.next(Status::Free), self.empty_blob().await?).await?;
-        } else {
-            writer.confirm().await?;
+        let Some(next) = change(&writer.read().await?) else { return writer.confirm().await };
+        writer.write(next.clone(), self.empty_blob().await?).await?;
+        Ok(next)
+    }
+
+    pub(super) async fn release(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        token: u64,
+        release: Release,
+    ) -> Result<(), Error> {
+        let job = self.job(name);
+        let released = |lease: &Lease| {
+            lease.is_held_by(from, token).then(|| lease.release(&release, job.error_of(lease)))
+        };
+        let lease = self.update_lease(&job, released).await?;
+        if release == Release::Finished && lease.status != Status::Finished {
+            return Err(Error::LeaseLost);
         }
+        tracing::info!(job = %name, ?release, "lease released");
         Ok(())
     }
 
-    pub(super) async fn finish(&self, from: NodeId, name: &JobName, token: u64) -> Result<(), Error> {
-        let job = self.job(name);
-        let mut writer = job.lease.writer().await;
-        let lease = writer.read().await?;
-        if lease.is_held_by(from, token) {
-            writer.write(lease.next(Status::Finished), self.empty_blob().await?).await?;
-            tracing::info!(job = %name, "finished");
-        } else if writer.confirm().await?.status != Status::Finished {
-            return Err(Error::LeaseLost);
-        }
-        Ok(())
+    pub(super) async fn control(&self, name: &JobName, control: Control) -> Result<(), Error> {
+        self.update_lease(&self.job(name), |lease| lease.control(name, control, self.is_held(lease)))
+            .await
+            .map(drop)
+    }
+
+    fn is_held(&self, lease: &Lease) -> bool {
+        lease.holder().is_some_and(|holder| self.is_alive(holder))
+    }
+
+    /// Returns whether the host of `holder` has reported that the claim has ended.
+    fn has_withdrawn(&self, holder: Holder) -> bool {
+        let lacks_claim =
+            |(report, _): &(Claims, _)| report.claims.iter().all(|claim| claim.id != holder.claim);
+        lock(&self.hosts).get(&holder.node).is_some_and(lacks_claim)
     }
 
     /// Returns whether the process that was granted a lease should be considered alive, based on the latest
     /// report from its host.
     fn is_alive(&self, holder: Holder) -> bool {
+        if self.has_withdrawn(holder) {
+            return false;
+        } else if lock(&self.outage).excuses_silence(Instant::now()) {
+            return true;
+        }
         let transport = &self.node.planes.learning;
         let round_trip = transport.round_trips().into_iter().find(|(peer, _)| *peer == holder.node);
         let limit = self
             .lease_timeout
             .max(MIN_LEASE_ROUND_TRIPS * round_trip.map_or(Duration::ZERO, |(_, time)| time));
-        match lock(&self.hosts).get(&holder.node) {
-            Some((report, at)) => {
-                at.elapsed() < limit && report.claims.iter().any(|claim| claim.id == holder.claim)
-            }
+        let reported = lock(&self.hosts).get(&holder.node).map(|(_, at)| *at);
+        match (reported, holder.timeout_ms.map(Duration::from_millis)) {
+            (_, Some(own)) => reported.unwrap_or(self.since).elapsed() < limit.max(own),
+            (Some(at), None) => at.elapsed() < limit,
             // The holder's host has not reported to this new leader yet. A live host reports as soon as it
             // learns of the leader, so allow only part of the lease timeout. Allow no time at all if the host
             // is disconnected. That check detects a crashed daemon, because the requests that were sent to it
             // during the election have failed.
-            None => {
+            (None, None) => {
                 let is_connected = holder.node == self.node.id()
                     || self.node.planes.replication.connected().borrow().contains(&holder.node);
                 // Allow less time if the holder runs on the previous leader's host. Unless that host
@@ -260,6 +339,11 @@ impl Leader {
     /// Renews or grants the leases that host `from` claims. Returns the state of each claim by id, omitting
     /// claims whose outcome is not known yet.
     pub(super) async fn claims(self: Arc<Self>, from: NodeId, report: Claims) -> BTreeMap<u64, LeaseState> {
+        for claim in report.claims.iter().chain(&report.ended) {
+            if let Some(error) = claim.token.zip(claim.error.clone()) {
+                *lock(&self.job(&claim.job).error) = Some(error);
+            }
+        }
         {
             let mut hosts = lock(&self.hosts);
             let is_newer = |(known, _): &(Claims, _)| {
@@ -301,12 +385,22 @@ impl Leader {
         // quorum, so waiting for it would make the hosts' lease reports pile up.
         let mut writer = job.lease.try_writer()?;
         let lease = writer.read().await.ok()?;
-        if let Some(state) = lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder)) {
+        let answer = || lease.answer(from, &claim, self.epoch, |holder| self.is_alive(holder));
+        let is_silent = |holder: Holder| holder != claim.holder(from) && !self.has_withdrawn(holder);
+        if answer().is_none() && lease.holder().is_some_and(is_silent) {
+            // This leader may be the one that is cut off. Its grant would then take effect when the quorum
+            // returns, and end the lease of a trainer that never failed.
+            let confirmed = self.node.store.confirm(self.epoch, Confirmation::Index).await;
+            if confirmed.is_err() {
+                lock(&self.outage).record(Instant::now());
+            }
+        }
+        if let Some(state) = answer() {
             return Some(state);
         }
-        let granted = lease.next(Status::Granted(Holder { node: from, claim: claim.id }, self.epoch));
-        writer.write(granted, self.empty_blob().await.ok()?).await.ok()?;
+        let granted = lease.grant(&claim.job, claim.holder(from), self.epoch, job.error_of(&lease));
+        writer.write(granted.clone(), self.empty_blob().await.ok()?).await.ok()?;
         tracing::info!(job = %claim.job, node = %from, token = granted.token, "lease granted");
-        Some(LeaseState::Held { token: granted.token })
+        granted.answer(from, &claim, self.epoch, |_| true)
     }
 }

@@ -4,15 +4,20 @@
 //! claims to the leader several times a second. The leader grants the lease by writing a record to the
 //! replicated store, and the record's version is the fencing token. A lease therefore survives a failover.
 //! Safety does not depend on clocks: a timeout only decides when the lease goes to the next claimant.
+//!
+//! The same record says how the last lease ended, from which the [`JobState`] follows.
+
+use std::fmt;
 
 use replication::{Digest, EPOCH_BOUND_KEY, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::JobName;
 use super::register::Versioned;
+use super::{JobName, RELEASED};
 
 const LEASE_KEY: &str = "lease";
+const MAX_ERROR_CHARS: usize = 300;
 
 /// The state of a training process's request for a job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -25,6 +30,9 @@ pub enum LeaseState {
         /// The fencing token, which the holder sends with its writes. It is greater than the token of every
         /// earlier lease of the job.
         token: u64,
+        /// Whether an operator has stopped the job. The holder should save, and then release the lease.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        stop: bool,
     },
     /// The lease has ended.
     Lost {
@@ -43,6 +51,90 @@ impl LeaseState {
     }
 }
 
+/// What a job is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum JobState {
+    /// No trainer has started yet, or a standby is about to take over.
+    Waiting,
+    /// A trainer holds the lease.
+    Running,
+    /// An operator has stopped the job, or its trainer was stopped by a signal and there is no standby.
+    Stopped,
+    /// The trainer has failed or disappeared, and there is no standby.
+    Failed,
+    /// Training is complete.
+    Finished,
+}
+
+impl JobState {
+    /// All states.
+    pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
+}
+
+impl fmt::Display for JobState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+            Self::Finished => "finished",
+        })
+    }
+}
+
+/// A job as its operator sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct JobStatus {
+    /// The job.
+    pub job: JobName,
+    /// What the job is doing.
+    pub state: JobState,
+    /// The node on which the trainer runs.
+    #[schema(value_type = Option<u64>)]
+    pub host: Option<NodeId>,
+    /// The node of each trainer that waits for the lease.
+    #[schema(value_type = Vec<u64>)]
+    pub standbys: Vec<NodeId>,
+    /// The round of the newest checkpoint.
+    pub round: Option<u64>,
+    /// The time since the job last stored a checkpoint. It is only as accurate as the hosts' clocks.
+    pub checkpoint_age_s: Option<u64>,
+    /// How many trainers have started after the first.
+    pub restarts: u64,
+    /// The most recent failure of a trainer or of a save.
+    pub last_error: Option<String>,
+}
+
+/// How a holder ends its lease.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Release {
+    /// Training is complete. The job gets no new lease until it is resumed, rolled back or deleted.
+    Finished,
+    /// The trainer was told to stop. A standby may continue.
+    Stopped,
+    /// The trainer has failed with this error. A standby may continue.
+    Failed(String),
+}
+
+/// An operator's request to a job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Control {
+    /// Grants no new lease, and asks the holder to stop. With `force`, ends the holder's lease at once.
+    Stop {
+        /// Whether the holder gets no time to save.
+        force: bool,
+    },
+    /// Lets a stopped or finished job run again.
+    Resume,
+}
+
+/// Makes a trainer's error message fit for a record and for an operator's terminal: one short line.
+pub(super) fn error_line(error: &str) -> String {
+    error.trim().chars().take(MAX_ERROR_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
 /// A training process's request for a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Claim {
@@ -51,6 +143,18 @@ pub(super) struct Claim {
     pub(super) job: JobName,
     /// The fencing token, once the process has been told that it holds the lease.
     pub(super) token: Option<u64>,
+    /// The lease timeout, if the process has set one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) timeout_ms: Option<u64>,
+    /// Why the holder's last save failed, or why its host ended the lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<String>,
+}
+
+impl Claim {
+    pub(super) fn holder(&self, node: NodeId) -> Holder {
+        Holder { node, claim: self.id, timeout_ms: self.timeout_ms }
+    }
 }
 
 /// A host's periodic report to the leader, which lists all its current claims.
@@ -61,12 +165,17 @@ pub(super) struct Claims {
     /// Increases with each report of that process, so that the leader can ignore an outdated report.
     pub(super) sequence: u64,
     pub(super) claims: Vec<Claim>,
+    /// The leases that the host has ended since its last report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) ended: Vec<Claim>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Holder {
     pub(super) node: NodeId,
     pub(super) claim: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) timeout_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,13 +184,25 @@ pub(super) enum Status {
     Free,
     /// The lease was granted to this holder by the leader of this epoch. The holder may have exited since.
     Granted(Holder, Epoch),
+    Stopped,
+    Failed,
     Finished,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Lease {
+    /// The job, which the name of the record's slot does not reveal. `None` if the job does not exist.
+    pub(super) job: Option<JobName>,
     pub(super) token: u64,
+    /// The number of writes since `token` changed.
+    amendments: u64,
     pub(super) status: Status,
+    /// Whether an operator has stopped the job.
+    is_stopped: bool,
+    /// The number of trainers that have held the lease.
+    starts: u64,
+    last_error: Option<String>,
 }
 
 impl Versioned for Lease {
@@ -90,7 +211,7 @@ impl Versioned for Lease {
     }
 
     fn version(&self) -> u64 {
-        self.token
+        self.token + self.amendments
     }
 
     fn metadata(&self, _data: Digest) -> Metadata {
@@ -103,31 +224,124 @@ impl Versioned for Lease {
 }
 
 impl Lease {
-    pub(super) fn next(self, status: Status) -> Self {
-        Self { token: self.token + 1, status }
+    /// Returns the record that ends the current lease.
+    fn next(&self, status: Status) -> Self {
+        Self { token: self.version() + 1, amendments: 0, status, ..self.clone() }
     }
 
-    pub(super) fn holder(self) -> Option<Holder> {
+    pub(super) fn holder(&self) -> Option<Holder> {
         match self.status {
             Status::Granted(holder, _) => Some(holder),
-            Status::Free | Status::Finished => None,
+            Status::Free | Status::Stopped | Status::Failed | Status::Finished => None,
         }
     }
 
-    pub(super) fn is_held_by(self, node: NodeId, token: u64) -> bool {
+    pub(super) fn is_held_by(&self, node: NodeId, token: u64) -> bool {
         self.token == token && self.holder().is_some_and(|holder| holder.node == node)
+    }
+
+    /// Returns the job's last error. `reported` is the last error that the holder's host has reported.
+    fn last_error(&self, is_alive: bool, reported: Option<String>) -> Option<String> {
+        let vanished = self.holder().filter(|_| !is_alive && !self.is_stopped).map(|holder| {
+            format!("the trainer on node {} exited or lost its host without releasing the lease", holder.node)
+        });
+        reported.or(vanished).or_else(|| self.last_error.clone())
+    }
+
+    /// Returns the record that grants the lease to `holder`, in place of a holder that is gone.
+    pub(super) fn grant(
+        &self,
+        job: &JobName,
+        holder: Holder,
+        epoch: Epoch,
+        reported: Option<String>,
+    ) -> Self {
+        let is_repeat = self.holder() == Some(holder);
+        Self {
+            job: Some(job.clone()),
+            starts: self.starts + u64::from(!is_repeat),
+            last_error: self.last_error(is_repeat, reported),
+            ..self.next(Status::Granted(holder, epoch))
+        }
+    }
+
+    pub(super) fn release(&self, release: &Release, reported: Option<String>) -> Self {
+        let (status, error) = match release {
+            Release::Finished => (Status::Finished, reported),
+            Release::Stopped => (Status::Stopped, reported),
+            Release::Failed(error) => (Status::Failed, Some(error_line(error))),
+        };
+        Self { last_error: self.last_error(true, error), ..self.next(status) }
+    }
+
+    /// Returns the record that carries out `control`, or `None` if nothing changes.
+    pub(super) fn control(&self, job: &JobName, control: Control, is_alive: bool) -> Option<Self> {
+        let amended = Self { amendments: self.amendments + 1, ..self.clone() };
+        let next = match (control, self.status) {
+            (Control::Stop { .. }, Status::Finished) => return None,
+            (Control::Stop { force }, Status::Granted(..)) if force || !is_alive => {
+                self.next(Status::Stopped)
+            }
+            (Control::Resume, Status::Stopped | Status::Finished) => self.next(Status::Free),
+            (Control::Resume, Status::Granted(..)) if self.is_stopped && !is_alive => self.next(Status::Free),
+            _ if self.is_stopped == (control != Control::Resume) => return None,
+            _ => amended,
+        };
+        Some(Self { job: Some(job.clone()), is_stopped: control != Control::Resume, ..next })
+    }
+
+    /// Returns the record that ends the lease for a rollback, or `None` if nothing changes.
+    pub(super) fn revoke(&self) -> Option<Self> {
+        (self.status != Status::Free).then(|| self.next(Status::Free))
+    }
+
+    /// Returns the record of a deleted job, or `None` if nothing changes. The tokens keep growing.
+    pub(super) fn delete(&self) -> Option<Self> {
+        let exists = self.job.is_some() || self.status != Status::Free;
+        exists.then(|| Self { token: self.version() + 1, ..Self::default() })
+    }
+
+    /// Returns the status of `job`, without its checkpoints. `claimants` are all who claim its lease.
+    pub(super) fn describe(
+        &self,
+        job: JobName,
+        is_alive: bool,
+        claimants: &[Holder],
+        reported: Option<String>,
+    ) -> JobStatus {
+        let standbys = claimants.iter().filter(|claimant| Some(**claimant) != self.holder());
+        let standbys: Vec<NodeId> = standbys.map(|claimant| claimant.node).collect();
+        let state = match self.status {
+            Status::Finished => JobState::Finished,
+            Status::Granted(..) if is_alive => JobState::Running,
+            _ if self.is_stopped => JobState::Stopped,
+            _ if !standbys.is_empty() => JobState::Waiting,
+            Status::Free => JobState::Waiting,
+            Status::Stopped => JobState::Stopped,
+            Status::Granted(..) | Status::Failed => JobState::Failed,
+        };
+        JobStatus {
+            job,
+            state,
+            host: self.holder().filter(|_| is_alive).map(|holder| holder.node),
+            standbys,
+            round: None,
+            checkpoint_age_s: None,
+            restarts: self.starts.saturating_sub(1),
+            last_error: self.last_error(is_alive, reported),
+        }
     }
 
     /// Returns how the leader of `epoch` answers the `claim` of `node`. Returns `None` if the claimant should
     /// get the lease, but the leader must first write the grant to the store.
     pub(super) fn answer(
-        self,
+        &self,
         node: NodeId,
         claim: &Claim,
         epoch: Epoch,
         is_alive: impl Fn(Holder) -> bool,
     ) -> Option<LeaseState> {
-        let (claimant, held) = (Holder { node, claim: claim.id }, LeaseState::Held { token: self.token });
+        let held = LeaseState::Held { token: self.token, stop: self.is_stopped };
         let lost = |reason: String| Some(LeaseState::Lost { reason });
         match (self.status, claim.token) {
             (Status::Finished, _) => Some(LeaseState::Finished),
@@ -135,13 +349,16 @@ impl Lease {
             (Status::Granted(holder, _), Some(_)) => {
                 lost(format!("it was revoked or has expired, and is now held on node {}", holder.node))
             }
+            (_, Some(_)) if self.is_stopped => lost("the job was stopped".into()),
             (Status::Free, Some(_)) => lost("the job was rolled back or deleted".into()),
+            (Status::Stopped | Status::Failed, Some(_)) => lost(RELEASED.into()),
             // If an earlier leader wrote the grant, write it again: that write may never have been committed.
-            (Status::Granted(holder, granted), None) if holder == claimant => {
+            (Status::Granted(holder, granted), None) if holder == claim.holder(node) => {
                 (granted == epoch).then_some(held)
             }
+            (_, None) if self.is_stopped => Some(LeaseState::Waiting),
             (Status::Granted(holder, _), None) => is_alive(holder).then_some(LeaseState::Waiting),
-            (Status::Free, None) => None,
+            (Status::Free | Status::Stopped | Status::Failed, None) => None,
         }
     }
 }

@@ -12,17 +12,20 @@
 //!   leader    manages both, during one epoch            claims     this host's requests for leases
 //!   register  one value in one slot of the store        readiness  whether the store is open yet
 //!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
-//!   copies    which hosts have a checkpoint's data
+//!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
+//!   holder    a lease holder's writes, which may wait for a quorum
 //! ```
 
 mod catalog;
 mod claims;
 mod copies;
 mod fitness;
+mod holder;
 mod leader;
 mod lease;
 mod monitor;
 mod name;
+mod outage;
 mod readiness;
 mod register;
 
@@ -40,20 +43,21 @@ use replication::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::catalog::{Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, Retention, Stored};
-use self::claims::LocalClaims;
-pub(crate) use self::claims::NO_PROGRESS;
-pub use self::claims::{Activity, LeaseClaim};
+pub use self::claims::{Activity, LeaseClaim, Terms};
+use self::claims::{LocalClaims, Upload};
+pub(crate) use self::claims::{NO_PROGRESS, RELEASED};
 use self::copies::Census;
 pub use self::copies::Copies;
 use self::fitness::Fitness;
 use self::leader::Leader;
 use self::lease::Claims;
-pub use self::lease::LeaseState;
+pub use self::lease::{Control, JobState, JobStatus, LeaseState, Release};
 pub use self::name::{JobName, MAX_NAME_BYTES};
+use self::outage::Outage;
 pub use self::readiness::Readiness;
 use self::register::Versioned as _;
 use crate::rpc::{self, Reply, reply};
@@ -98,6 +102,9 @@ pub enum Use {
 /// A callback that receives the jobs' checkpoint reads and writes, for measurements. It must not block.
 pub type Observer = Arc<dyn Fn(Use) + Send + Sync>;
 
+/// Returns the time in seconds since 1970. It is only shown to operators; no decision depends on it.
+pub type Clock = fn() -> u64;
+
 /// The condition under which a checkpoint write is accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fence {
@@ -130,10 +137,16 @@ enum Request {
     Claims(Claims),
     /// Asks any host whether it has an intact copy of each of these blobs.
     Holds(Vec<Digest>),
-    Finish {
+    Release {
         job: JobName,
         token: u64,
+        release: Release,
     },
+    Control {
+        job: JobName,
+        control: Control,
+    },
+    Statuses,
 }
 
 /// Returns the newest checkpoint, across all jobs, whose data this node stores locally. Intended for tools
@@ -193,7 +206,11 @@ async fn read(node: &Node, catalog: &Catalog, stored: &Stored) -> Result<PinnedB
 pub struct Jobs {
     node: Node,
     lease_timeout: Duration,
+    clock: Clock,
     observer: Observer,
+    outage: Arc<Mutex<Outage>>,
+    /// Notified when a checkpoint is deferred.
+    deferred: Notify,
     claims: Arc<LocalClaims>,
     leader: Mutex<Option<Arc<Leader>>>,
     /// The most recent leader other than this node.
@@ -214,11 +231,14 @@ impl Jobs {
     /// lease goes to another claimant. `nonce` seeds the claim ids and should be a new random number at every
     /// start.
     #[must_use]
-    pub fn new(node: Node, lease_timeout: Duration, nonce: u64, observer: Observer) -> Self {
+    pub fn new(node: Node, lease_timeout: Duration, nonce: u64, clock: Clock, observer: Observer) -> Self {
         Self {
             node,
             lease_timeout,
+            clock,
             observer,
+            outage: Arc::default(),
+            deferred: Notify::new(),
             claims: Arc::new(LocalClaims::new(nonce)),
             leader: Mutex::default(),
             followed: Mutex::default(),
@@ -296,6 +316,7 @@ impl Jobs {
                 epoch,
                 predecessor,
                 self.lease_timeout,
+                self.outage.clone(),
                 self.observer.clone(),
             ))
         };
@@ -323,7 +344,11 @@ impl Jobs {
                 reply(leader()?.change(from, &job, token, change).await?)
             }
             Request::Claims(claims) => reply(leader()?.claims(from, claims).await),
-            Request::Finish { job, token } => reply(leader()?.finish(from, &job, token).await?),
+            Request::Release { job, token, release } => {
+                reply(leader()?.release(from, &job, token, release).await?)
+            }
+            Request::Control { job, control } => reply(leader()?.control(&job, control).await?),
+            Request::Statuses => reply(leader()?.statuses((self.clock)()).await?),
         }
     }
 
@@ -348,11 +373,10 @@ impl Jobs {
         }
     }
 
-    /// Requests the lease of `job`. The returned claim reports when the lease is granted. With a
-    /// `progress_timeout`, the lease ends if its holder makes no progress (see [`Activity`]) for that long.
+    /// Requests the lease of `job`. The returned claim reports when the lease is granted.
     #[must_use]
-    pub fn claim(&self, job: JobName, progress_timeout: Option<Duration>) -> LeaseClaim {
-        self.claims.add(job, progress_timeout)
+    pub fn claim(&self, job: JobName, terms: Terms) -> LeaseClaim {
+        self.claims.add(job, terms)
     }
 
     /// Checks `fence` against this node's local state, so that a request can fail before a long transfer. The
@@ -368,13 +392,29 @@ impl Jobs {
         }
     }
 
-    /// Marks `job` as finished, and ends its lease. No new lease is granted until the job is rolled back or
-    /// deleted.
+    /// Stops or resumes `job`.
     ///
     /// # Errors
-    /// [`Error::LeaseLost`] or [`Error::Unavailable`].
-    pub async fn finish(&self, job: &JobName, token: u64) -> Result<(), Error> {
-        self.call(Request::Finish { job: job.clone(), token }).await
+    /// [`Error::Unavailable`].
+    pub async fn control(&self, job: &JobName, control: Control) -> Result<(), Error> {
+        self.call(Request::Control { job: job.clone(), control }).await
+    }
+
+    /// Returns the status of every job that has a checkpoint or has had a trainer, sorted by name.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if no leader answers within a few seconds, because only the leader knows which
+    /// trainers are alive.
+    pub async fn statuses(&self) -> Result<Vec<JobStatus>, Error> {
+        let timers = Timers::new(self.node.planes.learning.clone());
+        let answer =
+            timers.reply(copies::REPLY_TIMEOUT, self.try_call(Request::Statuses)).await.ok().flatten();
+        answer.unwrap_or_else(|| {
+            Err(Error::Unavailable(
+                "the state of the jobs is unknown, because no leader answers; see `checkpoint-store status`"
+                    .into(),
+            ))
+        })
     }
 
     /// Runs forever. Renews this host's leases, and gives up leases and leadership while the host has a
@@ -384,6 +424,7 @@ impl Jobs {
             biased;
             never = Box::pin(self.monitor()) => never,
             never = self.report_claims() => never,
+            never = Box::pin(self.store_deferred()) => never,
         }
     }
 
@@ -445,9 +486,19 @@ impl Jobs {
         blob: &PinnedBlob,
         metric: Option<f64>,
     ) -> Result<Stored, Error> {
+        let upload = Upload { round, blob: blob.clone(), metric };
+        match fence {
+            Fence::Lease(token) => Box::pin(self.commit_leased(job, token, &upload)).await,
+            _ => self.send(job, fence, &upload).await,
+        }
+    }
+
+    /// Has the leader commit `upload`.
+    async fn send(&self, job: &JobName, fence: Fence, upload: &Upload) -> Result<Stored, Error> {
+        let Upload { round, ref blob, metric } = *upload;
         let content =
             Content { digest: blob.digest(), bytes: blob.size(), is_folder: blob.files().is_some() };
-        let change = Change::Put { round, content, metric };
+        let change = Change::Put { round, content, metric, unix_s: (self.clock)() };
         let catalog = match fence {
             Fence::Epoch(epoch) => {
                 Box::pin(self.as_leader_of(epoch)?.change(epoch.node, job, None, change)).await?

@@ -280,7 +280,7 @@ impl Cluster {
         };
         let running = Node::start(config).await?;
         let lease_timeout = Duration::from_nanos(self.settings.shared.election_timeout_hi_ns);
-        let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, Arc::new(drop)));
+        let jobs = Arc::new(Jobs::new(running.clone(), lease_timeout, nonce << 32, || 0, Arc::new(drop)));
         learning.serve(jobs.clone());
         self.host(node).jobs = Some(jobs.clone());
         self.host(node).lost = false;

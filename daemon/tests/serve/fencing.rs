@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, LeaseClaim, LeaseState};
+use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, LeaseClaim, LeaseState, Terms};
 use replication::NodeId;
 use replication::conformance::simulate;
 use tokio::time::{sleep, timeout};
@@ -25,10 +25,10 @@ struct Holder {
 impl Holder {
     async fn on(cluster: &Cluster, node: NodeId, job: &JobName) -> Self {
         let jobs = cluster.ready(node).await;
-        let mut claim = jobs.claim(job.clone(), None);
+        let mut claim = jobs.claim(job.clone(), Terms::default());
         let state = timeout(BOUND, claim.state.wait_for(|state| *state != LeaseState::Waiting)).await;
         let state = state.unwrap().unwrap().clone();
-        let LeaseState::Held { token } = state else { panic!("{state:?}") };
+        let LeaseState::Held { token, .. } = state else { panic!("{state:?}") };
         Self { jobs, job: job.clone(), token, _claim: claim }
     }
 

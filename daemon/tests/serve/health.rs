@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Fence, LeaseState};
+use checkpoint_store::jobs::{Fence, LeaseState, Terms};
 use replication::NodeId;
 use replication::conformance::{parameters, simulate};
 use replication::storage::DiskFault;
@@ -167,7 +167,10 @@ fn a_slow_disk_costs_neither_leadership_nor_a_lease() {
         keep_putting(&holder, token);
         for _ in 0..40 {
             sleep(Duration::from_secs(1)).await;
-            assert_eq!((holder.jobs.problem(), state(&holder)), (None, LeaseState::Held { token }));
+            assert_eq!(
+                (holder.jobs.problem(), state(&holder)),
+                (None, LeaseState::Held { token, stop: false })
+            );
         }
         repair(cluster);
         let stored = async || {
@@ -196,7 +199,7 @@ fn a_fault_of_all_hosts_does_not_pass_leadership_and_leases_around() {
                     sleep(RETRY_PAUSE).await;
                 }
                 for trainer in trainers.iter_mut().filter(|trainer| state(trainer).is_final()) {
-                    trainer.claim = trainer.jobs.claim(job(), None);
+                    trainer.claim = trainer.jobs.claim(job(), Terms::default());
                 }
                 let epochs: Vec<_> = trainers.iter().map(|trainer| trainer.jobs.leader()).collect();
                 seen.push((epochs, trainers.iter().map(state).collect::<Vec<_>>()));
@@ -220,7 +223,7 @@ fn a_lease_outlasts_a_short_loss_of_quorum_although_its_puts_fail() {
             }
             keep_putting(&holder, token);
             sleep(Duration::from_secs(25)).await;
-            assert_eq!(state(&holder), LeaseState::Held { token });
+            assert_eq!(state(&holder), LeaseState::Held { token, stop: false });
             assert_eq!(holder.jobs.problem().is_some(), blocks_ports);
         });
     }
@@ -272,7 +275,7 @@ fn a_slow_put_is_progress_while_any_host_moves_its_bytes() {
             let (token, begun) = (holder.token().await, Instant::now());
             holder.jobs.put(&job(), 2, Fence::Lease(token), parameters(2, 600_000)).await.unwrap();
             assert!(begun.elapsed() > 3 * PROGRESS_TIMEOUT, "{:?}", begun.elapsed());
-            assert_eq!(state(&holder), LeaseState::Held { token });
+            assert_eq!(state(&holder), LeaseState::Held { token, stop: false });
         });
     }
 }

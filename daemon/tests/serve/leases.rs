@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Change, Fence, JobName, Jobs, LeaseClaim, LeaseState};
+use checkpoint_store::jobs::{
+    Change, Control, Fence, JobName, JobState, JobStatus, Jobs, LeaseClaim, LeaseState, Release, Terms,
+};
 use replication::NodeId;
 use replication::conformance::simulate;
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +33,7 @@ impl Trainer {
         progress_timeout: Option<Duration>,
     ) -> Self {
         let jobs = cluster.ready(node).await;
-        Self { claim: jobs.claim(job.clone(), progress_timeout), jobs, job }
+        Self { claim: jobs.claim(job.clone(), Terms { progress_timeout, ..Terms::default() }), jobs, job }
     }
 
     pub(crate) async fn until(&mut self, wanted: impl Fn(&LeaseState) -> bool) -> LeaseState {
@@ -40,7 +42,7 @@ impl Trainer {
 
     pub(crate) async fn token(&mut self) -> u64 {
         match self.until(|state| *state != LeaseState::Waiting).await {
-            LeaseState::Held { token } => token,
+            LeaseState::Held { token, .. } => token,
             state => panic!("{state:?}"),
         }
     }
@@ -177,7 +179,7 @@ fn a_finished_job_runs_again_only_after_a_rollback_which_also_ends_a_lease() {
         let token = first.token().await;
         first.put(token, 2).await.unwrap();
         for _ in 0..2 {
-            first.jobs.finish(&job(), token).await.unwrap();
+            first.jobs.release(&job(), token, Release::Finished).await.unwrap();
         }
         cluster.kill(leader);
         assert_eq!(Trainer::on(cluster, two).await.until(LeaseState::is_final).await, LeaseState::Finished);
@@ -214,4 +216,105 @@ fn a_lease_is_kept_for_ten_minutes_on_a_slow_link_that_is_busy() {
         }
         assert_eq!(*standby.claim.state.borrow(), LeaseState::Waiting);
     });
+}
+
+async fn status(cluster: &Cluster, jobs: &Jobs, wanted: JobState) -> JobStatus {
+    let found = async || jobs.statuses().await.ok()?.pop().filter(|status| status.state == wanted);
+    cluster.until(&format!("the job to be {wanted}"), found).await
+}
+
+#[test]
+fn the_state_of_a_job_tells_a_crash_from_a_stop_and_survives_the_leader() {
+    on_every_store(async |cluster, [leader, one, two]| {
+        let jobs = cluster.ready(two).await;
+        assert_eq!(status(cluster, &jobs, JobState::Waiting).await.round, Some(1));
+        let mut crashing = Trainer::on(cluster, one).await;
+        crashing.token().await;
+        drop(crashing);
+        let error = status(cluster, &jobs, JobState::Failed).await.last_error.unwrap();
+        assert!(error.contains(&format!("on node {one} exited")), "{error}");
+
+        let mut first = Trainer::on(cluster, one).await;
+        let token = first.token().await;
+        let mut standby = Trainer::on(cluster, two).await;
+        jobs.control(&job(), Control::Stop { force: false }).await.unwrap();
+        first.until(|state| *state == LeaseState::Held { token, stop: true }).await;
+        first.put(token, 2).await.unwrap();
+        first.jobs.release(&job(), token, Release::Stopped).await.unwrap();
+        cluster.kill(leader);
+        sleep(BOUND).await;
+        let stopped = status(cluster, &jobs, JobState::Stopped).await;
+        assert_eq!((stopped.round, stopped.standbys, stopped.restarts), (Some(2), vec![two], 1));
+
+        jobs.control(&job(), Control::Resume).await.unwrap();
+        let token = standby.token().await;
+        assert_eq!(status(cluster, &jobs, JobState::Running).await.host, Some(two));
+        jobs.report_error(&job(), token, "no\nspace").unwrap();
+        assert!(matches!(jobs.release(&job(), token, Release::Finished).await, Err(Error::Refused(_))));
+        jobs.release(&job(), token, Release::Failed("no\nGPU".into())).await.unwrap();
+        assert_eq!(status(cluster, &jobs, JobState::Failed).await.last_error.unwrap(), "no GPU");
+        jobs.change(&job(), Change::Delete).await.unwrap();
+        assert_eq!(jobs.statuses().await.unwrap(), []);
+    });
+}
+
+#[test]
+fn a_trainer_keeps_its_lease_through_an_outage_and_its_newest_checkpoint_is_stored_afterwards() {
+    for outage_s in [4, 60] {
+        on_every_store(async |cluster, [leader, one, two]| {
+            // Only Raft's leader confirms its quorum before it passes a lease on.
+            if !cluster.settings.name().starts_with("raft") {
+                return;
+            }
+            println!("an outage of {outage_s} s");
+            let mut holder = Trainer::on(cluster, one).await;
+            let token = holder.token().await;
+            let _standbys = [Trainer::on(cluster, leader).await, Trainer::on(cluster, two).await];
+            cluster.network(|plane| cluster.nodes.iter().for_each(|node| plane.isolate(*node)));
+            let end = Instant::now() + Duration::from_secs(outage_s);
+            for round in (2..=3).filter(|_| outage_s > 30) {
+                let mut upload = holder.jobs.store().blobs().upload_file();
+                upload.write(&value(round)).await.unwrap();
+                let blob = upload.finish().await.unwrap();
+                assert_eq!(
+                    holder.jobs.commit_or_defer(&job(), Some(round), token, blob, None).await,
+                    Ok(None)
+                );
+            }
+            tokio::time::sleep_until(end).await;
+            // The trainer's host is the last to reconnect.
+            cluster.network(|plane| {
+                plane.repair();
+                plane.isolate(one);
+            });
+            sleep(Duration::from_secs(2)).await;
+            cluster.network(|plane| plane.repair());
+            sleep(BOUND).await;
+            assert_eq!(*holder.claim.state.borrow(), LeaseState::Held { token, stop: false });
+            let (newest, _) = read(&holder.jobs, &job(), None, Some(token)).await.unwrap().unwrap();
+            assert_eq!(newest.round, if outage_s > 30 { 3 } else { 1 });
+        });
+    }
+}
+
+#[test]
+fn a_longer_lease_timeout_outlasts_a_cut_even_if_the_trainers_host_was_the_leader() {
+    for is_leader in [false, true] {
+        on_every_store(async |cluster, [leader, one, two]| {
+            let (host, limit) = (if is_leader { leader } else { one }, Duration::from_secs(60));
+            let mut holder = Trainer::on(cluster, host).await;
+            holder.claim = holder.jobs.claim(job(), Terms { lease_timeout: Some(limit), ..Terms::default() });
+            let token = holder.token().await;
+            let mut standby = Trainer::on(cluster, two).await;
+            cluster.network(|plane| plane.isolate(host));
+            sleep(limit * 2 / 3).await;
+            cluster.network(|plane| plane.repair());
+            holder.put(token, 2).await.unwrap();
+            sleep(limit).await;
+            cluster.network(|plane| plane.isolate(host));
+            sleep(limit * 9 / 10).await;
+            assert_eq!(*standby.claim.state.borrow(), LeaseState::Waiting);
+            standby.token().await;
+        });
+    }
 }

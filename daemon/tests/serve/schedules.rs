@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use checkpoint_store::Error;
-use checkpoint_store::jobs::{Copies, Fence, JobName, Jobs, LeaseState, Retention};
+use checkpoint_store::jobs::{Copies, Fence, JobName, Jobs, LeaseState, Retention, Terms};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -174,11 +174,11 @@ impl Trainer {
 
     /// Resumes the job and trains until this host is killed or loses its right to write.
     async fn train(&mut self, jobs: &Arc<Jobs>) -> Result<(), Error> {
-        let mut claim = self.uses_lease.then(|| jobs.claim(self.job.name.clone(), None));
+        let mut claim = self.uses_lease.then(|| jobs.claim(self.job.name.clone(), Terms::default()));
         let (fence, token) = match &mut claim {
             Some(claim) => {
                 match *claim.state.wait_for(|state| *state != LeaseState::Waiting).await.unwrap() {
-                    LeaseState::Held { token } => (Fence::Lease(token), Some(token)),
+                    LeaseState::Held { token, .. } => (Fence::Lease(token), Some(token)),
                     _ => return Err(Error::LeaseLost),
                 }
             }
