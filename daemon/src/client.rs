@@ -23,10 +23,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::folder::{self, Exclude, OWN_FILES, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR};
-use crate::jobs::{JobName, LeaseState};
+use crate::jobs::{JobName, LeaseState, Terms};
 
 /// Pause before a request is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a daemon may take from its start until it listens.
+const DAEMON_START: Duration = Duration::from_secs(5);
 /// How long the client waits for a lease update before it considers the daemon hung. The daemon sends the
 /// lease's state every 5 s, so this allows three missed updates.
 const LEASE_SILENCE: Duration = Duration::from_secs(15);
@@ -41,22 +43,27 @@ pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
     error.downcast_ref::<Problem>().map(|problem| problem.error)
 }
 
-/// Repeats `attempt` while the cluster is unavailable, until `patience` has passed since the first failure.
+/// Repeats `attempt` while the cluster is unavailable, until `patience` has passed since the first failure. Also
+/// waits briefly for a daemon that is just starting.
 pub(crate) async fn patiently<T>(
     patience: Duration,
     attempt: impl AsyncFn() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let mut failed_at = None;
     loop {
-        match attempt().await {
-            Err(error)
-                if matches!(code_of(&error), Some(Code::Unavailable | Code::NotReady))
-                    && failed_at.get_or_insert_with(Instant::now).elapsed() < patience =>
-            {
-                sleep(RETRY_INTERVAL).await
-            }
-            outcome => return outcome,
+        let error = match attempt().await {
+            Err(error) => error,
+            done => return done,
+        };
+        let limit = match code_of(&error) {
+            Some(Code::Unavailable | Code::NotReady) => patience,
+            _ if error.is::<NoAnswer>() => patience.min(DAEMON_START),
+            _ => Duration::ZERO,
+        };
+        if failed_at.get_or_insert_with(Instant::now).elapsed() >= limit {
+            return Err(error);
         }
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -125,13 +132,12 @@ impl Client {
     }
 
     /// Requests the lease of `job`. Dropping the returned claim withdraws the request or releases the lease.
-    pub(crate) async fn claim(
-        &self,
-        job: &JobName,
-        progress_timeout: Option<Duration>,
-    ) -> anyhow::Result<Claim> {
-        let request =
-            serde_json::json!({ "progress_timeout_s": progress_timeout.map(|limit| limit.as_secs_f64()) });
+    pub(crate) async fn claim(&self, job: &JobName, terms: Terms) -> anyhow::Result<Claim> {
+        let request = serde_json::json!({
+            "progress_timeout_s": terms.progress_timeout.map(|limit| limit.as_secs_f64()),
+            "lease_timeout_s": terms.lease_timeout.map(|limit| limit.as_secs_f64()),
+            "folders_only": terms.folders_only,
+        });
         let response = self
             .send(Method::POST, &format!("/v1/jobs/{job}/lease"), JSON, request.to_string().into())
             .await?;
@@ -140,7 +146,7 @@ impl Client {
 
     /// Stores the file or folder at `path`, and repeats the request while the cluster is unavailable, for up
     /// to `patience`. The folder is scanned only once, so that every attempt sends the same checkpoint even
-    /// if a log grows.
+    /// if a log grows. Under a lease, returns `None` if the daemon keeps the checkpoint until it has a quorum.
     pub(crate) async fn put(
         &self,
         job: &JobName,
@@ -149,7 +155,7 @@ impl Client {
         put: Put,
         patience: Duration,
         bar: &ProgressBar,
-    ) -> anyhow::Result<CheckpointInfo> {
+    ) -> anyhow::Result<Option<CheckpointInfo>> {
         let source = Arc::new(Source::scan(path, exclude)?);
         patiently(patience, async || self.upload(job, source.clone(), put, bar).await).await
     }
@@ -160,12 +166,12 @@ impl Client {
         source: Arc<Source>,
         put: Put,
         bar: &ProgressBar,
-    ) -> anyhow::Result<CheckpointInfo> {
+    ) -> anyhow::Result<Option<CheckpointInfo>> {
         bar.reset();
         bar.set_length(source.bytes());
         let round = put.round.map_or("next".into(), |round| round.to_string());
         let query = [
-            put.lease.map(|token| format!("lease={token}")),
+            put.lease.map(|token| format!("lease={token}&defer=true")),
             put.metric.map(|metric| format!("metric={metric:e}")),
         ];
         let url = format!(

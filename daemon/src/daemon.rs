@@ -61,6 +61,8 @@ pub struct Daemon {
     pub listen: Endpoint,
     /// An optional second address that serves the read-only status routes without authentication.
     pub monitor: Option<SocketAddr>,
+    /// How long the trainers on this host may take to save when the daemon is stopped.
+    pub grace: Duration,
 }
 
 /// Handles to a running daemon, for an application that runs alongside it.
@@ -178,6 +180,17 @@ impl Daemon {
             reason = node.failure() => Err(anyhow!(reason)),
             ended = application(running) => ended,
         };
+        // A machine that is preempted or shut down signals the daemon together with the trainer.
+        if ended.is_ok()
+            && cluster.roster().host(self.node).is_some()
+            && let Some(drained) = jobs.drain()
+        {
+            log(format!("waiting up to {:?} for this host's trainers to save and stop", self.grace));
+            tokio::select! {
+                _ = timeout(self.grace, drained) => {}
+                _ = tokio::signal::ctrl_c() => {}
+            }
+        }
         if ended.is_ok() && jobs.own_epoch().is_ok() && !node.store.candidates().is_empty() {
             // If the leadership transfer fails, the other hosts elect a leader after their election timeout.
             let _ = timeout(TRANSFER_TIMEOUT, jobs.step_down(None)).await;

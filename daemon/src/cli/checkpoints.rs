@@ -1,6 +1,7 @@
-//! The subcommands that manage a job's checkpoints: `ls`, `get`, `put`, `rollback`, `pin`, `unpin`, `retain`
-//! and `rm`.
+//! The subcommands that manage a job's checkpoints: `ls`, `get`, `put`, `rollback`, `pin`, `unpin` and
+//! `retain`.
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -10,15 +11,20 @@ use serde_json::json;
 
 use super::{Connection, PATIENCE, progress_bar, say, say_json, say_table, stop_signal};
 use crate::BadInput;
-use crate::client::{Client, Put, patiently};
+use crate::client::{Client, NoAnswer, Put, code_of, patiently};
 use crate::cluster::{Role, Status};
 use crate::folder::Exclude;
-use crate::http::{CheckpointInfo, size};
+use crate::http::{CheckpointInfo, Code, size};
 use crate::jobs::{JobName, MAX_RETAINED, MAX_ROUND, Mode, Retention};
 
-/// The environment variables through which `run` passes the job name and the lease token to its command.
+/// The environment variables through which `run` passes the job name, the lease token and its folder to its
+/// command.
 pub(super) const JOB_VARIABLE: &str = "CHECKPOINT_STORE_JOB";
 pub(super) const LEASE_VARIABLE: &str = "CHECKPOINT_STORE_LEASE";
+pub(super) const DIR_VARIABLE: &str = "CHECKPOINT_STORE_DIR";
+
+pub(super) const DEFERRED: &str =
+    "warning: the cluster is unavailable, so this host keeps the checkpoint, and replicates it when it can";
 
 #[derive(Debug, Args)]
 pub(super) struct JobArgs {
@@ -30,7 +36,7 @@ pub(super) struct JobArgs {
 }
 
 impl JobArgs {
-    async fn call<T: serde::de::DeserializeOwned>(
+    pub(super) async fn call<T: serde::de::DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -41,19 +47,21 @@ impl JobArgs {
     }
 
     /// Returns the lease token from the environment, if `run` started this process for the same job.
-    fn lease(&self) -> Option<u64> {
+    pub(super) fn lease(&self) -> Option<u64> {
         let is_own = std::env::var(JOB_VARIABLE).is_ok_and(|job| job == self.job.to_string());
         std::env::var(LEASE_VARIABLE).ok().filter(|_| is_own)?.parse().ok()
     }
+}
 
-    pub(super) async fn delete(self) -> anyhow::Result<()> {
-        let listed: Vec<CheckpointInfo> = self.call(Method::GET, "/checkpoints", &()).await?;
-        // Delete even if the list is empty: a job without checkpoints may still have a lease or be marked as
-        // finished.
-        self.call::<()>(Method::DELETE, "", &()).await?;
-        say(format_args!("job {}: deleted {} checkpoints", self.job, listed.len()));
-        Ok(())
-    }
+/// Warns of a failed put under `run`, and makes it the job's last error. The trainer continues, because its next
+/// put may succeed, and killing it would lose more.
+pub(super) async fn report_failed_put(client: &Client, job: &JobName, token: u64, error: &anyhow::Error) {
+    let _ =
+        writeln!(std::io::stderr(), "checkpoint-store: warning: the checkpoint was not stored: {error:#}");
+    let (path, body) =
+        (format!("/v1/jobs/{job}/progress?lease={token}"), json!({ "error": format!("{error:#}") }));
+    // If this fails too, the lease has ended.
+    let _ = client.call::<()>(Method::POST, &path, &body).await;
 }
 
 async fn warn_if_stale(client: &Client) {
@@ -84,6 +92,9 @@ impl LsArgs {
         let listed: Vec<CheckpointInfo> =
             patiently(PATIENCE, async || self.connection.client().get(&path).await).await?;
         warn_if_stale(&self.connection.client()).await;
+        if let Some(job) = self.job.as_ref().filter(|_| listed.is_empty()) {
+            super::jobs::status_of(&self.connection.client(), job).await?;
+        }
         if self.json {
             return say_json(&listed);
         } else if listed.is_empty() {
@@ -177,11 +188,36 @@ impl PutArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
         let (client, job, bar) = (self.job.connection.client(), &self.job.job, progress_bar());
         let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
+        let exclude = self.exclude.with_environment()?;
+        if let Some(dir) = std::env::var_os(DIR_VARIABLE).filter(|_| put.lease.is_some())
+            && self.path.canonicalize().ok() != Path::new(&dir).canonicalize().ok()
+        {
+            bail!(BadInput(format!(
+                "{} is not the folder that `run` restores, so the next start could not resume from it. Store {} \
+                 instead, and leave files out with --exclude",
+                self.path.display(),
+                dir.display()
+            )));
+        }
         // With a lease, retry without a time limit: `run` stops this process if the lease is lost.
         let patience = if put.lease.is_some() { std::time::Duration::MAX } else { PATIENCE };
-        let CheckpointInfo { round, bytes, replicas, .. } =
-            client.put(job, &self.path, &self.exclude.with_environment()?, put, patience, &bar).await?;
+        let stored = client.put(job, &self.path, &exclude, put, patience, &bar).await;
         bar.finish_and_clear();
+        let is_fatal = |error: &anyhow::Error| {
+            error.is::<NoAnswer>() || matches!(code_of(error), Some(Code::BadRequest | Code::LeaseLost))
+        };
+        let CheckpointInfo { round, bytes, replicas, .. } = match (stored, put.lease) {
+            (Ok(Some(stored)), _) => stored,
+            (Ok(None), _) => {
+                let _ = writeln!(std::io::stderr(), "checkpoint-store: {DEFERRED}");
+                return Ok(());
+            }
+            (Err(error), Some(token)) if !is_fatal(&error) => {
+                report_failed_put(&client, job, token, &error).await;
+                return Ok(());
+            }
+            (Err(error), _) => return Err(error),
+        };
         let hosts = if replicas.len() == 1 { "1 host".into() } else { format!("{} hosts", replicas.len()) };
         say(format_args!("stored round {round} of job {job}: {} on {hosts}", size(bytes)));
         Ok(())

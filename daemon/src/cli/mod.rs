@@ -2,6 +2,7 @@
 
 mod checkpoints;
 mod flower;
+mod jobs;
 mod operate;
 mod recover;
 mod run;
@@ -63,7 +64,17 @@ enum Command {
     /// Show the state of every host, and whether the cluster is healthy.
     #[command(after_help = "Exit codes: 0 healthy, 1 degraded, 3 unavailable.")]
     Status(operate::StatusArgs),
-    /// List the jobs, or the checkpoints of one job.
+    /// Show the state of every job.
+    Jobs(jobs::JobsArgs),
+    /// Stop a job after its trainer has saved, until `resume`.
+    ///
+    /// Its trainers keep waiting as standbys.
+    Stop(jobs::StopArgs),
+    /// Let a stopped or finished job continue from its newest checkpoint.
+    Resume(checkpoints::JobArgs),
+    /// Mark the job as finished, from a command under `run --explicit-finish`.
+    Finish(checkpoints::JobArgs),
+    /// List each job's newest checkpoint, or all of one job.
     Ls(checkpoints::LsArgs),
     /// Download a checkpoint.
     Get(checkpoints::GetArgs),
@@ -78,7 +89,7 @@ enum Command {
     /// Show or set which checkpoints a job keeps.
     Retain(checkpoints::RetainArgs),
     /// Delete a job with all its checkpoints.
-    Rm(checkpoints::JobArgs),
+    Rm(jobs::RmArgs),
     /// List, add, remove or replace hosts.
     #[command(subcommand)]
     Member(operate::MemberCommand),
@@ -94,6 +105,11 @@ enum Command {
     /// Stop this host's daemon first. The result is a cluster of one host, which `member add` can grow again.
     /// Nothing is changed without --accept-loss.
     Recover(recover::RecoverArgs),
+    #[command(name = run::KEEPER_COMMAND, hide = true)]
+    Keeper {
+        #[arg(last = true, required = true)]
+        command: Vec<std::ffi::OsString>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -140,7 +156,12 @@ impl Command {
             Self::Pin(args) => block_on(args.pin(true)),
             Self::Unpin(args) => block_on(args.pin(false)),
             Self::Retain(args) => block_on(args.run()),
-            Self::Rm(args) => block_on(args.delete()),
+            Self::Rm(args) => block_on(args.run()),
+            Self::Jobs(args) => block_on(args.run()),
+            Self::Stop(args) => block_on(args.run()),
+            Self::Resume(args) => block_on(jobs::resume(args)),
+            Self::Finish(args) => block_on(jobs::finish(args)),
+            Self::Keeper { command } => block_on(run::keep(command)),
             Self::Member(command) => block_on(command.run()),
             Self::Trainer(command) => block_on(command.run()),
             Self::RotateSecret(connection) => block_on(operate::rotate_secret(connection.client())),

@@ -167,6 +167,9 @@ pub struct ServeArgs {
     /// Also serve the status page, /v1/status, /health and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
+    /// How long this host's trainers may take to save and stop after the daemon gets SIGTERM.
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    grace: u32,
     /// The local address to bind, if other hosts reach this host through NAT or a forwarded port.
     #[arg(long, value_name = "IP[:PORT]")]
     bind: Option<Address>,
@@ -246,6 +249,7 @@ impl ServeArgs {
             resources: Resources::default(),
             listen: self.listen.clone().unwrap_or(Endpoint::Tcp(default)),
             monitor: self.monitor,
+            grace: std::time::Duration::from_secs(self.grace.into()),
             file,
             file_path,
             node,

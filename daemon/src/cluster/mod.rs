@@ -95,6 +95,10 @@ impl Cluster {
         Self { local, planes, file: watch::Sender::new(file), saving, operating, resolved, application }
     }
 
+    pub(crate) fn id(&self) -> String {
+        self.file.borrow().id.clone()
+    }
+
     pub(crate) fn roster(&self) -> Roster {
         self.file.borrow().roster.clone()
     }

@@ -149,7 +149,7 @@ impl Server {
                 Some(LeaseState::Finished) => {
                     if !std::mem::replace(&mut is_finished, true) {
                         (self.host.log)(format!(
-                            "job {job} is finished; `checkpoint-store get --job {job} DIR` downloads its model, and `rm` allows it to run again"
+                            "job {job} is finished; `checkpoint-store get --job {job} DIR` downloads its model, and `resume` or `rm` allows it to run again"
                         ));
                     }
                     sleep(FINISHED_INTERVAL).await;

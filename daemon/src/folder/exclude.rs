@@ -63,6 +63,11 @@ impl Exclude {
         Ok(self)
     }
 
+    /// Returns the patterns as command-line options, each with a space before it.
+    pub(crate) fn as_options(&self) -> String {
+        self.patterns.iter().map(|pattern| format!(" --exclude '/{}'", pattern.0)).collect()
+    }
+
     /// Returns whether `relative`, a path from the top of the folder, or one of its parents is left out. At
     /// the top, `lost+found` and this program's own files always are.
     pub(crate) fn matches(&self, relative: &Path) -> bool {

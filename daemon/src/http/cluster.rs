@@ -16,14 +16,16 @@ use utoipa_axum::routes;
 
 use super::extract::{Empty, Json, Path, Problem};
 use super::page;
+use crate::Error;
 use crate::cluster::{Address, Cluster, Health, Host, HostStatus, Operation, Role, Status, Trainers};
-use crate::jobs::Catalog;
+use crate::jobs::{Catalog, JobState, JobStatus};
 
 type Shared = State<Arc<Cluster>>;
 
 pub(super) fn read_only_routes() -> OpenApiRouter<Arc<Cluster>> {
     OpenApiRouter::default()
         .routes(routes!(status))
+        .routes(routes!(identity))
         .routes(routes!(members))
         .routes(routes!(trainers))
         .routes(routes!(health))
@@ -54,6 +56,18 @@ async fn health(State(cluster): Shared) -> (StatusCode, String) {
         Some(obstacle) => (StatusCode::SERVICE_UNAVAILABLE, format!("{obstacle}\n")),
         None => (StatusCode::OK, status.verdict + "\n"),
     }
+}
+
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct ClusterInfo {
+    /// The `id` in the cluster file. It never changes, and is not secret.
+    pub(crate) id: String,
+}
+
+/// Get the id of the cluster that this host belongs to.
+#[utoipa::path(get, path = "/v1/cluster", responses((status = 200, body = ClusterInfo)))]
+async fn identity(State(cluster): Shared) -> Json<ClusterInfo> {
+    Json(ClusterInfo { id: cluster.id() })
 }
 
 /// List the hosts of the cluster.
@@ -114,17 +128,19 @@ async fn rotate_secret(State(cluster): Shared, _: Json<Empty>) -> Result<StatusC
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns the cluster's status, and the list of jobs or the error that prevented listing them.
-async fn overview(cluster: &Cluster) -> (Status, Result<Vec<Catalog>, crate::Error>) {
-    tokio::join!(cluster.status(), async { cluster.jobs()?.list().await })
+/// Returns the cluster's status, the state of its jobs, and their checkpoints.
+async fn overview(cluster: &Cluster) -> (Status, Result<Vec<JobStatus>, Error>, Result<Vec<Catalog>, Error>) {
+    tokio::join!(cluster.status(), async { cluster.jobs()?.statuses().await }, async {
+        cluster.jobs()?.list().await
+    })
 }
 
 /// A read-only page with hosts, jobs and checkpoints.
 #[utoipa::path(get, path = "/", responses((status = 200, content(("text/html")))))]
 async fn status_page(State(cluster): Shared) -> impl IntoResponse {
-    let (status, jobs) = overview(&cluster).await;
+    let (status, states, jobs) = overview(&cluster).await;
     let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
-    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &jobs)))
+    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &states, &jobs)))
 }
 
 /// One sample of a metric: its label, and its value if the value is known.
@@ -133,8 +149,8 @@ type Sample = ([(&'static str, String); 1], Option<u64>);
 /// Metrics in the OpenMetrics text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, content(("application/openmetrics-text")))))]
 async fn metrics(State(cluster): Shared) -> impl IntoResponse {
-    let (status, jobs) = overview(&cluster).await;
-    let jobs = jobs.unwrap_or_default();
+    let (status, states, jobs) = overview(&cluster).await;
+    let (states, jobs) = (states.unwrap_or_default(), jobs.unwrap_or_default());
     let mut registry = Registry::with_prefix("checkpoint_store");
     let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     for (name, help, value) in [
@@ -188,6 +204,29 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
         "Number of retained checkpoints",
         per_job(|catalog| Some(catalog.checkpoints.len() as u64)),
     );
+    let per_state = |value: fn(&JobStatus) -> Option<u64>| {
+        states.iter().map(|job| ([("name", job.job.to_string())], value(job))).collect()
+    };
+    family("job_node", "The node on which the job's trainer runs", per_state(|job| Some(job.host?.0)));
+    family("job_standbys", "Number of trainers that wait", per_state(|job| Some(job.standbys.len() as u64)));
+    family("job_restarts", "Number of trainers after the first", per_state(|job| Some(job.restarts)));
+    family(
+        "job_checkpoint_age_seconds",
+        "Time since the job's last checkpoint",
+        per_state(|job| job.checkpoint_age_s),
+    );
+    let (current, errors) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
+    for JobStatus { job, state: actual, last_error, .. } in &states {
+        let name = || ("name", job.to_string());
+        for state in JobState::ALL {
+            current.get_or_create(&[name(), ("state", state.to_string())]).set((state == *actual).into());
+        }
+        if let Some(error) = last_error {
+            errors.get_or_create(&[name(), ("error", error.clone())]).set(1);
+        }
+    }
+    registry.register("job_state", "Whether the job is in this state", current);
+    registry.register("job_last_error", "The job's most recent error, as a label", errors);
     let mut text = String::new();
     // Writing into a string does not fail.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);

@@ -509,10 +509,10 @@ async fn unpin(
 }
 
 /// One file in a checkpoint that is a folder.
-#[derive(Serialize, ToSchema)]
-struct FileInfo {
-    path: String,
-    bytes: u64,
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub(crate) struct FileInfo {
+    pub(crate) path: String,
+    pub(crate) bytes: u64,
 }
 
 /// List the regular files of a checkpoint that is a folder.

@@ -33,10 +33,10 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::timeout;
 use utoipa::openapi::{Info, OpenApi, Paths};
 
-pub(crate) use self::cluster::NewMember;
+pub(crate) use self::cluster::{ClusterInfo, NewMember};
 pub(crate) use self::extract::{Code, Problem};
-pub(crate) use self::jobs::CheckpointInfo;
-pub(crate) use self::page::size;
+pub(crate) use self::jobs::{CheckpointInfo, FileInfo};
+pub(crate) use self::page::{age, list, size};
 pub use self::server::Endpoint;
 
 use crate::cluster::Cluster;

@@ -4,7 +4,7 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::Error;
 use crate::cluster::{Health, Status};
-use crate::jobs::Catalog;
+use crate::jobs::{Catalog, JobStatus};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
@@ -18,6 +18,7 @@ th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px sol
 #verdict.healthy { border-color: #2a2; background: #2a22 }
 #verdict.degraded { border-color: #d90; background: #d902 }
 #verdict.unavailable { border-color: #d33; background: #d332 }
+.failed { color: #d33; font-weight: 600 }
 ";
 
 /// Formats a size in decimal units, such as kB or MB.
@@ -25,7 +26,27 @@ pub(crate) fn size(bytes: u64) -> String {
     indicatif::DecimalBytes(bytes).to_string()
 }
 
-pub(super) fn render(status: &Status, jobs: &Result<Vec<Catalog>, Error>) -> String {
+/// Formats how long ago something happened.
+pub(crate) fn age(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s ago"),
+        120..7200 => format!("{} min ago", seconds / 60),
+        7200..172_800 => format!("{} h ago", seconds / 3600),
+        _ => format!("{} days ago", seconds / 86_400),
+    }
+}
+
+/// Formats `items` for a cell of a table, which shows a dash if there are none.
+pub(crate) fn list(items: impl IntoIterator<Item: ToString>) -> String {
+    let items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    if items.is_empty() { "-".into() } else { items.join(", ") }
+}
+
+pub(super) fn render(
+    status: &Status,
+    states: &Result<Vec<JobStatus>, Error>,
+    jobs: &Result<Vec<Catalog>, Error>,
+) -> String {
     let class = match status.health {
         Health::Healthy => "healthy",
         Health::Degraded => "degraded",
@@ -43,8 +64,16 @@ pub(super) fn render(status: &Status, jobs: &Result<Vec<Catalog>, Error>) -> Str
             p #verdict .(class) { (status.verdict) }
             h2 { "Hosts" }
             section #hosts { (hosts(status)) }
-            h2 { "Jobs and checkpoints" }
+            h2 { "Jobs" }
             section #jobs {
+                @match states {
+                    Ok(states) if states.is_empty() => p { "There is no job yet." },
+                    Ok(states) => (job_states(states)),
+                    Err(error) => p { (error) },
+                }
+            }
+            h2 { "Checkpoints" }
+            section #checkpoints {
                 @match jobs {
                     Ok(jobs) if jobs.is_empty() => p { "No job has a checkpoint yet." },
                     Ok(jobs) => (checkpoints(status, jobs)),
@@ -69,6 +98,26 @@ fn hosts(status: &Status) -> Markup {
                     td.number { @if let Some(us) = host.round_trip_us { (format!("{:.1} ms", us as f64 / 1000.0)) } }
                     td { (host.version.as_deref().unwrap_or_default()) }
                     td.number { @if let Some(bytes) = host.free_disk_bytes { (size(bytes)) } }
+                }
+            }
+        }
+    }
+}
+
+fn job_states(states: &[JobStatus]) -> Markup {
+    html! {
+        table {
+            tr { th { "Job" } th { "State" } th { "Node" } th { "Standbys" } th.number { "Round" } th.number { "Stored" } th.number { "Restarts" } th { "Last error" } }
+            @for job in states {
+                tr {
+                    td { (job.job) }
+                    td.(job.state) { (job.state) }
+                    td { (list(job.host)) }
+                    td { (list(&job.standbys)) }
+                    td.number { (list(job.round)) }
+                    td.number { (list(job.checkpoint_age_s.map(age))) }
+                    td.number { (job.restarts) }
+                    td { (list(&job.last_error)) }
                 }
             }
         }

@@ -137,6 +137,8 @@ struct State {
     counter: u64,
     entries: BTreeMap<u64, Entry>,
     ended: Vec<Claim>,
+    /// Whether the daemon is about to exit.
+    is_draining: bool,
 }
 
 impl State {
@@ -208,6 +210,17 @@ impl LocalClaims {
         lock(&self.state).entries.is_empty()
     }
 
+    /// Takes no more leases, and asks the holders to stop. Returns the state of each holder's lease.
+    pub(super) fn drain(&self) -> Vec<watch::Receiver<LeaseState>> {
+        let State { entries, is_draining, .. } = &mut *lock(&self.state);
+        *is_draining = true;
+        let stop = |entry: &Entry| {
+            entry.state.send_replace(LeaseState::Held { token: entry.token()?, stop: true });
+            Some(entry.state.subscribe())
+        };
+        entries.values().filter_map(stop).collect()
+    }
+
     /// Ends the leases that have expired, or that this host must give up.
     pub(super) fn expire(&self, circumstances: &Circumstances, now: Instant) {
         let State { entries, ended, .. } = &mut *lock(&self.state);
@@ -222,17 +235,17 @@ impl LocalClaims {
     /// Returns the claims as a report for the leader. Unless the host `takes_new` leases, the report omits
     /// the claims that are waiting, so that they keep waiting.
     pub(super) fn report(&self, takes_new: bool) -> Claims {
-        let State { counter, entries, ended } = &mut *lock(&self.state);
+        let State { counter, entries, ended, is_draining } = &mut *lock(&self.state);
         entries.retain(|_, entry| !entry.state.borrow().is_final());
         *counter += 1;
         let claims = entries.iter().map(|(id, entry)| entry.claim(*id));
-        let claims = claims.filter(|claim| takes_new || claim.token.is_some()).collect();
+        let claims = claims.filter(|claim| (takes_new && !*is_draining) || claim.token.is_some()).collect();
         Claims { process: self.process, sequence: *counter, claims, ended: std::mem::take(ended) }
     }
 
     /// Updates the state of each claim, by id, from the leader's answer to a report.
     pub(super) fn update(&self, answers: BTreeMap<u64, LeaseState>) {
-        let State { entries, .. } = &mut *lock(&self.state);
+        let State { entries, is_draining, .. } = &mut *lock(&self.state);
         for (id, state) in answers {
             // The lease may have ended on this host while the report was under way.
             let Some(entry) = entries.get_mut(&id).filter(|entry| !entry.state.borrow().is_final()) else {
@@ -243,6 +256,7 @@ impl LocalClaims {
                 LeaseState::Lost { .. } if entry.held.is_released => {
                     LeaseState::Lost { reason: RELEASED.into() }
                 }
+                LeaseState::Held { token, .. } if *is_draining => LeaseState::Held { token, stop: true },
                 state => state,
             };
             if *entry.state.borrow() != state {

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::claims::{Deferred, Upload};
 use super::lease::error_line;
-use super::{Fence, JobName, Jobs, Release, Request, Stored};
+use super::{Fence, JobName, Jobs, LeaseState, Release, Request, Stored};
 use crate::Error;
 
 /// Pause between two attempts to store a deferred checkpoint.
@@ -130,6 +130,18 @@ impl Jobs {
     /// [`Error::LeaseLost`].
     pub fn set_progress_timeout(&self, job: &JobName, token: u64, limit: Duration) -> Result<(), Error> {
         self.claims.with(job, token, |held| held.terms.progress_timeout = Some(limit))
+    }
+
+    /// Asks the lease holders on this host to save and stop, and takes no more leases. Returns a future that waits
+    /// for them, or `None` if there are none.
+    pub(crate) fn drain(&self) -> Option<impl Future<Output = ()>> {
+        let holders = self.claims.drain();
+        (!holders.is_empty()).then_some(async {
+            for mut state in holders {
+                // Waiting fails if the holder has closed its connection.
+                let _ = state.wait_for(LeaseState::is_final).await;
+            }
+        })
     }
 
     /// Stores the deferred checkpoint, and ends the lease. Releasing a lease that has already ended does

@@ -30,7 +30,8 @@ pub enum LeaseState {
         /// The fencing token, which the holder sends with its writes. It is greater than the token of every
         /// earlier lease of the job.
         token: u64,
-        /// Whether an operator has stopped the job. The holder should save, and then release the lease.
+        /// Whether the holder should save and release the lease, because an operator has stopped the job or the
+        /// daemon is about to exit.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         stop: bool,
     },
@@ -91,6 +92,8 @@ pub struct JobStatus {
     pub job: JobName,
     /// What the job is doing.
     pub state: JobState,
+    /// Whether an operator has stopped the job, so that no trainer starts until it is resumed.
+    pub needs_resume: bool,
     /// The node on which the trainer runs.
     #[schema(value_type = Option<u64>)]
     pub host: Option<NodeId>,
@@ -323,6 +326,7 @@ impl Lease {
         JobStatus {
             job,
             state,
+            needs_resume: self.is_stopped,
             host: self.holder().filter(|_| is_alive).map(|holder| holder.node),
             standbys,
             round: None,

@@ -8,4 +8,5 @@ mod folders;
 mod hosts;
 mod run;
 mod runbook;
+mod supervisor;
 mod trainer;

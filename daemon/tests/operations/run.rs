@@ -45,7 +45,7 @@ fn is_stopped(hosts: &Hosts) {
     });
 }
 
-fn single() -> Hosts {
+pub(crate) fn single() -> Hosts {
     let mut hosts = Hosts::new();
     hosts.start(1, &format!("--advertise {}1", hosts.network));
     hosts.logs(1, "ready for jobs");
@@ -166,9 +166,15 @@ fn bad_input_gets_one_line_with_a_remedy_and_changes_nothing() {
     // rejects the request.
     hosts.ok(1, "head -c 20000000 /dev/zero > large");
     for (command, code, text) in [
-        ("run --job a --dir mine -- true", 2, "use a new folder"),
+        ("run --job b --dir mine -- true", 2, "use a new folder"),
+        ("run --job a --dir new -- env torchrun --nnodes=2 train.py", 2, "several hosts"),
+        ("rm --job mistyped", 2, "there is no job mistyped"),
+        ("stop --job mistyped", 2, "there is no job mistyped"),
+        ("resume --job mistyped", 2, "there is no job mistyped"),
+        ("ls --job mistyped", 2, "there is no job mistyped"),
+        ("finish --job a", 2, "use `stop`"),
         ("run --job a --dir new -- no-such-program", 2, "not an executable program"),
-        ("put --job a linked", 2, "replace links"),
+        ("put --job a linked", 2, "--exclude"),
         ("put --job a --metric inf large", 2, "finite"),
         ("put --job a --round 4 mine", 1, "use a later round"),
         ("get --job a mine", 2, "name a new path"),

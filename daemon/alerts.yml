@@ -1,0 +1,32 @@
+# Example alert rules for Prometheus. Scrape /metrics of every host, which `serve --monitor 0.0.0.0:9466` exposes, and
+# add this file to `rule_files`. Every host reports all jobs, so the rules take the maximum over the hosts.
+groups:
+  - name: checkpoint-store
+    rules:
+      - alert: CheckpointStoreUnavailable
+        expr: max(checkpoint_store_available) == 0
+        for: 1m
+        annotations:
+          summary: No host can store checkpoints. Run `checkpoint-store status`.
+      - alert: CheckpointStoreDegraded
+        expr: min(checkpoint_store_healthy) == 0
+        for: 10m
+        annotations:
+          summary: A host is not working, or a checkpoint has too few copies. Run `checkpoint-store status`.
+      - alert: JobFailed
+        expr: max by (name) (checkpoint_store_job_state{state="failed"}) == 1
+        for: 2m
+        annotations:
+          summary: Job {{ $labels.name }} has failed, and has no standby. `checkpoint-store jobs` shows its last error.
+      - alert: JobStoresNothing
+        # Use a few times the job's interval between checkpoints.
+        expr: >
+          max by (name) (checkpoint_store_job_checkpoint_age_seconds) > 3600
+          and max by (name) (checkpoint_store_job_state{state="running"}) == 1
+        for: 30m
+        annotations:
+          summary: Job {{ $labels.name }} is running, but has stored no checkpoint for an hour.
+      - alert: JobKeepsRestarting
+        expr: max by (name) (delta(checkpoint_store_job_restarts[30m])) > 5
+        annotations:
+          summary: Job {{ $labels.name }} has restarted more than five times in half an hour.

@@ -1,0 +1,157 @@
+//! The subcommands that show and control whole jobs: `jobs`, `stop`, `resume`, `finish` and `rm`.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use axum::http::Method;
+use clap::Args;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use super::checkpoints::JobArgs;
+use super::{Connection, PATIENCE, say, say_json, say_table};
+use crate::BadInput;
+use crate::client::{Client, RETRY_INTERVAL, patiently};
+use crate::http::{CheckpointInfo, age, list};
+use crate::jobs::{JobName, JobState, JobStatus};
+
+async fn statuses(client: &Client) -> anyhow::Result<Vec<JobStatus>> {
+    patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await
+}
+
+/// Returns the status of `job`, or [`BadInput`] if there is no such job.
+pub(super) async fn status_of(client: &Client, job: &JobName) -> anyhow::Result<JobStatus> {
+    let found = statuses(client).await?.into_iter().find(|status| status.job == *job);
+    Ok(found.ok_or_else(|| BadInput(format!("there is no job {job}; `checkpoint-store jobs` lists them")))?)
+}
+
+#[derive(Debug, Args)]
+pub(super) struct JobsArgs {
+    /// Print JSON instead of a table.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl JobsArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let jobs = statuses(&self.connection.client()).await?;
+        if self.json {
+            return say_json(&jobs);
+        } else if jobs.is_empty() {
+            say("no jobs");
+            return Ok(());
+        }
+        let row = |status: &JobStatus| {
+            [
+                status.job.to_string(),
+                status.state.to_string(),
+                list(status.host),
+                list(&status.standbys),
+                list(status.round),
+                list(status.checkpoint_age_s.map(age)),
+                status.restarts.to_string(),
+            ]
+        };
+        say_table(["JOB", "STATE", "NODE", "STANDBYS", "ROUND", "STORED", "RESTARTS"], jobs.iter().map(row));
+        let errors = jobs.iter().filter_map(|status| Some((&status.job, status.last_error.as_ref()?)));
+        for (index, (job, error)) in errors.enumerate() {
+            say(format_args!("{}last error of {job}: {error}", if index == 0 { "\n" } else { "" }));
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct StopArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    /// End the trainer's lease at once, so that it cannot save.
+    #[arg(long)]
+    force: bool,
+    /// How long to wait for the trainer to save and stop. With 0, only ask it to.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    wait: u32,
+}
+
+impl StopArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (client, job) = (self.job.connection.client(), &self.job.job);
+        status_of(&client, job).await?;
+        self.job.call::<()>(Method::POST, "/stop", &json!({ "force": self.force })).await?;
+        let deadline = Instant::now() + Duration::from_secs(self.wait.into());
+        loop {
+            let JobStatus { state, host, round, .. } = status_of(&client, job).await?;
+            let at = round.map_or("without a checkpoint".into(), |round| format!("at round {round}"));
+            match host {
+                None if state == JobState::Finished => say(format_args!("job {job} has finished {at}")),
+                None => say(format_args!(
+                    "job {job} is stopped {at}; `checkpoint-store resume --job {job}` continues it"
+                )),
+                Some(host) if self.wait == 0 => say(format_args!("asked the trainer on node {host} to stop")),
+                Some(host) if Instant::now() >= deadline => bail!(
+                    "the trainer on node {host} has not stopped yet; wait longer, or end its lease with --force"
+                ),
+                Some(_) => {
+                    sleep(RETRY_INTERVAL).await;
+                    continue;
+                }
+            }
+            return Ok(());
+        }
+    }
+}
+
+pub(super) async fn resume(args: JobArgs) -> anyhow::Result<()> {
+    let (job, before) = (&args.job, status_of(&args.connection.client(), &args.job).await?);
+    args.call::<()>(Method::POST, "/resume", &json!({})).await?;
+    let from = before.round.map_or("from the start".into(), |round| format!("from round {round}"));
+    match before.host {
+        Some(host) => say(format_args!("job {job} is running on node {host}")),
+        None if before.standbys.is_empty() => {
+            say(format_args!("job {job} continues {from} once you start a trainer"))
+        }
+        None => say(format_args!("job {job} continues {from}")),
+    }
+    Ok(())
+}
+
+pub(super) async fn finish(args: JobArgs) -> anyhow::Result<()> {
+    let Some(token) = args.lease() else {
+        bail!(BadInput(
+            "only a command under `checkpoint-store run` can finish its job; use `stop` otherwise".into()
+        ));
+    };
+    let (client, path) = (args.connection.client(), format!("/v1/jobs/{}/finish?lease={token}", args.job));
+    patiently(Duration::MAX, async || client.call(Method::POST, &path, &json!({})).await).await
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RmArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    /// Delete the job even if it has pinned rounds or trainers. The trainers then start it from scratch.
+    #[arg(long)]
+    force: bool,
+}
+
+impl RmArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (job, status) = (&self.job.job, status_of(&self.job.connection.client(), &self.job.job).await?);
+        let rounds: Vec<CheckpointInfo> = self.job.call(Method::GET, "/checkpoints", &()).await?;
+        let pinned: Vec<u64> = rounds.iter().filter(|info| info.pinned).map(|info| info.round).collect();
+        let trainers: Vec<_> = status.host.iter().chain(&status.standbys).collect();
+        if !self.force && !trainers.is_empty() {
+            bail!(
+                "job {job} has trainers (nodes: {}); end their processes first, or use --force",
+                list(trainers)
+            );
+        } else if !self.force && !pinned.is_empty() {
+            bail!("job {job} has pinned rounds ({}); `unpin` them first, or use --force", list(pinned));
+        }
+        self.job.call::<()>(Method::DELETE, "", &()).await?;
+        say(format_args!("deleted job {job} (rounds: {})", list(rounds.iter().map(|info| info.round))));
+        Ok(())
+    }
+}

@@ -1,0 +1,584 @@
+//! `run`: keeps one instance of a command running somewhere in the cluster.
+//!
+//! ```text
+//!   check     mistakes in the command       workdir    the folder: its owner, and restores
+//!   process   the command's processes       stopping   signals, the grace period, and what an exit means
+//! ```
+
+mod check;
+mod process;
+mod stopping;
+mod workdir;
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use axum::http::Method;
+use clap::Args;
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+pub(super) use self::process::{KEEPER_COMMAND, keep};
+use self::process::{Process, Signals, kill_leftovers};
+use self::stopping::{Outcome, Stopping};
+use self::workdir::{Lock, Owner, Workdir};
+use super::checkpoints::{DEFERRED, DIR_VARIABLE, JOB_VARIABLE, JobArgs, LEASE_VARIABLE, report_failed_put};
+use super::progress_bar;
+use crate::BadInput;
+use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of, patiently};
+use crate::folder::Exclude;
+use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo, size};
+use crate::jobs::{JobName, JobStatus, LeaseState, Terms};
+
+/// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores the
+/// folder and then removes the file. The name may end with `-` and the fencing token.
+const MARKER: &str = ".checkpoint-ready";
+const MARKER_INTERVAL: Duration = Duration::from_millis(50);
+/// How long `run` waits after a failure before it requests the lease again, so that a standby host can get
+/// the lease first.
+const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
+/// How long `run` tries to release the lease after a signal. Exiting ends the lease too, but as a failure.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_SECONDS: f64 = 1e9;
+
+const AFTER_HELP: &str = "\
+Start this on every host of the cluster. The one that gets the job's lease
+restores the newest checkpoint into DIR and starts COMMAND. To store DIR as the
+next checkpoint, the command either runs `checkpoint-store put DIR`, or creates
+the file $CHECKPOINT_STORE_MARKER and leaves DIR unchanged until it is gone.
+
+If the command exits with 0 and was not told to stop, the job is finished.
+SIGTERM and SIGINT stop the command, which may save until --grace has passed.
+SIGHUP, SIGUSR1 and SIGUSR2 are passed on to it.";
+
+#[derive(Debug, Args)]
+#[command(after_help = AFTER_HELP)]
+pub(super) struct RunArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    /// The folder in which the command keeps its checkpoint.
+    ///
+    /// Each time the command starts, the folder's content is replaced with the job's newest checkpoint. Files
+    /// that the checkpoint does not have are moved to DIR.aside. On first use, the folder must be empty or hold
+    /// the job's newest checkpoint.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    #[command(flatten)]
+    exclude: Exclude,
+    /// How long the command may take to save and exit once it is told to stop.
+    #[arg(long, value_name = "SECONDS", default_value = "30", value_parser = seconds)]
+    grace: Duration,
+    /// Finish the job only if the command runs `checkpoint-store finish`.
+    ///
+    /// Use this if the command exits with 0 after a signal that may not reach `run`.
+    #[arg(long)]
+    explicit_finish: bool,
+    /// Stop the command if it stores no checkpoint for this long, so that another host takes over [default:
+    /// never].
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    progress_timeout: Option<Duration>,
+    /// Let a standby take over only after this host has been unreachable for this long [default and minimum:
+    /// the election timeout, normally 2].
+    #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+    lease_timeout: Option<Duration>,
+    /// Give up after the command has failed or hung this many times in a row without a new checkpoint.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    max_failures: u32,
+    /// Keep this many of the newest folders in DIR.aside, and the largest.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
+    keep_aside: u32,
+    /// The command and its arguments.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+fn seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| (0.001..=MAX_SECONDS).contains(seconds));
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds from 0.001 to 1e9")
+}
+
+fn log(line: impl std::fmt::Display) {
+    let _ = writeln!(io::stderr(), "checkpoint-store: {line}");
+}
+
+/// Returns the exit code that a shell reports for a process that has died of `signal`.
+fn exit_code(signal: Signal) -> u8 {
+    128 + signal.as_raw() as u8
+}
+
+/// Runs `work`, unless a signal stops `run` first.
+async fn unless_stopped<T>(signals: &mut Signals, work: impl Future<Output = T>) -> Result<T, Signal> {
+    tokio::select! {
+        signal = signals.stop() => Err(signal),
+        done = work => Ok(done),
+    }
+}
+
+struct Runner {
+    args: RunArgs,
+    client: Client,
+    dir: Workdir,
+}
+
+impl RunArgs {
+    pub(super) async fn run(self) -> anyhow::Result<u8> {
+        check::is_executable(Path::new(&self.command[0]))?;
+        check::uses_one_host(&self.command, |name| std::env::var(name).ok())?;
+        let dir = Workdir::new(&self.dir, self.exclude.clone().with_environment()?);
+        let unnamed =
+            || BadInput(format!("--dir {}: the path must end with a folder name", self.dir.display()));
+        let runner =
+            Runner { client: self.job.connection.client(), dir: dir.ok_or_else(unnamed)?, args: self };
+        let mut signals = Signals::new()?;
+        let lock = match unless_stopped(&mut signals, runner.lock()).await {
+            Ok(lock) => lock?,
+            Err(signal) => return Ok(exit_code(signal)),
+        };
+        runner.keep_running(&lock, &mut signals).await
+    }
+}
+
+impl Runner {
+    fn job(&self) -> &JobName {
+        &self.args.job.job
+    }
+
+    fn refuse(&self, reason: impl std::fmt::Display) -> BadInput {
+        BadInput(format!("--dir {}: {reason}", self.args.dir.display()))
+    }
+
+    /// Sends a request about this job, and repeats it while the cluster is unavailable.
+    async fn call<T: serde::de::DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: serde_json::Value,
+    ) -> anyhow::Result<T> {
+        let path = format!("/v1/jobs/{}/{path}", self.job());
+        patiently(Duration::MAX, async || self.client.call(method.clone(), &path, &body).await).await
+    }
+
+    /// Takes the folder for this `run`, and kills what an earlier one has left running.
+    async fn lock(&self) -> anyhow::Result<Lock> {
+        let in_use = || self.refuse("another `run` uses it; name another folder");
+        if self.dir.is_locked() {
+            bail!(in_use());
+        }
+        let owner = self.check_owner().await?;
+        let locked = self.dir.lock().and_then(|lock| lock.set_owner(&owner).map(|()| lock));
+        let lock = locked.map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock => in_use(),
+            _ => self.refuse(format_args!(
+                "cannot write to it or next to it ({error}); name a folder inside a writable one"
+            )),
+        })?;
+        let killed = kill_leftovers(&lock.tag).await?;
+        if killed > 0 {
+            log(format_args!("killed the processes that an earlier `run` had left: {killed}"));
+        }
+        Ok(lock)
+    }
+
+    /// Checks that the folder may hold this job's checkpoints, and returns its rightful owner. That is so if it
+    /// has done so before in this cluster, or if the store has all its files.
+    async fn check_owner(&self) -> anyhow::Result<Owner> {
+        let ClusterInfo { id } =
+            patiently(Duration::MAX, async || self.client.get("/v1/cluster").await).await?;
+        let (owner, previous) = (Owner { job: self.job().clone(), cluster: id }, self.dir.owner());
+        if previous.as_ref() == Some(&owner) {
+            return Ok(owner);
+        }
+        let files = self.dir.files().map_err(|error| self.refuse(format_args!("cannot read it: {error}")))?;
+        if files.is_empty() {
+            return Ok(owner);
+        }
+        let listed = self.call::<Vec<FileInfo>>(Method::GET, "checkpoints/latest/files", json!({})).await;
+        let stored: BTreeMap<PathBuf, u64> = match listed {
+            Err(error) if error.is::<NoAnswer>() => return Err(error),
+            listed => {
+                listed.unwrap_or_default().into_iter().map(|file| (file.path.into(), file.bytes)).collect()
+            }
+        };
+        let Some((extra, _)) = files.iter().find(|(path, bytes)| stored.get(*path) != Some(bytes)) else {
+            return Ok(owner);
+        };
+        let (job, extra) = (&owner.job, extra.display());
+        let problem = match previous {
+            Some(Owner { cluster, .. }) if cluster != owner.cluster => format!(
+                "it belongs to cluster {cluster}, but this host's daemon serves cluster {}; start `serve` in the \
+                 folder that has the first cluster's cluster.toml",
+                owner.cluster
+            ),
+            Some(Owner { job, .. }) => format!("it belongs to job {job}; use a new folder"),
+            None => format!("job {job} has not stored its file {extra}; use a new folder"),
+        };
+        let (dir, exclude) = (self.args.dir.display(), self.args.exclude.as_options());
+        bail!(self.refuse(format_args!(
+            "{problem}. To continue from its content instead, first run `checkpoint-store put --job {job}{exclude} {dir}`"
+        )))
+    }
+
+    async fn keep_running(&self, lock: &Lock, signals: &mut Signals) -> anyhow::Result<u8> {
+        // One entry per failed run of the command: the round from which that run started.
+        let mut failures = Vec::new();
+        loop {
+            let (claim, token) = match unless_stopped(signals, self.acquire(lock)).await {
+                Err(signal) => return Ok(exit_code(signal)),
+                Ok(acquired) => match acquired? {
+                    Some(lease) => lease,
+                    None => break,
+                },
+            };
+            let mut round = None;
+            let reason = match self.hold(claim, token, lock, &mut round, signals).await? {
+                Outcome::Completed => break,
+                Outcome::FailedAfterFinish(reason) => {
+                    bail!("job {} is finished, but then {reason}", self.job())
+                }
+                Outcome::Signalled(signal) => {
+                    log(format_args!(
+                        "stopped; job {} is not finished, so a standby or the next `run` continues it",
+                        self.job()
+                    ));
+                    return Ok(exit_code(signal));
+                }
+                Outcome::Stopped => continue,
+                Outcome::Lost(reason) => format!("the lease is lost: {reason}"),
+                Outcome::Failed(reason) => self.count_failure(&mut failures, round, reason)?,
+                Outcome::Incomplete(reason) => self.count_failure(
+                    &mut failures,
+                    round,
+                    format!("the job is not finished, because {reason}"),
+                )?,
+            };
+            log(reason);
+            if let Err(signal) = unless_stopped(signals, sleep(STANDBY_HEAD_START)).await {
+                return Ok(exit_code(signal));
+            }
+        }
+        log(format_args!(
+            "job {0} is finished; `checkpoint-store resume --job {0}` lets it run again",
+            self.job()
+        ));
+        Ok(0)
+    }
+
+    /// Returns `reason`, or an error if it is time to give up.
+    fn count_failure(
+        &self,
+        failures: &mut Vec<Option<u64>>,
+        round: Option<u64>,
+        reason: String,
+    ) -> anyhow::Result<String> {
+        failures.retain(|earlier| *earlier == round);
+        failures.push(round);
+        if failures.len() >= self.args.max_failures as usize {
+            bail!("giving up after {} failures without a new checkpoint: {reason}", failures.len());
+        }
+        Ok(reason)
+    }
+
+    /// Waits for the job's lease. Returns `None` if the job is finished. If the local daemon stops answering,
+    /// assumes that it is restarting and keeps trying.
+    async fn acquire(&self, lock: &Lock) -> anyhow::Result<Option<(Claim, u64)>> {
+        let RunArgs { progress_timeout, lease_timeout, .. } = self.args;
+        let attempt = async || {
+            // The daemon may have been replaced by one of another cluster.
+            let owner = self.check_owner().await?;
+            if self.dir.owner().as_ref() != Some(&owner) {
+                lock.set_owner(&owner)?;
+            }
+            let terms = Terms { progress_timeout, lease_timeout, folders_only: true };
+            let mut claim = self.client.claim(self.job(), terms).await?;
+            loop {
+                match claim.next().await {
+                    LeaseState::Held { token, stop: false } => return Ok(Some((claim, token))),
+                    LeaseState::Finished => return anyhow::Ok(None),
+                    LeaseState::Waiting => {}
+                    LeaseState::Held { .. } | LeaseState::Lost { .. } => {
+                        bail!(self.client.broke_off("the wait has ended"))
+                    }
+                }
+            }
+        };
+        let waiting = async {
+            loop {
+                match attempt().await {
+                    Err(error) if code_of(&error) == Some(Code::NotReady) || error.is::<NoAnswer>() => {}
+                    outcome => return outcome,
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            acquired = waiting => acquired,
+            never = self.explain_wait() => match never {},
+        }
+    }
+
+    async fn explain_wait(&self) -> std::convert::Infallible {
+        let (job, statuses) = (self.job(), self.client.get::<Vec<JobStatus>>("/v1/status/jobs").await);
+        match statuses.unwrap_or_default().into_iter().find(|status| status.job == *job) {
+            Some(JobStatus { host: Some(host), .. }) => {
+                log(format_args!("waiting for the lease of job {job}, which runs on node {host}"));
+            }
+            Some(JobStatus { needs_resume: true, .. }) => {
+                log(format_args!("job {job} is stopped; waiting for `checkpoint-store resume --job {job}`"));
+            }
+            _ => log(format_args!("waiting for the lease of job {job}")),
+        }
+        std::future::pending().await
+    }
+
+    /// Restores the checkpoint, whose round it sets, runs the command, and releases the lease.
+    async fn hold(
+        &self,
+        mut claim: Claim,
+        token: u64,
+        lock: &Lock,
+        round: &mut Option<u64>,
+        signals: &mut Signals,
+    ) -> anyhow::Result<Outcome> {
+        let work = async {
+            *round = match unless_stopped(signals, self.restore(token)).await {
+                Ok(restored) => restored?,
+                Err(signal) => return Ok(Outcome::Signalled(signal)),
+            };
+            let process = Process::spawn(&self.args.command, &self.environment(token, *round), &lock.tag)?;
+            match self.supervise(process, &mut claim, token, lock, signals).await? {
+                Outcome::Completed => match unless_stopped(signals, self.finish(token)).await {
+                    Ok(finished) => finished.map(|()| Outcome::Completed),
+                    Err(signal) => Ok(Outcome::Signalled(signal)),
+                },
+                outcome => Ok(outcome),
+            }
+        };
+        let outcome = match work.await {
+            Err(error) if error.is::<NoAnswer>() || code_of(&error) == Some(Code::LeaseLost) => {
+                Ok(Outcome::Lost(error.to_string()))
+            }
+            Err(error) if !error.is::<BadInput>() && !error.is::<Unsaved>() => {
+                Ok(Outcome::Failed(format!("{error:#}")))
+            }
+            outcome => outcome,
+        };
+        let (error, limit) = match &outcome {
+            Ok(Outcome::Completed | Outcome::FailedAfterFinish(_) | Outcome::Lost(_)) => return outcome,
+            Ok(Outcome::Signalled(_)) => (None, RELEASE_TIMEOUT),
+            Ok(Outcome::Stopped | Outcome::Incomplete(_)) => (None, Duration::MAX),
+            Ok(Outcome::Failed(reason)) => (Some(reason.clone()), Duration::MAX),
+            Err(error) => (Some(error.to_string()), RELEASE_TIMEOUT),
+        };
+        let path = format!("release?lease={token}");
+        let release = timeout(limit, self.call::<()>(Method::POST, &path, json!({ "error": error })));
+        let released = unless_stopped(signals, release).await;
+        if !matches!(released, Ok(Ok(Ok(())))) {
+            log(format_args!(
+                "warning: the cluster does not answer, so the last checkpoint may be only in {}",
+                self.args.dir.display()
+            ));
+        }
+        released.map_or_else(|signal| Ok(Outcome::Signalled(signal)), |_| outcome)
+    }
+
+    /// Replaces the folder's content with the newest checkpoint that is intact, and returns its round.
+    async fn restore(&self, token: u64) -> anyhow::Result<Option<u64>> {
+        let context = || format!("cannot restore into {}, which is unchanged", self.args.dir.display());
+        let rounds: Vec<CheckpointInfo> =
+            self.call(Method::GET, &format!("checkpoints?lease={token}"), json!({})).await?;
+        let staging = self.dir.staging().with_context(context)?;
+        let mut restored = None;
+        for CheckpointInfo { round, folder, .. } in &rounds {
+            if !folder {
+                bail!(BadInput(format!("job {} stores files, not folders; use another --job", self.job())));
+            }
+            match self.download(*round, token, staging.path()).await {
+                Err(error) if code_of(&error) == Some(Code::CheckpointLost) => {
+                    log(format_args!("warning: round {round} is lost, because no host has an intact copy"));
+                }
+                downloaded => {
+                    restored = Some((*round, downloaded.with_context(context)?));
+                    break;
+                }
+            }
+        }
+        if restored.is_none() && !rounds.is_empty() {
+            bail!(BadInput(format!(
+                "all rounds of job {0} are lost. If {1} has a checkpoint, run `checkpoint-store put --job {0} {1}`; to \
+                 start again, run `checkpoint-store rm --job {0}`",
+                self.job(),
+                self.args.dir.display()
+            )));
+        }
+        let nothing = staging.path().join("nothing");
+        let aside = self
+            .dir
+            .replace(restored.as_ref().map_or(&nothing, |(_, (_, staged))| staged))
+            .with_context(context)?;
+        if let Some(aside) = aside {
+            log(format_args!("moved the files that the checkpoint does not have to {}", aside.display()));
+            match self.dir.prune_aside(self.args.keep_aside as usize) {
+                Ok(deleted) => deleted
+                    .iter()
+                    .for_each(|old| log(format_args!("deleted {} (see --keep-aside)", old.display()))),
+                Err(error) => log(format_args!("warning: cannot delete older files next to it: {error}")),
+            }
+        }
+        self.remove_markers(|_| true).with_context(context)?;
+        let round = restored.map(|(round, _)| round);
+        log(round.map_or("starting: the job has no checkpoint yet".into(), |round| {
+            format!("resuming from round {round}")
+        }));
+        Ok(round)
+    }
+
+    async fn download(
+        &self,
+        round: u64,
+        token: u64,
+        parent: &Path,
+    ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
+        let open = || {
+            patiently(Duration::MAX, async || self.client.open(self.job(), Some(round), Some(token)).await)
+        };
+        match open().await?.stage_in(parent, &progress_bar()).await {
+            // The daemon aborts a download when it finds a damaged chunk. The next request then either gets the
+            // repaired round, or says that it is lost.
+            Err(_) => open().await?.stage_in(parent, &progress_bar()).await,
+            staged => staged,
+        }
+    }
+
+    fn environment(&self, token: u64, round: Option<u64>) -> [(&'static str, OsString); 8] {
+        [
+            ("CHECKPOINT_STORE_URL", self.client.0.to_string().into()),
+            (JOB_VARIABLE, self.job().to_string().into()),
+            (LEASE_VARIABLE, token.to_string().into()),
+            (DIR_VARIABLE, self.dir.path.clone().into()),
+            (Exclude::VARIABLE, self.dir.exclude.to_string().into()),
+            ("CHECKPOINT_STORE_MARKER", self.dir.path.join(format!("{MARKER}-{token}")).into()),
+            ("CHECKPOINT_STORE_ROUND", round.unwrap_or(0).to_string().into()),
+            ("CHECKPOINT_STORE_EXPLICIT_FINISH", u8::from(self.args.explicit_finish).to_string().into()),
+        ]
+    }
+
+    /// Waits until the command's last process has exited and its last checkpoint is stored.
+    async fn supervise(
+        &self,
+        mut process: Process,
+        claim: &mut Claim,
+        token: u64,
+        lock: &Lock,
+        signals: &mut Signals,
+    ) -> anyhow::Result<Outcome> {
+        let mut stopping = Stopping::new(self.args.grace, self.args.explicit_finish);
+        let has_exited = Cell::new(false);
+        let mut storing = pin!(self.store_on_request(token, &has_exited));
+        loop {
+            let signal = tokio::select! {
+                biased;
+                signal = signals.next() => stopping.on_signal(signal, Instant::now()),
+                state = claim.next(), if stopping.has_lease() => stopping.on_lease(state, Instant::now()),
+                exit = process.next() => match exit {
+                    Some(status) => stopping.on_exit(status, Instant::now()),
+                    None => break,
+                },
+                () = sleep_until(stopping.deadline.unwrap_or_else(Instant::now)), if stopping.deadline.is_some() => {
+                    log("killing the command's remaining processes (see --grace)");
+                    break;
+                }
+                () = &mut storing => unreachable!("it runs until the command has exited"),
+            };
+            if let Some(signal) = signal {
+                process.signal(signal).await;
+            }
+        }
+        process.kill(&lock.tag).await?;
+        has_exited.set(true);
+        Ok(unless_stopped(signals, storing).await.map_or_else(Outcome::Signalled, |()| stopping.outcome()))
+    }
+
+    /// Stores the folder whenever the command creates a marker, until the command `has_exited`.
+    async fn store_on_request(&self, token: u64, has_exited: &Cell<bool>) {
+        let markers = [MARKER.to_owned(), format!("{MARKER}-{token}")];
+        loop {
+            let is_last = has_exited.get();
+            if markers.iter().any(|marker| self.dir.path.join(marker).exists()) {
+                if let Err(error) = self.store(token).await {
+                    report_failed_put(&self.client, self.job(), token, &error).await;
+                }
+                if let Err(error) = self.remove_markers(|name| markers.iter().any(|marker| marker == name)) {
+                    log(format_args!("warning: cannot remove {MARKER}: {error}"));
+                    sleep(self.args.grace).await;
+                }
+            }
+            if is_last {
+                return;
+            }
+            sleep(MARKER_INTERVAL).await;
+        }
+    }
+
+    fn remove_markers(&self, is_selected: impl Fn(&str) -> bool) -> io::Result<()> {
+        for entry in self.dir.path.read_dir()? {
+            let entry = entry?;
+            if entry.file_name().to_str().is_some_and(|name| name.starts_with(MARKER) && is_selected(name)) {
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn store(&self, token: u64) -> anyhow::Result<()> {
+        let (put, bar) = (Put { lease: Some(token), ..Put::default() }, indicatif::ProgressBar::hidden());
+        match self.client.put(self.job(), &self.dir.path, &self.dir.exclude, put, Duration::MAX, &bar).await?
+        {
+            Some(CheckpointInfo { round, bytes, .. }) => {
+                log(format_args!("stored round {round} ({})", size(bytes)))
+            }
+            None => log(DEFERRED),
+        }
+        Ok(())
+    }
+
+    async fn finish(&self, token: u64) -> anyhow::Result<()> {
+        let path = format!("finish?lease={token}");
+        match self.call::<()>(Method::POST, &path, json!({})).await {
+            // The command's last put has failed. Its files no longer change, so this one may succeed.
+            Err(error) if code_of(&error) == Some(Code::Refused) => {
+                let unsaved = |error| {
+                    format!(
+                        "the command has completed, but its last checkpoint is only in {}: {error:#}",
+                        self.args.dir.display()
+                    )
+                };
+                // Running the command again would move that checkpoint aside.
+                self.store(token).await.map_err(|error| Unsaved(unsaved(error)))?;
+                self.call::<()>(Method::POST, &path, json!({})).await?;
+            }
+            finished => finished?,
+        }
+        let rounds =
+            self.client.get::<Vec<CheckpointInfo>>(&format!("/v1/jobs/{}/checkpoints", self.job())).await;
+        if rounds.is_ok_and(|rounds| rounds.is_empty()) {
+            log(format_args!(
+                "warning: the command never stored a checkpoint, so its results are only on this host. Make it run \
+                 `checkpoint-store put {}` after it has saved",
+                self.args.dir.display()
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// The command has completed, but its result cannot be stored. This ends `run`.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unsaved(String);

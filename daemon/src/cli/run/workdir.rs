@@ -1,0 +1,252 @@
+//! The folder named by `run --dir`: who owns it, and how its content is replaced without losing a file.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, Metadata};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+use crate::folder::{Exclude, PIECE_BYTES};
+use crate::jobs::JobName;
+
+/// The name, or suffix, of the file that names the folder's job and cluster. It is also the folder's lock.
+const OWNER_FILE: &str = ".checkpoint-job";
+/// The folder inside the command's folder into which a checkpoint is downloaded.
+const STAGING: &str = ".checkpoint-restore";
+
+/// The job whose checkpoints a folder holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Owner {
+    pub(super) job: JobName,
+    pub(super) cluster: String,
+}
+
+#[derive(Debug)]
+pub(super) struct Workdir {
+    pub(super) path: PathBuf,
+    pub(super) exclude: Exclude,
+    owner_file: PathBuf,
+    /// Has a numbered folder for each time that files were moved aside.
+    aside: PathBuf,
+}
+
+/// The exclusive use of a [`Workdir`] on this machine.
+#[derive(Debug)]
+pub(super) struct Lock {
+    file: File,
+    /// Identifies the lock's file, and so the folder, among all that are in use.
+    pub(super) tag: String,
+}
+
+impl Lock {
+    pub(super) fn set_owner(&self, Owner { job, cluster }: &Owner) -> io::Result<()> {
+        self.file.set_len(0)?;
+        (&self.file).write_all(format!("{job}\n{cluster}\n").as_bytes())?;
+        self.file.sync_all()
+    }
+}
+
+/// The renames that replace a folder's content. They can be undone, because nothing is deleted.
+struct Swap<'a> {
+    workdir: &'a Workdir,
+    staged: &'a Path,
+    aside: PathBuf,
+    renames: Vec<(PathBuf, PathBuf)>,
+    /// The stored times of the folders that stay in place.
+    times: Vec<(PathBuf, SystemTime)>,
+}
+
+impl Workdir {
+    /// Returns `None` if `path` has no name. Writes nothing.
+    pub(super) fn new(path: &Path, exclude: Exclude) -> Option<Self> {
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path)).ok()?;
+        let name = path.file_name()?.display().to_string();
+        // Our own files go next to the folder, because some trainers replace the folder to save atomically, or
+        // search it for checkpoints. But a volume must carry them itself: its parent may be read-only or
+        // short-lived, and files cannot be renamed out of it.
+        let (owner_file, aside) = if is_mount_point(&path) {
+            (path.join(OWNER_FILE), path.join(".checkpoint-aside"))
+        } else {
+            (
+                path.with_file_name(format!(".{name}{OWNER_FILE}")),
+                path.with_file_name(format!("{name}.aside")),
+            )
+        };
+        Some(Self { path, exclude, owner_file, aside })
+    }
+
+    pub(super) fn owner(&self) -> Option<Owner> {
+        let text = fs::read_to_string(&self.owner_file).ok()?;
+        let (job, cluster) = text.trim_end().split_once('\n')?;
+        Some(Owner { job: job.parse().ok()?, cluster: cluster.into() })
+    }
+
+    pub(super) fn is_locked(&self) -> bool {
+        File::open(&self.owner_file).is_ok_and(|file| file.try_lock().is_err())
+    }
+
+    /// Creates the folder and locks it. The error is `WouldBlock` if another `run` has the lock.
+    pub(super) fn lock(&self) -> io::Result<Lock> {
+        fs::create_dir_all(&self.path)?;
+        let file = File::options().create(true).append(true).open(&self.owner_file)?;
+        file.try_lock()?;
+        let metadata = file.metadata()?;
+        Ok(Lock { tag: format!("{}:{}", metadata.dev(), metadata.ino()), file })
+    }
+
+    /// Returns the size of each regular file that is not excluded, by its path from the top of the folder.
+    pub(super) fn files(&self) -> io::Result<BTreeMap<PathBuf, u64>> {
+        let entries = match walk(&self.path, &|path| !self.exclude.matches(path)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            entries => entries?,
+        };
+        let files =
+            entries.into_iter().filter(|(path, metadata)| metadata.is_file() && !self.exclude.matches(path));
+        Ok(files.map(|(path, metadata)| (path, metadata.len())).collect())
+    }
+
+    /// Creates an empty folder for a download, which is removed when the result is dropped.
+    pub(super) fn staging(&self) -> io::Result<tempfile::TempDir> {
+        fs::create_dir_all(&self.path)?;
+        // A killed `run` leaves it behind, with nothing in it that the store lacks.
+        let _ = fs::remove_dir_all(self.path.join(STAGING));
+        tempfile::Builder::new().prefix(STAGING).rand_bytes(0).tempdir_in(&self.path)
+    }
+
+    /// Replaces the folder's content with that of `staged`, which is inside [`staging`](Self::staging) and need
+    /// not exist. Excluded files stay. Files that `staged` does not have are moved to a new folder, whose path is
+    /// returned. After an error, all files are where they were.
+    pub(super) fn replace(&self, staged: &Path) -> io::Result<Option<PathBuf>> {
+        let number = self.aside_folders().last().map_or(1, |(number, _)| number + 1);
+        let aside = self.aside.join(number.to_string());
+        let mut swap = Swap { workdir: self, staged, aside, renames: Vec::new(), times: Vec::new() };
+        swap.plan(Path::new(""))?;
+        swap.apply()?;
+        Ok(swap.aside.exists().then_some(swap.aside))
+    }
+
+    /// Returns the folders of files that were moved aside, oldest first.
+    fn aside_folders(&self) -> Vec<(u64, PathBuf)> {
+        let numbered = |entry: fs::DirEntry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()));
+        let mut folders: Vec<_> =
+            self.aside.read_dir().into_iter().flatten().flatten().filter_map(numbered).collect();
+        folders.sort();
+        folders
+    }
+
+    /// Deletes the folders of files that were moved aside, except for the `newest` ones and the largest. So a
+    /// command that keeps failing cannot push out a checkpoint with its logs. Returns the deleted folders.
+    pub(super) fn prune_aside(&self, newest: usize) -> io::Result<Vec<PathBuf>> {
+        let mut folders: Vec<PathBuf> = self.aside_folders().into_iter().map(|(_, path)| path).collect();
+        let bytes = |folder: &&PathBuf| {
+            let files = walk(folder, &|_| true).unwrap_or_default();
+            files.iter().filter(|(_, metadata)| metadata.is_file()).map(|(_, file)| file.len()).sum::<u64>()
+        };
+        let largest = folders.iter().rev().max_by_key(bytes).cloned();
+        folders.truncate(folders.len().saturating_sub(newest));
+        folders.retain(|folder| Some(folder) != largest.as_ref());
+        folders.iter().try_for_each(fs::remove_dir_all).map(|()| folders)
+    }
+}
+
+impl Swap<'_> {
+    /// Plans the renames inside the folder `relative`.
+    fn plan(&mut self, relative: &Path) -> io::Result<()> {
+        let (Workdir { path: root, exclude, .. }, mut staying) = (self.workdir, Vec::new());
+        for entry in root.join(relative).read_dir()? {
+            let entry = entry?;
+            let (path, old) = (relative.join(entry.file_name()), entry.metadata()?);
+            let new = self.staged.join(&path).symlink_metadata().ok();
+            let has_excluded = || {
+                let inside = walk(&entry.path(), &|_| true).unwrap_or_default();
+                inside.iter().any(|(inner, _)| exclude.matches(&path.join(inner)))
+            };
+            if exclude.matches(&path) {
+                staying.push(entry.file_name());
+            } else if old.is_dir() && new.as_ref().map_or_else(has_excluded, Metadata::is_dir) {
+                self.times.extend(new.and_then(|new| new.modified().ok()).map(|time| (entry.path(), time)));
+                self.plan(&path)?;
+                staying.push(entry.file_name());
+            } else if is_same(&entry.path(), &self.staged.join(&path)) {
+                self.renames.push((entry.path(), root.join(STAGING).join(self.renames.len().to_string())));
+            } else {
+                self.renames.push((entry.path(), self.aside.join(path)));
+            }
+        }
+        let new = self.staged.join(relative);
+        for entry in new.is_dir().then(|| new.read_dir()).transpose()?.into_iter().flatten() {
+            let entry = entry?;
+            if !staying.contains(&entry.file_name()) {
+                self.renames.push((entry.path(), root.join(relative).join(entry.file_name())));
+            }
+        }
+        Ok(())
+    }
+
+    fn apply(&self) -> io::Result<()> {
+        for (done, (from, to)) in self.renames.iter().enumerate() {
+            let renamed = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::rename(from, to));
+            if let Err(error) = renamed {
+                self.renames[..done].iter().rev().for_each(|(from, to)| _ = fs::rename(to, from));
+                return Err(io::Error::other(format!(
+                    "cannot move {} to {}: {error}",
+                    from.display(),
+                    to.display()
+                )));
+            }
+        }
+        // Setting the time of another user's folder fails, which is no reason to refuse the checkpoint.
+        self.times
+            .iter()
+            .for_each(|(path, time)| _ = File::open(path).and_then(|folder| folder.set_modified(*time)));
+        Ok(())
+    }
+}
+
+fn is_mount_point(path: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    // Only `statx` recognises a bind mount from the same file system, and only since Linux 5.8.
+    let found = statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
+    found.is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+        || device(path).is_some_and(|own| path.parent().and_then(device) != Some(own))
+}
+
+/// Lists everything below `root` by its path from there. Follows no links, and enters only folders that `enters`
+/// accepts.
+fn walk(root: &Path, enters: &dyn Fn(&Path) -> bool) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let (mut found, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(folder) = pending.pop() {
+        for entry in root.join(&folder).read_dir()? {
+            let entry = entry?;
+            let (path, metadata) = (folder.join(entry.file_name()), entry.metadata()?);
+            pending.extend((metadata.is_dir() && enters(&path)).then(|| path.clone()));
+            found.push((path, metadata));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns whether the two paths are links with the same target, or regular files with the same bytes.
+fn is_same(one: &Path, other: &Path) -> bool {
+    let compare = || {
+        let (first, second) = (one.symlink_metadata()?, other.symlink_metadata()?);
+        if !(first.is_file() && second.is_file() && first.len() == second.len()) {
+            return Ok(one.read_link()? == other.read_link()?);
+        }
+        let open = |path| File::open(path).map(|file| BufReader::with_capacity(PIECE_BYTES, file));
+        let (mut one, mut other) = (open(one)?, open(other)?);
+        loop {
+            let (left, right) = (one.fill_buf()?, other.fill_buf()?);
+            let length = left.len().min(right.len());
+            if length == 0 || left[..length] != right[..length] {
+                return io::Result::Ok(left == right);
+            }
+            one.consume(length);
+            other.consume(length);
+        }
+    };
+    compare().unwrap_or(false)
+}
