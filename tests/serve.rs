@@ -91,10 +91,9 @@ fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
     hosts.put(12);
 }
 
-/// The test's store file is in the old format 1, written by revision 3f31e44. It holds three rounds of the
-/// job `plates`, and round 7 of the job `cups`.
+/// The test's store file is in the old format 1, written by revision 3f31e44.
 #[test]
-fn a_store_of_format_1_is_refused_untouched_and_can_be_exported() {
+fn a_store_of_format_1_is_refused_untouched() {
     let hosts = Hosts::new();
     let file = |name: &str| hosts.dir.path().join(name);
     let mut old = Vec::new();
@@ -109,12 +108,7 @@ fn a_store_of_format_1_is_refused_untouched_and_can_be_exported() {
     };
 
     let (served, said) = run("serve --node 1");
-    assert!(!served && said.contains("was written by an earlier version"), "{said}");
-    for (job, round, content) in [("plates", 3, "round 3 ".repeat(50_000)), ("cups", 7, "cups".into())] {
-        let (exported, said) = run(&format!("export store {job} --raw --job {job}"));
-        assert!(exported && said.contains(&format!("round {round} of job {job}")), "{said}");
-        assert!(fs::read_to_string(file(job)).unwrap() == content);
-    }
+    assert!(!served && said.contains("has format 1"), "{said}");
     assert!(fs::read(file("store/node-1.redb")).unwrap() == old);
     assert_eq!(fs::read_dir(file("store")).unwrap().count(), 1);
 }

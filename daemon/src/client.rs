@@ -9,20 +9,21 @@ use anyhow::Context as _;
 use axum::body::Body;
 use axum::http::{Method, Request, Response, header};
 use bytes::{Buf as _, Bytes};
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use indicatif::ProgressBar;
-use replication::FileEntry;
+use replication::{FileEntry, PinnedBlob};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::folder::{self, Exclude, OWN_FILES, PIECE_BYTES, Source};
-use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR};
+use crate::folder::{self, Checksummed, Exclude, OWN_FILES, PIECE_BYTES, Source};
+use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
 use crate::jobs::{JobName, LeaseState, Terms};
 
 /// Pause before a request is repeated.
@@ -219,7 +220,10 @@ impl Client {
             round: text("checkpoint-round").parse().context("invalid checkpoint-round header")?,
             bytes: text("content-length").parse().context("invalid content-length header")?,
             is_folder: text("content-type") == TAR,
-            body: response.into_body(),
+            digest: text("checkpoint-digest").into(),
+            body: (response.into_body().into_data_stream())
+                .map_err(|_| io::Error::other("the download was interrupted; see the daemon's log"))
+                .boxed(),
         })
     }
 }
@@ -263,18 +267,17 @@ impl Write for Pipe {
 }
 
 /// Adapts an async stream of bytes to the blocking `Read` trait.
-struct Blocking<S> {
+struct Blocking {
     runtime: Handle,
-    pieces: S,
+    pieces: BoxStream<'static, io::Result<Bytes>>,
     current: Bytes,
 }
 
-impl<S: Stream<Item = hyper::Result<Bytes>> + Unpin> Read for Blocking<S> {
+impl Read for Blocking {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.current.is_empty() {
             let Some(piece) = self.runtime.block_on(self.pieces.next()) else { return Ok(0) };
-            self.current =
-                piece.map_err(|_| io::Error::other("the download was interrupted; see the daemon's log"))?;
+            self.current = piece?;
         }
         let length = buffer.len().min(self.current.len());
         self.current.copy_to_slice(&mut buffer[..length]);
@@ -287,11 +290,30 @@ impl<S: Stream<Item = hyper::Result<Bytes>> + Unpin> Read for Blocking<S> {
 pub(crate) struct Download {
     pub(crate) round: u64,
     pub(crate) is_folder: bool,
+    pub(crate) digest: String,
     bytes: u64,
-    body: Incoming,
+    body: BoxStream<'static, io::Result<Bytes>>,
 }
 
 impl Download {
+    /// Reads a checkpoint from a local store instead of a daemon.
+    pub(crate) fn of_blob(round: u64, blob: &PinnedBlob) -> Self {
+        let is_folder = blob.files().is_some();
+        let (bytes, body) = if is_folder {
+            let (bytes, tar) = archive::write(blob);
+            (bytes, tar.boxed())
+        } else {
+            (blob.size(), blob.read(0..blob.size()).boxed())
+        };
+        Self {
+            round,
+            is_folder,
+            digest: blob.digest().to_hex(),
+            bytes,
+            body: body.map_err(io::Error::other).boxed(),
+        }
+    }
+
     /// Downloads the checkpoint into a new temporary folder in `parent`, under the name `checkpoint`. Returns
     /// the temporary folder and the checkpoint's path, so that the caller can move the files into place. The
     /// checkpoint is then complete, and synced to disk.
@@ -300,23 +322,32 @@ impl Download {
         parent: &Path,
         bar: &ProgressBar,
     ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
+        self.stage_with_checksums(parent, bar).await.map(|(staging, path, _)| (staging, path))
+    }
+
+    /// Like [`stage_in`](Self::stage_in), and also returns what was written.
+    pub(crate) async fn stage_with_checksums(
+        self,
+        parent: &Path,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<(tempfile::TempDir, PathBuf, Vec<Checksummed>)> {
         let context = || format!("cannot write the checkpoint to {}", parent.display());
         let staging = tempfile::Builder::new().prefix(OWN_FILES).tempdir_in(parent).with_context(context)?;
         bar.reset();
         bar.set_length(self.bytes);
-        let body = Blocking {
-            runtime: Handle::current(),
-            pieces: self.body.into_data_stream(),
-            current: Bytes::new(),
-        };
+        let body = Blocking { runtime: Handle::current(), pieces: self.body, current: Bytes::new() };
         let (body, path) = (bar.wrap_read(body), staging.path().join("checkpoint"));
         let write = move || {
-            if self.is_folder {
-                folder::unpack(body, &path)?;
+            let entries = if self.is_folder {
+                folder::unpack(body, &path)?
             } else {
-                folder::write_file(&path, &FileEntry { bytes: self.bytes, ..FileEntry::default() }, body)?;
-            }
-            io::Result::Ok((staging, path))
+                vec![folder::write_file(
+                    &path,
+                    FileEntry { bytes: self.bytes, ..FileEntry::default() },
+                    body,
+                )?]
+            };
+            io::Result::Ok((staging, path, entries))
         };
         tokio::task::spawn_blocking(write).await?.with_context(context)
     }

@@ -153,7 +153,8 @@ impl Daemon {
             };
             if is_fenced {
                 return Err(anyhow!(
-                    "this host is fenced: the cluster was recovered without it. `harness export` can still read its store. {REJOIN}"
+                    "this host is fenced: the cluster was recovered without it. `checkpoint-store backup DIR --store {}` saves its checkpoints. {REJOIN}",
+                    self.store_dir.display()
                 ));
             }
             log("this host was removed from the cluster; its store is no longer needed".into());

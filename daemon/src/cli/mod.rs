@@ -1,5 +1,6 @@
 //! The command line of `checkpoint-store`.
 
+mod backup;
 mod checkpoints;
 mod flower;
 mod jobs;
@@ -90,6 +91,15 @@ enum Command {
     Retain(checkpoints::RetainArgs),
     /// Delete a job with all its checkpoints.
     Rm(jobs::RmArgs),
+    /// Copy the retained checkpoints of all jobs to a folder, as plain files.
+    ///
+    /// Repeating the command copies only new checkpoints, and deletes those that the jobs no longer retain. An
+    /// interrupted backup leaves the previous one usable.
+    Backup(backup::BackupArgs),
+    /// Store the jobs of a backup in a new cluster.
+    ///
+    /// All checksums are verified first. If the command is interrupted, repeat it.
+    Restore(backup::RestoreArgs),
     /// List, add, remove or replace hosts.
     #[command(subcommand)]
     Member(operate::MemberCommand),
@@ -162,6 +172,8 @@ impl Command {
             Self::Resume(args) => block_on(jobs::resume(args)),
             Self::Finish(args) => block_on(jobs::finish(args)),
             Self::Keeper { command } => block_on(run::keep(command)),
+            Self::Backup(args) => block_on(args.run()),
+            Self::Restore(args) => block_on(args.run()),
             Self::Member(command) => block_on(command.run()),
             Self::Trainer(command) => block_on(command.run()),
             Self::RotateSecret(connection) => block_on(operate::rotate_secret(connection.client())),

@@ -168,8 +168,12 @@ async fn add(client: Client, new: NewMember) -> anyhow::Result<()> {
         patiently(PATIENCE, async || client.call(Method::POST, "/v1/members", &new).await).await?;
     if let Some(Host { node, address, .. }) = hosts.iter().rfind(|host| host.address == new.address) {
         say(format_args!("added node {node} ({address}): copy this host's cluster file to it, and start it"));
-        new.replaces
-            .inspect(|old| say(format_args!("Node {old} is removed once node {node} has caught up.")));
+        if let Some(old) = new.replaces {
+            say(format_args!(
+                "If it is the machine of node {old}, stop it and move its store folder away first."
+            ));
+            say(format_args!("Node {old} is removed once node {node} has caught up."));
+        }
     }
     Ok(())
 }

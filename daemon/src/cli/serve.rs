@@ -233,8 +233,8 @@ impl ServeArgs {
         } else {
             ClusterFile::read(&file_path)?
         };
-        let moves = self.advertise(&mut file.roster)?;
-        let own = self.host.own_host(&file.roster)?;
+        let moves = self.advertise(&mut file)?;
+        let own = self.own_host(&file.roster)?;
         let (node, loopback) = (own.node, own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback()));
         // Nodes that share a machine each use their own loopback address.
         let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), self.http_port);
@@ -258,18 +258,64 @@ impl ServeArgs {
         Ok((daemon, is_new || moves))
     }
 
-    /// Sets this host's address in `roster` to the value of `--advertise`. Returns whether the address
+    /// Returns the host that this daemon runs as. If `--advertise` is given, it is the one with that address.
+    fn own_host<'a>(&self, roster: &'a Roster) -> Result<&'a Host, BadInput> {
+        let is_advertised = |host: &&Host| Some(&host.address) == self.advertise.as_ref();
+        let Some(own) = roster.hosts.iter().rfind(is_advertised) else { return self.host.own_host(roster) };
+        let (node, address, stored) = (own.node, &own.address, self.host.stored_nodes());
+        let wrong = match (self.host.node, stored.first()) {
+            (Some(other), _) if other != node.0 => {
+                format!("not of --node {other}; leave out one of the options")
+            }
+            (_, Some(other)) if !stored.contains(&node) => {
+                let store = self.host.store_dir();
+                format!(
+                    "but {} belongs to node {other}; move that folder away, or correct the address",
+                    store.display()
+                )
+            }
+            _ => return Ok(own),
+        };
+        Err(BadInput(format!("--advertise {address} is the address of node {node}, {wrong}")))
+    }
+
+    /// Returns the steps that give this host a new `address` in a cluster of several hosts.
+    fn how_to_move(&self, file: &ClusterFile, address: &Address) -> Result<String, BadInput> {
+        let (roster, path, store) = (&file.roster, self.host.file_path(), self.host.store_dir());
+        let Host { node, address: old, .. } = self.host.own_host(roster)?;
+        let settings = file.store.settings(roster.hosts.len()).map_err(BadInput)?;
+        // A replacement needs a quorum without this host.
+        let voters = roster.hosts.iter().filter(|host| !host.joining).count();
+        Ok(if settings.description().removes_members && voters > 2 {
+            format!(
+                "run `checkpoint-store member replace {node} {address}` on another host, copy that host's cluster \
+                 file to {}, move the folder {} away, and repeat this command without --node",
+                path.display(),
+                store.display()
+            )
+        } else {
+            format!(
+                "stop all hosts, replace \"{old}\" by \"{address}\" in the cluster file of each, and start them again"
+            )
+        })
+    }
+
+    /// Sets this host's address in `file` to the value of `--advertise`. Returns whether the address
     /// changed.
-    fn advertise(&self, roster: &mut Roster) -> Result<bool, BadInput> {
+    fn advertise(&self, file: &mut ClusterFile) -> Result<bool, BadInput> {
         let Some(address) = &self.advertise else { return Ok(false) };
-        if roster.hosts.iter().any(|host| host.address == *address) {
+        if file.roster.hosts.iter().any(|host| host.address == *address) {
             return Ok(false);
         }
-        let [only] = &mut roster.hosts[..] else {
-            let remedy = "leave it out; to move a host, use `checkpoint-store member replace`";
-            return Err(BadInput(format!("--advertise {address}: the cluster has several hosts; {remedy}")));
-        };
-        only.address = address.clone();
+        if file.roster.hosts.len() > 1 {
+            let steps = self.how_to_move(file, address)?;
+            return Err(BadInput(format!(
+                "--advertise {address}: the cluster has several hosts; leave the option out. To move this host to that \
+                 address, {steps}"
+            )));
+        }
+        let roster = &mut file.roster;
+        roster.hosts.iter_mut().for_each(|only| only.address = address.clone());
         roster.version += 1;
         roster.check().map_err(|wrong| BadInput(format!("--advertise: {wrong}")))?;
         Ok(true)

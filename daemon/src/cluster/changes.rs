@@ -51,7 +51,7 @@ impl Cluster {
             _ => (!backend.removes_members).then_some("change its hosts; only raft can"),
         };
         if let Some(what) = unsupported {
-            let remedy = "To move the jobs, `get` their checkpoints and `put` them into a new cluster";
+            let remedy = "To move the jobs, run `checkpoint-store backup DIR`, and `checkpoint-store restore DIR` on a new cluster";
             return Err(Error::Refused(format!(
                 "a cluster with the backend {} cannot {what}. {remedy}",
                 backend.name

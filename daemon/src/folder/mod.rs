@@ -10,6 +10,11 @@ mod source;
 pub(crate) mod tar;
 mod unpack;
 
+use std::io::{self, Read};
+
+use replication::FileEntry;
+use serde::{Deserialize, Serialize};
+
 pub(crate) use self::exclude::{Exclude, OWN_FILES};
 pub(crate) use self::source::Source;
 pub(crate) use self::unpack::{unpack, write_file};
@@ -18,3 +23,24 @@ pub(crate) use self::unpack::{unpack, write_file};
 pub(crate) const PIECE_BYTES: usize = 256 * 1024;
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
+/// An entry of a checkpoint as a backup records it. A checkpoint that is a file has one entry, without a path.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Checksummed {
+    #[serde(flatten)]
+    entry: FileEntry,
+    /// The checksum of a regular file, as `b3sum` prints it.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    blake3: String,
+}
+
+/// A reader that hashes what is read from it.
+struct Hashing<'a, R>(R, &'a mut blake3::Hasher);
+
+impl<R: Read> Read for Hashing<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buffer)?;
+        self.1.update(&buffer[..length]);
+        Ok(length)
+    }
+}

@@ -4,13 +4,14 @@ use std::fs::{File, Metadata};
 use std::io::{self, BufReader, Read, Seek as _, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use anyhow::{Context as _, ensure};
 use indicatif::ProgressBar;
 use replication::{FileEntry, FileKind, Paths};
 
 use super::exclude::Pattern;
-use super::{Exclude, NANOS_PER_SECOND, PIECE_BYTES, tar};
+use super::{Checksummed, Exclude, Hashing, NANOS_PER_SECOND, PIECE_BYTES, tar};
 use crate::BadInput;
 
 /// The files that may grow while they are stored. They are recognised by name, because a half-written
@@ -40,7 +41,18 @@ pub(crate) struct Source {
 struct Item {
     path: PathBuf,
     entry: FileEntry,
-    inode: u64,
+    check: Check,
+}
+
+/// How to tell that the bytes that were read from a file are the right ones.
+#[derive(Debug)]
+enum Check {
+    /// The file still has this inode, and the size and time of its entry.
+    Unchanged(u64),
+    /// The file still begins with them.
+    Log,
+    /// They have this BLAKE3 hash.
+    Checksum(String),
 }
 
 fn modified_ns(metadata: &Metadata) -> u64 {
@@ -67,6 +79,7 @@ impl Source {
             let item = Item::new(root.into(), String::new(), FileKind::File, &metadata);
             return Ok(Self { is_folder: false, items: vec![item] });
         }
+        let logs: Vec<Pattern> = LOGS.split(' ').flat_map(str::parse).collect();
         let (mut items, mut paths, mut pending) = (Vec::new(), Paths::default(), vec![root.to_owned()]);
         while let Some(folder) = pending.pop() {
             for found in folder.read_dir().map_err(|error| unreadable(&folder, error))? {
@@ -93,13 +106,48 @@ impl Source {
                 } else {
                     FileKind::File
                 };
-                let item = Item::new(path.clone(), text(relative)?, kind, &metadata);
+                let mut item = Item::new(path.clone(), text(relative)?, kind, &metadata);
+                if logs.iter().any(|log| log.matches(relative)) {
+                    item.check = Check::Log;
+                }
                 paths.insert(&item.entry).map_err(|invalid| refuse(invalid.problem))?;
                 items.push(item);
             }
         }
         items.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(Self { is_folder: true, items })
+    }
+
+    /// Describes the copy at `root` of a checkpoint with the recorded `entries`. Only the content of regular
+    /// files is read from the copy, which therefore need not have kept anything else.
+    pub(crate) fn recorded(root: &Path, is_folder: bool, entries: Vec<Checksummed>) -> anyhow::Result<Self> {
+        ensure!(is_folder || entries.len() == 1, "a file must have one entry");
+        let (mut items, mut paths) = (Vec::new(), Paths::default());
+        for Checksummed { entry, blake3 } in entries {
+            let path =
+                if is_folder { paths.insert(&entry).map(|()| root.join(&entry.path))? } else { root.into() };
+            items.push(Item { path, entry, check: Check::Checksum(blake3) });
+        }
+        Ok(Self { is_folder, items })
+    }
+
+    /// Reads all files, and fails if one is not intact.
+    pub(crate) fn verify(&self) -> anyhow::Result<()> {
+        self.write(io::sink(), &ProgressBar::hidden())
+    }
+
+    /// Returns whether all files have the sizes of their entries, and none was modified after `time`.
+    pub(crate) fn is_untouched_since(&self, time: SystemTime) -> bool {
+        self.files().all(|item| {
+            let found = item.path.metadata();
+            found.is_ok_and(|file| {
+                file.len() == item.entry.bytes && file.modified().is_ok_and(|at| at <= time)
+            })
+        })
+    }
+
+    fn files(&self) -> impl Iterator<Item = &Item> {
+        self.items.iter().filter(|item| item.entry.kind.has_content())
     }
 
     /// Returns the total size of the files.
@@ -113,25 +161,26 @@ impl Source {
     /// # Errors
     /// [`Changed`], or an I/O error.
     pub(crate) fn write(&self, mut to: impl Write, bar: &ProgressBar) -> anyhow::Result<()> {
-        let logs: Vec<Pattern> = LOGS.split(' ').flat_map(str::parse).collect();
-        let mut checkpoint_files = Vec::new();
         for item in &self.items {
             if self.is_folder {
                 to.write_all(&tar::header(&item.entry))?;
             }
             if item.entry.kind.has_content() {
-                let is_log = logs.iter().any(|log| log.matches(Path::new(&item.entry.path)));
-                let copied = item.copy(is_log, &mut to, bar);
-                let is_intact = copied.with_context(|| format!("cannot read {}", item.path.display()))?;
-                ensure!(is_intact, Changed(item.path.clone()));
-                checkpoint_files.extend((!is_log).then_some(item));
+                let shown = item.path.display();
+                let is_intact = item.copy(&mut to, bar).with_context(|| format!("cannot read {shown}"))?;
+                match item.check {
+                    Check::Checksum(_) => {
+                        ensure!(is_intact, "{shown} is missing or does not match its checksum")
+                    }
+                    _ => ensure!(is_intact, Changed(item.path.clone())),
+                }
             }
             if self.is_folder {
                 to.write_all(tar::padding(&item.entry))?;
             }
         }
         // The writer of a file may only have paused while that file was read.
-        if let Some(item) = checkpoint_files.iter().find(|item| !item.is_unchanged()) {
+        if let Some(item) = self.files().find(|item| item.has_changed()) {
             return Err(Changed(item.path.clone()).into());
         }
         if self.is_folder {
@@ -155,46 +204,35 @@ impl Item {
     fn new(path: PathBuf, name: String, kind: FileKind, metadata: &Metadata) -> Self {
         let bytes = if kind.has_content() { metadata.len() } else { 0 };
         let entry = FileEntry { path: name, bytes, kind, modified_ns: modified_ns(metadata) };
-        Self { path, entry, inode: metadata.ino() }
+        Self { path, entry, check: Check::Unchanged(metadata.ino()) }
     }
 
-    fn is_unchanged(&self) -> bool {
-        let scanned = (self.inode, self.entry.bytes, self.entry.modified_ns);
-        self.path.metadata().is_ok_and(|now| (now.ino(), now.len(), modified_ns(&now)) == scanned)
+    fn has_changed(&self) -> bool {
+        let Check::Unchanged(inode) = self.check else { return false };
+        let scanned = (inode, self.entry.bytes, self.entry.modified_ns);
+        !self.path.metadata().is_ok_and(|now| (now.ino(), now.len(), modified_ns(&now)) == scanned)
     }
 
-    /// Copies as many bytes as the file had at the scan. Returns whether they are intact: the file is
-    /// unchanged, or it is a log that still begins with them.
-    fn copy(&self, is_log: bool, to: &mut impl Write, bar: &ProgressBar) -> io::Result<bool> {
+    /// Copies as many bytes as the entry has. Returns whether they pass the item's check.
+    fn copy(&self, to: &mut impl Write, bar: &ProgressBar) -> io::Result<bool> {
         let mut file = match File::open(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened?,
         };
         let mut sent = blake3::Hasher::new();
-        let mut content =
-            BufReader::with_capacity(PIECE_BYTES, bar.wrap_read((&file).take(self.entry.bytes)));
-        let length = if is_log {
-            io::copy(&mut Hashing(content, &mut sent), to)?
-        } else {
-            io::copy(&mut content, to)?
+        let content = bar.wrap_read((&file).take(self.entry.bytes));
+        let length = match self.check {
+            Check::Unchanged(_) => io::copy(&mut BufReader::with_capacity(PIECE_BYTES, content), to)?,
+            _ => io::copy(&mut BufReader::with_capacity(PIECE_BYTES, Hashing(content, &mut sent)), to)?,
         };
-        if length < self.entry.bytes {
-            return Ok(false);
-        } else if !is_log {
-            return Ok(self.is_unchanged());
-        }
-        file.rewind()?;
-        Ok(blake3::Hasher::new().update_reader(file.take(length))?.finalize() == sent.finalize())
-    }
-}
-
-/// A reader that hashes what is read from it.
-pub(super) struct Hashing<'a, R>(pub(super) R, pub(super) &'a mut blake3::Hasher);
-
-impl<R: Read> Read for Hashing<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.0.read(buffer)?;
-        self.1.update(&buffer[..length]);
-        Ok(length)
+        Ok(match &self.check {
+            _ if length < self.entry.bytes => false,
+            Check::Unchanged(_) => !self.has_changed(),
+            Check::Log => {
+                file.rewind()?;
+                blake3::Hasher::new().update_reader(file.take(length))?.finalize() == sent.finalize()
+            }
+            Check::Checksum(expected) => sent.finalize().to_string() == *expected,
+        })
     }
 }

@@ -9,24 +9,26 @@ use std::path::Path;
 use replication::{FileEntry, FileKind, Paths};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
-use super::{NANOS_PER_SECOND, PIECE_BYTES, tar};
+use super::{Checksummed, Hashing, NANOS_PER_SECOND, PIECE_BYTES, tar};
 
 /// Writes `content` to the new file `path` and syncs it. Fails unless the content has `entry.bytes` bytes.
-pub(crate) fn write_file(path: &Path, entry: &FileEntry, mut content: impl Read) -> io::Result<()> {
+pub(crate) fn write_file(path: &Path, entry: FileEntry, content: impl Read) -> io::Result<Checksummed> {
     let mode = if entry.kind == FileKind::Executable { 0o777 } else { 0o666 };
     let file = File::options().write(true).create_new(true).mode(mode).open(path)?;
     let mut file = BufWriter::with_capacity(PIECE_BYTES, file);
-    if io::copy(&mut content, &mut file)? != entry.bytes {
+    let mut hasher = blake3::Hasher::new();
+    if io::copy(&mut Hashing(content, &mut hasher), &mut file)? != entry.bytes {
         return Err(incomplete());
     }
     let file = file.into_inner()?;
-    set_time(path, entry)?;
-    file.sync_all()
+    set_time(path, &entry)?;
+    file.sync_all()?;
+    Ok(Checksummed { entry, blake3: hasher.finalize().to_string() })
 }
 
 /// Unpacks the tar stream `archive` into the new folder `root`, and syncs it. Fails if the archive is
 /// incomplete, or if a path or a link leaves the folder.
-pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
+pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksummed>> {
     fs::create_dir(root)?;
     let (mut paths, mut entries, mut folders) = (Paths::default(), Vec::new(), BTreeSet::new());
     for content in ::tar::Archive::new(Unending(archive)).entries()? {
@@ -39,13 +41,14 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
                 fs::create_dir_all(folder)?;
             }
         }
-        if entry.kind.has_content() {
-            write_file(&root.join(&entry.path), &entry, content)?;
-        }
-        entries.push(entry);
+        entries.push(if entry.kind.has_content() {
+            write_file(&root.join(&entry.path), entry, content)?
+        } else {
+            Checksummed { entry, blake3: String::new() }
+        });
     }
     // Links come last, so that nothing is written through one even where the file system ignores case.
-    for entry in &entries {
+    for Checksummed { entry, .. } in &entries {
         match &entry.kind {
             FileKind::Symlink(target) => symlink(target, root.join(&entry.path))?,
             FileKind::HardLink(target) => fs::hard_link(root.join(target), root.join(&entry.path))?,
@@ -53,11 +56,13 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<()> {
         }
     }
     // Creating an entry changes the time of its folder, so these times are set at the end.
-    for entry in entries.iter().filter(|entry| matches!(entry.kind, FileKind::Folder | FileKind::Symlink(_)))
-    {
-        set_time(&root.join(&entry.path), entry)?;
+    for Checksummed { entry, .. } in &entries {
+        if matches!(entry.kind, FileKind::Folder | FileKind::Symlink(_)) {
+            set_time(&root.join(&entry.path), entry)?;
+        }
     }
-    folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())
+    folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())?;
+    Ok(entries)
 }
 
 fn set_time(path: &Path, entry: &FileEntry) -> io::Result<()> {

@@ -99,7 +99,7 @@ fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Er
 }
 
 /// Returns the length in bytes and the content of a tar archive of `folder`.
-pub(super) fn write(folder: &PinnedBlob) -> (u64, impl Stream<Item = Result<Bytes, StoreError>> + use<>) {
+pub(crate) fn write(folder: &PinnedBlob) -> (u64, impl Stream<Item = Result<Bytes, StoreError>> + use<>) {
     let files = folder.files().unwrap_or_default().to_vec();
     let length: u64 =
         files.iter().map(|file| (header(file).len() + padding(file).len()) as u64 + file.bytes).sum();

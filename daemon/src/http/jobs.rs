@@ -114,7 +114,7 @@ impl CheckpointInfo {
         }
     }
 
-    fn all(catalog: &Catalog) -> Vec<Self> {
+    pub(crate) fn all(catalog: &Catalog) -> Vec<Self> {
         catalog.checkpoints.iter().map(|stored| Self::new(&catalog.job, stored)).collect()
     }
 }
@@ -313,17 +313,28 @@ async fn progress(
     Ok(StatusCode::NO_CONTENT)
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Finisher {
+    /// The fencing token of the job's lease. Only a stopped job can be finished without one.
+    lease: Option<u64>,
+}
+
 /// Mark a job as finished. It gets no new lease until it is resumed, rolled back or deleted.
 ///
 /// The error is `refused` if the last save has failed.
-#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, LeaseQuery), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
+#[utoipa::path(post, path = "/v1/jobs/{job}/finish", params(OfJob, Finisher), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn finish(
     Ready(jobs): Ready,
     Path(OfJob { job }): Path<OfJob>,
-    Query(LeaseQuery { lease }): Query<LeaseQuery>,
+    Query(Finisher { lease }): Query<Finisher>,
     _: Json<Empty>,
 ) -> Result<StatusCode, Problem> {
-    jobs.release(&job, lease, Release::Finished).await?;
+    match lease {
+        Some(token) => jobs.release(&job, token, Release::Finished).await?,
+        None => jobs.control(&job, Control::Finish).await?,
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 

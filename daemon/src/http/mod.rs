@@ -10,7 +10,7 @@
 //! a local browser. A request is therefore refused if its `Origin` header names another site, or if its
 //! `Host` header is not local (which prevents DNS rebinding).
 
-mod archive;
+pub(crate) mod archive;
 mod cluster;
 mod extract;
 mod jobs;

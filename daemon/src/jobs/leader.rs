@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{Confirmation, Epoch, Node, NodeId, PinnedBlob, Slot, StoreError};
+use replication::{Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
 use tokio::time::{Instant, timeout};
 
 use super::catalog::{Catalog, Change};
@@ -69,8 +69,7 @@ impl Leader {
         let new = || {
             let (store, epoch) = (&self.node.store, self.epoch);
             let catalog = Register::new(store.clone(), name.slot(), epoch, Catalog::empty(name.clone()));
-            let lease =
-                Register::new(store.clone(), Slot::named(&format!("{name}/lease")), epoch, Lease::default());
+            let lease = Register::new(store.clone(), name.lease_slot(), epoch, Lease::default());
             Arc::new(Job { catalog, lease, error: Mutex::default() })
         };
         lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
@@ -288,9 +287,14 @@ impl Leader {
     }
 
     pub(super) async fn control(&self, name: &JobName, control: Control) -> Result<(), Error> {
-        self.update_lease(&self.job(name), |lease| lease.control(name, control, self.is_held(lease)))
-            .await
-            .map(drop)
+        let change = |lease: &Lease| lease.control(name, control, self.is_held(lease));
+        let lease = self.update_lease(&self.job(name), change).await?;
+        if control == Control::Finish && lease.status != Status::Finished {
+            return Err(Error::Refused(format!(
+                "job {name} is not stopped; stop it first, or pass the lease's token"
+            )));
+        }
+        Ok(())
     }
 
     fn is_held(&self, lease: &Lease) -> bool {

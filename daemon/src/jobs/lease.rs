@@ -71,6 +71,14 @@ pub enum JobState {
 impl JobState {
     /// All states.
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
+
+    /// Returns the state of `job` if no trainer runs, given the `records` of a store, oldest first.
+    pub(crate) fn recorded(job: &JobName, records: &[&Record]) -> Self {
+        let slot = job.lease_slot();
+        let lease =
+            records.iter().rfind(|record| record.id.slot == slot).and_then(|record| Lease::of(record));
+        lease.unwrap_or_default().describe(job.clone(), false, &[], None).state
+    }
 }
 
 impl fmt::Display for JobState {
@@ -131,6 +139,8 @@ pub enum Control {
     },
     /// Lets a stopped or finished job run again.
     Resume,
+    /// Marks a stopped job whose trainer has ended as finished.
+    Finish,
 }
 
 /// Makes a trainer's error message fit for a record and for an operator's terminal: one short line.
@@ -281,7 +291,8 @@ impl Lease {
     pub(super) fn control(&self, job: &JobName, control: Control, is_alive: bool) -> Option<Self> {
         let amended = Self { amendments: self.amendments + 1, ..self.clone() };
         let next = match (control, self.status) {
-            (Control::Stop { .. }, Status::Finished) => return None,
+            (Control::Finish, _) if self.is_stopped && !is_alive => self.next(Status::Finished),
+            (Control::Finish, _) | (Control::Stop { .. }, Status::Finished) => return None,
             (Control::Stop { force }, Status::Granted(..)) if force || !is_alive => {
                 self.next(Status::Stopped)
             }
@@ -290,7 +301,7 @@ impl Lease {
             _ if self.is_stopped == (control != Control::Resume) => return None,
             _ => amended,
         };
-        Some(Self { job: Some(job.clone()), is_stopped: control != Control::Resume, ..next })
+        Some(Self { job: Some(job.clone()), is_stopped: matches!(control, Control::Stop { .. }), ..next })
     }
 
     /// Returns the record that ends the lease for a rollback, or `None` if nothing changes.

@@ -55,4 +55,8 @@ impl JobName {
     pub fn slot(&self) -> Slot {
         Slot::named(&self.0)
     }
+
+    pub(super) fn lease_slot(&self) -> Slot {
+        Slot::named(&format!("{self}/lease"))
+    }
 }

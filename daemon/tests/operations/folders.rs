@@ -23,14 +23,6 @@ pub(crate) fn listing(hosts: &Hosts, host: u8, folder: &str, time: &str) -> Stri
     hosts.ok(host, &format!("cd {folder} && ({find}; find . -type f -exec cksum {{}} +) | sort"))
 }
 
-fn one_host() -> Hosts {
-    let mut hosts = Hosts::new();
-    hosts.ok(1, &format!("checkpoint-store cluster {}1", hosts.network));
-    hosts.start(1, "--node 1");
-    hosts.logs(1, "ready for jobs");
-    hosts
-}
-
 /// Sends `archive` to a path below the checkpoints of job `j`, and returns the body of the successful response.
 pub(crate) fn exchange(hosts: &Hosts, method: &str, path: &str, archive: &[u8]) -> Vec<u8> {
     let mut socket = UnixStream::connect(hosts.dir(1).join("api.sock")).unwrap();
@@ -47,7 +39,7 @@ pub(crate) fn exchange(hosts: &Hosts, method: &str, path: &str, archive: &[u8]) 
 
 #[test]
 fn a_folder_keeps_times_modes_links_and_empty_folders() {
-    let hosts = one_host();
+    let hosts = Hosts::single();
     hosts.ok(1, ORDINARY_FOLDER);
     let expected = listing(&hosts, 1, "ckpt", "%T@");
     hosts.ok(1, "cd ckpt; mkfifo pipe; mkdir -m 0 lost+found; touch .checkpoint-ready");
@@ -72,7 +64,7 @@ fn a_folder_keeps_times_modes_links_and_empty_folders() {
 
 #[test]
 fn links_that_leave_the_folder_are_refused_until_they_are_excluded() {
-    let hosts = one_host();
+    let hosts = Hosts::single();
     hosts.ok(1, "mkdir -p ckpt/a/logs ckpt/logs; cd ckpt; touch a/x a/x.tmp a/logs/y logs/y; ln -s .. a/up");
     hosts.ok(1, "ln -s $PWD/ckpt/a/x ckpt/a/absolute");
     for target in ["/etc/passwd", "../../cluster.toml", "up/../cluster.toml"] {
@@ -99,7 +91,7 @@ fn links_that_leave_the_folder_are_refused_until_they_are_excluded() {
 
 #[test]
 fn a_log_may_grow_during_a_put_but_a_checkpoint_file_may_not() {
-    let hosts = one_host();
+    let hosts = Hosts::single();
     hosts.ok(
         1,
         "mkdir ckpt; head -c 16000000 /dev/zero > ckpt/big; echo 1 | tee ckpt/train.log > ckpt/model.json",

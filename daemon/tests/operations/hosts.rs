@@ -60,6 +60,20 @@ impl Hosts {
         Self { daemons: BTreeMap::new(), root: tempfile::tempdir().unwrap(), network }
     }
 
+    /// Starts a cluster of only host 1.
+    pub(crate) fn single() -> Self {
+        let mut hosts = Self::new();
+        hosts.start_alone(1);
+        hosts
+    }
+
+    /// Starts a new cluster of only `host`, and waits until it is ready.
+    pub(crate) fn start_alone(&mut self, host: u8) {
+        self.ok(host, &format!("checkpoint-store cluster {}{host}", self.network));
+        self.start(host, "");
+        self.logs(host, "ready for jobs");
+    }
+
     /// Creates three hosts with the same cluster file, without starting their daemons.
     pub(crate) fn three(options: &str) -> Self {
         let hosts = Self::new();

@@ -3,9 +3,11 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy allows unwrap in tests, but not in their helpers")]
 
+mod backup;
 mod cluster;
 mod folders;
 mod hosts;
+mod remedies;
 mod run;
 mod runbook;
 mod supervisor;

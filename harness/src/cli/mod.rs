@@ -326,11 +326,8 @@ pub struct ExportArgs {
     /// `harness serve` node, such as http://127.0.0.1:9465.
     #[arg(value_name = "DIR|FILE|URL")]
     pub from: String,
-    /// Output file, ending in .npz or .safetensors. With --raw, any new file or folder.
+    /// Output file, ending in .npz or .safetensors.
     pub file: PathBuf,
-    /// Copy the checkpoint's bytes unchanged instead of converting them. Needs a store on disk as the source.
-    #[arg(long)]
-    pub raw: bool,
     /// Name of the job to export, if the source holds several jobs.
     #[arg(long, value_name = "NAME")]
     pub job: Option<String>,

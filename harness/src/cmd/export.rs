@@ -2,14 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Write as _;
 use std::net::{SocketAddr, ToSocketAddrs as _};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use bytes::Bytes;
 use checkpoint_store::flower::MODEL_FILE;
 use checkpoint_store::jobs::Catalog;
@@ -19,7 +16,6 @@ use runner::http::client;
 use schema::exit::{Exit, Usage};
 use schema::results::MODEL;
 use schema::units::show_bytes;
-use serde::Deserialize;
 use serde_json::Value;
 use workloads::federated;
 use workloads::tensors::{self, Tensor};
@@ -32,9 +28,6 @@ use crate::cli::ExportArgs;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
-    if args.raw {
-        return block_on(raw(args));
-    }
     let (name, arrays) = block_on(async {
         if let Some(host) = args.from.strip_prefix("http://") {
             let (name, bytes) = served(args, host.trim_end_matches('/')).await?;
@@ -55,54 +48,16 @@ pub(super) fn run(args: &ExportArgs) -> anyhow::Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Copies the newest checkpoint of a store to a new file or folder. The copy gets its final name only when it
-/// is complete.
-async fn raw(args: &ExportArgs) -> anyhow::Result<Exit> {
-    let (stores, target) = (stores(Path::new(&args.from)), &args.file);
-    if stores.is_empty() {
-        return Err(refuse(args, "--raw needs a store (node-N.redb)", "from a running node, use curl"));
-    }
-    ensure!(!target.exists(), Usage(format!("{}: already exists; choose another path", target.display())));
-    let (name, blob, _) = stored(args, stores).await?;
-    let beside = tempfile::tempdir_in(target.parent().unwrap_or(Path::new("")))
-        .map_err(|error| Usage(format!("{}: {error}; choose another path", target.display())))?;
-    let unfinished = beside.path().join("checkpoint");
-    match blob.files() {
-        None => copy(&blob, 0..blob.size(), &unfinished).await?,
-        Some(files) => {
-            fs::create_dir(&unfinished)?;
-            let mut offset = 0;
-            for file in files {
-                if file.kind.has_content() {
-                    copy(&blob, offset..offset + file.bytes, &unfinished.join(&file.path)).await?;
-                }
-                offset += file.bytes;
-            }
-        }
-    }
-    fs::rename(&unfinished, target).with_context(|| format!("cannot write {}", target.display()))?;
-    print(format!("{name}: {}, in {}\n", show_bytes(blob.size()), target.display()).as_bytes())?;
-    Ok(Exit::Success)
-}
-
-async fn copy(blob: &PinnedBlob, range: Range<u64>, path: &Path) -> anyhow::Result<()> {
-    path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let (mut file, mut chunks) = (fs::File::create_new(path)?, pin!(blob.read(range)));
-    while let Some(bytes) =
-        chunks.try_next().await.context("the store is damaged; try that of another node")?
-    {
-        file.write_all(&bytes)?;
-    }
-    Ok(file.sync_all()?)
-}
-
 /// Returns the model parameters in the checkpoint `blob`. With `--profile prototype`, `blob` is only an index
 /// of arrays that are stored separately, and the arrays are read from the store `survivor`.
 async fn parameters(blob: &PinnedBlob, survivor: &Survivor) -> anyhow::Result<Bytes> {
     if let Some(model) = blob.range_of(MODEL_FILE) {
         return Ok(blob.read(model).try_collect::<Vec<_>>().await?.concat().into());
     }
-    ensure!(blob.files().is_none(), Usage("the checkpoint is a folder; add --raw".into()));
+    ensure!(
+        blob.files().is_none(),
+        Usage("the checkpoint is a folder; copy it with `checkpoint-store backup --store`".into())
+    );
     let (bytes, mut parts) = (blob.load().await?.bytes().clone(), BTreeMap::new());
     for record in survivor.records() {
         if let (Slot::Part(_), Some(part)) = (record.id.slot, survivor.bytes(record.digest)) {
@@ -156,7 +111,7 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
             None => refuse(args, "it has no checkpoint yet", "name another store"),
         });
     };
-    let jobs = jobs_in(&survivor).await;
+    let jobs = jobs_in(&survivor);
     let (name, slot) = if jobs.is_empty() {
         refuse_name(args)?;
         (survivor.newest().map(|held| held.id.to_string()).unwrap_or_default(), Slot::Global)
@@ -180,39 +135,10 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
 
 /// Returns the named jobs in a store, each with the slot that holds its checkpoints and its newest round.
 /// Returns an empty map for the store of a benchmark run, which has no named jobs.
-async fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
-    match jobs_in_old_format(survivor).await {
-        Some(jobs) => jobs,
-        None => {
-            let newest = |catalog: Catalog| {
-                Some((catalog.job.to_string(), (catalog.job.slot(), catalog.newest()?.round)))
-            };
-            Catalog::all(survivor.records()).into_iter().filter_map(newest).collect()
-        }
-    }
-}
-
-/// Returns the jobs of a store in the old format, or `None` if the store has no job list in that format.
-///
-/// In the old format, slots had numbers instead of names, and a later job could reuse a slot and continue its
-/// round numbers. Slot `Part(0)` holds a JSON list that gives each job's slot and the number of rounds that
-/// earlier jobs wrote there. A job's round is the slot's round minus that number.
-async fn jobs_in_old_format(survivor: &Survivor) -> Option<BTreeMap<String, (Slot, u64)>> {
-    #[derive(Deserialize)]
-    struct Place {
-        number: u16,
-        before: u64,
-    }
-
-    let list = survivor.bytes(survivor.newest_of(Slot::Part(0))?.digest)?.load().await.ok()?;
-    let places: BTreeMap<String, Place> = serde_json::from_slice(list.bytes()).ok()?;
-    let newest = |(job, place): (String, Place)| {
-        let slot = if place.number == 0 { Slot::Global } else { Slot::Part(place.number) };
-        let round =
-            survivor.newest_of(slot)?.id.round.checked_sub(place.before).filter(|round| *round > 0)?;
-        Some((job, (slot, round)))
-    };
-    Some(places.into_iter().filter_map(newest).collect())
+fn jobs_in(survivor: &Survivor) -> BTreeMap<String, (Slot, u64)> {
+    let newest =
+        |catalog: Catalog| Some((catalog.job.to_string(), (catalog.job.slot(), catalog.newest()?.round)));
+    Catalog::all(survivor.records()).into_iter().filter_map(newest).collect()
 }
 
 /// Returns the only job in `jobs`, or an error if there is not exactly one.

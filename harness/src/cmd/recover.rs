@@ -102,7 +102,6 @@ async fn open(disk: &DiskStore, node: NodeId) -> Found {
     }
     let read = async {
         let storage = Storage::inspect(file)?;
-        storage.require_current_format()?;
         storage.identify(node, &disk.cluster).await?;
         let survivor = Survivor::read(&storage).await;
         storage.close().await;

@@ -359,7 +359,7 @@ impl Inbox {
         let reason = format!("this store has diverged from that of the leader, node {leader}");
         if let Some(supervisor) = &self.supervisor {
             supervisor.fail(&format!("{reason}, probably because a store was restored from a backup. It may hold checkpoints that the \
-                 others lack: export them, then move the store away and restart the node"));
+                 others lack: save them (`checkpoint-store backup DIR --store FOLDER`), then move the store away and restart the node"));
         }
         Err(Refusal(reason))
     }

@@ -26,9 +26,6 @@ use super::overlay::Overlay;
 /// Version of the table format.
 const FORMAT: u32 = 2;
 
-/// The previous format, which has no chunk file and stores every blob in one row. It can still be read.
-const OLD_FORMAT: u32 = 1;
-
 /// Size of redb's page cache. Rows are read only once, when a node starts, so the default of 1 GiB is not
 /// needed.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
@@ -91,8 +88,7 @@ impl Database {
     /// can be reopened after a full disk.
     pub(super) fn open(path: &Path) -> Result<(Self, SharedBackend), StorageError> {
         Self::make(path)?;
-        let opened = Self::open_with(path, |file| Ok(SharedBackend::of_file(file)?))?;
-        opened.0.require_current_format().map(|()| opened)
+        Self::open_with(path, |file| Ok(SharedBackend::of_file(file)?))
     }
 
     /// Opens the database without modifying the file. Anything that redb writes is kept in memory.
@@ -113,13 +109,6 @@ impl Database {
         }
         let medium = medium(opened).map_err(|error| explain(&file, error))?;
         Ok((Self::on(medium.clone(), file)?, medium))
-    }
-
-    pub(super) fn require_current_format(&self) -> Result<(), StorageError> {
-        match self.get(META, FORMAT_KEY)? {
-            Some(found) if found[..] == FORMAT.to_le_bytes() => Ok(()),
-            _ => Err(StorageError::OldFormat { file: self.file.clone() }),
-        }
     }
 
     /// Creates the file, unless it exists.
@@ -168,9 +157,7 @@ impl Database {
         let meta = self.load(META)?;
         let format = meta.iter().find(|(key, _)| key[..] == *FORMAT_KEY).map(|(_, value)| value.clone());
         match format {
-            Some(found) if [FORMAT, OLD_FORMAT].iter().any(|known| found[..] == known.to_le_bytes()) => {
-                Ok(())
-            }
+            Some(found) if found[..] == FORMAT.to_le_bytes() => Ok(()),
             Some(found) => Err(StorageError::OtherFormat {
                 file: self.file.clone(),
                 found: found[..]

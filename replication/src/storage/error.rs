@@ -18,13 +18,6 @@ pub enum StorageError {
          start with an empty file"
     )]
     OtherFormat { file: String, found: String, expected: u32 },
-    /// The store has the previous file format, which has no chunk file. It was not changed, and can still be
-    /// read with [`Storage::inspect`](super::Storage::inspect).
-    #[error(
-        "{file} was written by an earlier version: save its checkpoints with `harness export {file} FILE --raw --job NAME`, then \
-         move it away"
-    )]
-    OldFormat { file: String },
     #[error(
         "{file} belongs to node {found} of {found_cluster}, not to node {node} of {cluster}: correct its options, or move this store away to start with an empty one"
     )]

@@ -188,7 +188,7 @@ impl Storage {
         // A database without a chunk file may have the previous format. Check that read-only first, so that
         // an old store is refused without being changed.
         if path.exists() && !chunks.exists() {
-            Database::inspect(path)?.0.require_current_format()?;
+            Database::inspect(path)?;
         }
         let (database, medium) = Database::open(path)?;
         Self::start(Writer::new(
@@ -202,7 +202,6 @@ impl Storage {
     }
 
     /// Opens an existing store without changing its files, to read it as a [`Survivor`](crate::Survivor).
-    /// Unlike [`open`](Self::open), it also accepts the previous format.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -217,15 +216,6 @@ impl Storage {
             path.display().to_string(),
             Mode::Thread,
         ))
-    }
-
-    /// Checks that this program can write to the store. An [inspected](Self::inspect) store may have an older
-    /// format.
-    ///
-    /// # Errors
-    /// [`StorageError::OldFormat`].
-    pub fn require_current_format(&self) -> Result<(), StorageError> {
-        self.writer().database()?.require_current_format()
     }
 
     /// Like [`open`](Self::open), but stores the data on `device` instead of in the file system.
@@ -258,7 +248,6 @@ impl Storage {
         let (file, [database, chunks]) = (String::from("storage"), device.files());
         let medium = SharedBackend::of(database);
         let database = Database::on(medium.clone(), file.clone())?;
-        database.require_current_format()?;
         let chunks = ChunkFile::on(chunks, gate.clone())?;
         Self::start(Writer::new(database, medium, chunks, Probe::without_files(gate), file, mode))
     }

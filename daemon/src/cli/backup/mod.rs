@@ -1,0 +1,163 @@
+//! `backup` and `restore`: a copy of the retained checkpoints that outlives the cluster.
+
+mod directory;
+mod origin;
+mod restore;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use anyhow::{bail, ensure};
+use clap::Args;
+
+use self::directory::{Checkpoint, Directory, Job};
+use self::origin::Origin;
+pub(super) use self::restore::RestoreArgs;
+use super::{Connection, progress_bar, say};
+use crate::BadInput;
+use crate::client::NoAnswer;
+use crate::http::size;
+use crate::jobs::JobName;
+
+/// How often a job is listed again because it dropped its newest checkpoint before the download began.
+const MAX_LISTINGS: usize = 10;
+
+#[derive(Debug, Args)]
+pub(super) struct BackupArgs {
+    /// The folder of the backup: a new or empty one, or an earlier backup to update.
+    dir: PathBuf,
+    /// Read the store folder of a stopped host instead of the running cluster. The store is not changed.
+    #[arg(long, value_name = "FOLDER")]
+    store: Option<PathBuf>,
+    /// Give up what the backup has of this job, and keep only what the cluster has now. May be repeated.
+    ///
+    /// Without this option, the backup keeps jobs that the cluster has deleted, and refuses to update a job
+    /// that has gone back to an earlier round or was started anew.
+    #[arg(long, value_name = "JOB")]
+    forget: Vec<JobName>,
+    /// Check the checksums of the checkpoints that are already in the backup, and copy damaged ones again.
+    #[arg(long)]
+    verify: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// Returns whether `new` continues the training in `old`, so that it may replace `old` in a backup. A job that
+/// restarted in an empty cluster, or lost rounds in a recovery, does not.
+fn continues(new: &Job, old: &Job) -> bool {
+    let newest = |job: &Job| job.checkpoints.first().map(|checkpoint| checkpoint.round);
+    let is_shared = |checkpoint: &Checkpoint| checkpoint.is_among(&new.checkpoints);
+    let is_same_cluster = new.cluster.is_some() && new.cluster == old.cluster;
+    old.checkpoints.first().is_none_or(is_shared)
+        || (newest(new) > newest(old) && (is_same_cluster || old.checkpoints.iter().any(is_shared)))
+}
+
+fn rounds(checkpoints: &[Checkpoint]) -> String {
+    let rounds: Vec<String> = checkpoints.iter().map(|checkpoint| checkpoint.round.to_string()).collect();
+    format!("{} {}", if rounds.len() == 1 { "round" } else { "rounds" }, rounds.join(", "))
+}
+
+impl BackupArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let origin = match &self.store {
+            Some(path) => Origin::store(path).await?,
+            None => Origin::cluster(self.connection.client()).await?,
+        };
+        let mut directory = Directory::create(&self.dir)?;
+        let jobs: BTreeSet<JobName> = directory.manifest.jobs.keys().cloned().chain(origin.jobs()).collect();
+        if let Some(unknown) = self.forget.iter().find(|job| !jobs.contains(job)) {
+            bail!(BadInput(format!("--forget {unknown}: neither the backup nor the cluster has that job")));
+        }
+        let mut failed = Vec::new();
+        for job in &jobs {
+            match self.update(&origin, &mut directory, job).await {
+                Ok(true) => {}
+                Ok(false) => failed.push(job.to_string()),
+                Err(error) => return Err(error.context(format!("cannot back up job {job}"))),
+            }
+        }
+        ensure!(failed.is_empty(), "the backup of these jobs is incomplete: {}", failed.join(", "));
+        if directory.manifest.jobs.is_empty() {
+            say("no checkpoints");
+        }
+        Ok(())
+    }
+
+    /// Brings the backup of one job up to date. Returns whether it is complete; if not, has said why.
+    async fn update(
+        &self,
+        origin: &Origin,
+        directory: &mut Directory,
+        name: &JobName,
+    ) -> anyhow::Result<bool> {
+        let old = directory.manifest.jobs.get(name).filter(|_| !self.forget.contains(name)).cloned();
+        'listing: for _ in 0..MAX_LISTINGS {
+            let mut job = origin.describe(name).await?;
+            match &old {
+                None if job.checkpoints.is_empty() => return directory.commit(name, None).map(|()| true),
+                Some(old) if job.checkpoints.is_empty() => {
+                    let kept = rounds(&old.checkpoints);
+                    say(format_args!(
+                        "job {name}: no longer exists; keeping {kept} until you pass --forget {name}"
+                    ));
+                    return Ok(true);
+                }
+                Some(old) if !continues(&job, old) => {
+                    eprintln!(
+                        "job {name}: its {} cannot replace the backup's {}, because the job went back or was started \
+                         anew. Use another folder, or replace them with --forget {name}",
+                        rounds(&job.checkpoints),
+                        rounds(&old.checkpoints)
+                    );
+                    return Ok(false);
+                }
+                _ => {}
+            }
+            let (mut is_complete, mut copied_bytes) = (true, 0);
+            // The newest comes first, because it matters most and a running job may drop it later.
+            for (age, checkpoint) in std::mem::take(&mut job.checkpoints).into_iter().enumerate() {
+                match self.copy(origin, directory, name, &checkpoint).await {
+                    Ok(Some(bytes)) => {
+                        copied_bytes += bytes;
+                        job.checkpoints.push(checkpoint);
+                    }
+                    Ok(None) if age == 0 => continue 'listing,
+                    Ok(None) => {}
+                    Err(error) if error.is::<NoAnswer>() => return Err(error),
+                    Err(error) => {
+                        eprintln!("job {name}: cannot copy round {}: {error:#}", checkpoint.round);
+                        is_complete = false;
+                    }
+                }
+            }
+            let Some(newest) = job.checkpoints.first().map(|checkpoint| checkpoint.round) else {
+                return Ok(false);
+            };
+            // If the newest rounds could not be copied, the backup may have newer ones than those that could.
+            let newer = old.into_iter().flat_map(|old| old.checkpoints).filter(|old| old.round > newest);
+            job.checkpoints.splice(..0, newer);
+            let summary = format!("job {name}: {}; copied {}", rounds(&job.checkpoints), size(copied_bytes));
+            directory.commit(name, Some(job))?;
+            say(summary);
+            return Ok(is_complete);
+        }
+        bail!("it drops its checkpoints faster than they can be requested; keep more with `retain --last`")
+    }
+
+    /// Copies `checkpoint` unless the backup has it. Returns the number of bytes copied, or `None` if the job
+    /// has dropped the checkpoint.
+    async fn copy(
+        &self,
+        origin: &Origin,
+        directory: &Directory,
+        job: &JobName,
+        checkpoint: &Checkpoint,
+    ) -> anyhow::Result<Option<u64>> {
+        if directory.has(job, checkpoint, self.verify) {
+            return Ok(Some(0));
+        }
+        let Some(download) = origin.open(job, checkpoint).await? else { return Ok(None) };
+        directory.add(job, checkpoint, download, &progress_bar()).await?;
+        Ok(Some(checkpoint.bytes))
+    }
+}

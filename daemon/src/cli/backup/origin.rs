@@ -1,0 +1,147 @@
+//! Where a backup gets its checkpoints: a running cluster, or the store of a stopped host.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{anyhow, bail};
+use replication::{Storage, StorageError, Survivor};
+
+use super::directory::{Checkpoint, Job};
+use crate::BadInput;
+use crate::cli::PATIENCE;
+use crate::client::{Client, Download, code_of, patiently};
+use crate::http::{CheckpointInfo, ClusterInfo, Code};
+use crate::jobs::{Catalog, JobName, JobState, JobStatus};
+
+pub(super) enum Origin {
+    Cluster { client: Client, id: String, states: BTreeMap<JobName, JobState> },
+    Store { survivor: Box<Survivor>, catalogs: BTreeMap<JobName, Catalog> },
+}
+
+/// Returns the state of every job. Fails unless a leader with a quorum answers, so the
+/// result is not stale.
+pub(super) async fn job_states(client: &Client) -> anyhow::Result<BTreeMap<JobName, JobState>> {
+    let statuses: Vec<JobStatus> = patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await?;
+    Ok(statuses.into_iter().map(|status| (status.job, status.state)).collect())
+}
+
+/// Returns the retained checkpoints of `job`, newest first.
+pub(super) async fn checkpoints(client: &Client, job: &JobName) -> anyhow::Result<Vec<Checkpoint>> {
+    let path = format!("/v1/jobs/{job}/checkpoints");
+    let listed: Vec<CheckpointInfo> = patiently(PATIENCE, async || client.get(&path).await).await?;
+    Ok(listed.into_iter().map(Checkpoint::from).collect())
+}
+
+impl Origin {
+    pub(super) async fn cluster(client: Client) -> anyhow::Result<Self> {
+        let states = job_states(&client).await.map_err(|error| match code_of(&error) {
+            Some(_) => error
+                .context("a backup needs a leader; to copy only what this host has, stop it and use --store"),
+            None => error,
+        })?;
+        let id = client.get::<ClusterInfo>("/v1/cluster").await?.id;
+        Ok(Self::Cluster { client, id, states })
+    }
+
+    /// Reads the store in the folder `path`, or the one whose database is the file `path`, without changing it.
+    pub(super) async fn store(path: &Path) -> anyhow::Result<Self> {
+        let refuse = |problem: &str| BadInput(format!("--store {}: {problem}", path.display()));
+        let found = path.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut files: Vec<PathBuf> = found.chain(path.is_file().then(|| path.into())).collect();
+        files.retain(|file| file.extension().is_some_and(|extension| extension == "redb"));
+        let storage = match &files[..] {
+            [] => bail!(refuse("there is no node-N.redb; name a host's store folder")),
+            [file] => match Storage::inspect(file) {
+                Err(StorageError::InUse { .. }) => {
+                    bail!(refuse("its daemon is running; stop it, or leave out --store"))
+                }
+                opened => opened?,
+            },
+            _ => bail!(refuse("there are several stores; name one of the files node-N.redb")),
+        };
+        let survivor = Survivor::read_verified(&storage).await;
+        storage.close().await;
+        let survivor = survivor?.ok_or_else(|| refuse("the store is empty; use that of another host"))?;
+        // Include the records without data, so that the rounds that this store lacks are reported. If a newest
+        // checkpoint is missing, its catalog may no longer list the older one that the store has kept instead.
+        let mut catalogs: BTreeMap<_, _> = Catalog::all(survivor.records())
+            .into_iter()
+            .map(|catalog| (catalog.job.clone(), catalog))
+            .collect();
+        for lacking in Catalog::all(survivor.lacking()) {
+            let catalog = catalogs.entry(lacking.job.clone()).or_insert_with(|| lacking.clone());
+            if lacking.version > catalog.version {
+                let newest = catalog.newest().map(|stored| stored.round);
+                let newer = lacking.checkpoints.into_iter().filter(|stored| Some(stored.round) > newest);
+                catalog.checkpoints.splice(..0, newer);
+            }
+        }
+        Ok(Self::Store { survivor: Box::new(survivor), catalogs })
+    }
+
+    pub(super) fn jobs(&self) -> Vec<JobName> {
+        match self {
+            Self::Cluster { states, .. } => states.keys().cloned().collect(),
+            Self::Store { catalogs, .. } => catalogs.keys().cloned().collect(),
+        }
+    }
+
+    /// Describes `job` as it is now. A job that does not exist has no checkpoints.
+    pub(super) async fn describe(&self, job: &JobName) -> anyhow::Result<Job> {
+        // Only these two states outlast the hosts.
+        let lasting = |state: Option<JobState>| {
+            state
+                .filter(|state| matches!(state, JobState::Stopped | JobState::Finished))
+                .unwrap_or(JobState::Waiting)
+        };
+        Ok(match self {
+            Self::Cluster { client, id, states } => {
+                let path = format!("/v1/jobs/{job}/retention");
+                Job {
+                    cluster: Some(id.clone()),
+                    state: lasting(states.get(job).copied()),
+                    retention: patiently(PATIENCE, async || client.get(&path).await).await?,
+                    checkpoints: checkpoints(client, job).await?,
+                }
+            }
+            Self::Store { survivor, catalogs } => {
+                let catalog = catalogs.get(job);
+                Job {
+                    cluster: None,
+                    state: lasting(Some(JobState::recorded(job, &survivor.records()))),
+                    retention: catalog.map(|catalog| catalog.retention).unwrap_or_default(),
+                    checkpoints: catalog
+                        .into_iter()
+                        .flat_map(CheckpointInfo::all)
+                        .map(Checkpoint::from)
+                        .collect(),
+                }
+            }
+        })
+    }
+
+    /// Starts to download `checkpoint`. Returns `None` if the job has dropped it since it was listed.
+    pub(super) async fn open(
+        &self,
+        job: &JobName,
+        checkpoint: &Checkpoint,
+    ) -> anyhow::Result<Option<Download>> {
+        match self {
+            Self::Cluster { client, .. } => {
+                match patiently(PATIENCE, async || client.open(job, Some(checkpoint.round), None).await).await
+                {
+                    Err(error) if code_of(&error) == Some(Code::NoCheckpoint) => Ok(None),
+                    opened => Ok(Some(opened?).filter(|download| download.digest == checkpoint.digest)),
+                }
+            }
+            Self::Store { survivor, catalogs } => {
+                let mut stored = catalogs.get(job).into_iter().flat_map(|catalog| &catalog.checkpoints);
+                let stored = stored.find(|stored| stored.round == checkpoint.round);
+                let blob = stored.and_then(|stored| survivor.bytes(stored.content.digest));
+                let blob =
+                    blob.ok_or_else(|| anyhow!("this store has no intact copy; try that of another host"))?;
+                Ok(Some(Download::of_blob(checkpoint.round, blob)))
+            }
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! `restore`: stores the jobs of a backup in a cluster.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use axum::http::Method;
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::directory::{Checkpoint, Directory, Job};
+use super::origin::{checkpoints, job_states};
+use super::rounds;
+use crate::BadInput;
+use crate::cli::{Connection, PATIENCE, progress_bar, say};
+use crate::client::{Client, Put, patiently};
+use crate::jobs::{JobName, JobState};
+
+#[derive(Debug, Args)]
+pub(in crate::cli) struct RestoreArgs {
+    /// The folder that `backup` wrote, or a copy of it.
+    dir: PathBuf,
+    /// Restore only this job. May be repeated.
+    #[arg(long = "job", value_name = "NAME")]
+    jobs: Vec<JobName>,
+    /// Leave out the checkpoints whose files are missing or damaged, instead of restoring nothing.
+    #[arg(long)]
+    skip_damaged: bool,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl RestoreArgs {
+    pub(in crate::cli) async fn run(self) -> anyhow::Result<()> {
+        let (directory, shown) = (Directory::open(&self.dir)?, self.dir.display());
+        let mut jobs = directory.manifest.jobs.clone();
+        if let Some(unknown) = self.jobs.iter().find(|name| !jobs.contains_key(name)) {
+            let names: Vec<String> = jobs.keys().map(JobName::to_string).collect();
+            bail!(BadInput(format!("--job {unknown}: {shown} has only the jobs [{}]", names.join(", "))));
+        }
+        jobs.retain(|name, _| self.jobs.is_empty() || self.jobs.contains(name));
+        let client = self.connection.client();
+        // Fail early if there is no cluster, because the verification reads the whole backup.
+        job_states(&client).await?;
+        for (name, job) in &mut jobs {
+            for checkpoint in std::mem::take(&mut job.checkpoints) {
+                let round = checkpoint.round;
+                match directory.source(name, &checkpoint).and_then(|source| source.verify()) {
+                    Ok(()) => job.checkpoints.push(checkpoint),
+                    Err(error) if self.skip_damaged => {
+                        eprintln!("job {name}: skipping round {round}: {error:#}")
+                    }
+                    Err(error) => bail!(BadInput(format!(
+                        "round {round} of job {name} is damaged: {error:#}. Nothing was restored; copy the backup \
+                         again, or add --skip-damaged"
+                    ))),
+                }
+            }
+        }
+        jobs.retain(|_, job| !job.checkpoints.is_empty());
+        ensure!(
+            !jobs.is_empty(),
+            BadInput(format!("{shown} has no intact checkpoints; name another backup"))
+        );
+
+        let (states, mut plan) = (job_states(&client).await?, Vec::new());
+        for (name, job) in &jobs {
+            let present = checkpoints(&client, name).await?;
+            let remedy = "Nothing was restored; select other jobs with --job, or";
+            if !present
+                .iter()
+                .all(|checkpoint| checkpoint.is_among(&directory.manifest.jobs[name].checkpoints))
+            {
+                bail!(BadInput(format!(
+                    "the cluster has a different job {name}, with {}. {remedy} end its trainers and delete it with \
+                     `checkpoint-store rm --job {name}`",
+                    rounds(&present)
+                )));
+            }
+            let newest = present.first().map(|checkpoint| checkpoint.round);
+            let is_complete = newest >= job.checkpoints.first().map(|checkpoint| checkpoint.round);
+            match states.get(name) {
+                // An interrupted restore leaves the job stopped, so any other state is the job's own.
+                Some(state) if is_complete && *state != JobState::Stopped => {
+                    say(format_args!("job {name}: already restored, and {state}"));
+                }
+                Some(JobState::Running) => {
+                    bail!(BadInput(format!(
+                        "job {name} is running. {remedy} run `checkpoint-store stop --job {name}`"
+                    )));
+                }
+                _ => plan.push((name, job, newest)),
+            }
+        }
+        for (name, job, newest) in plan {
+            let restored = restore(&client, &directory, name, job, newest).await;
+            restored.with_context(|| {
+                format!("job {name} is not restored yet; repeat this command to continue")
+            })?;
+            let state = match job.state {
+                JobState::Waiting => String::new(),
+                state => format!("; it is {state} until `checkpoint-store resume --job {name}`"),
+            };
+            say(format_args!("job {name}: restored {}{state}", rounds(&checkpoints(&client, name).await?)));
+        }
+        Ok(())
+    }
+}
+
+/// Stores the checkpoints of `job` after the round `newest`, which an earlier attempt has reached.
+async fn restore(
+    client: &Client,
+    directory: &Directory,
+    name: &JobName,
+    job: &Job,
+    newest: Option<u64>,
+) -> anyhow::Result<()> {
+    let call = async |method: Method, path: &str, body: Value| {
+        let path = format!("/v1/jobs/{name}/{path}");
+        patiently(PATIENCE, async || client.call::<Value>(method.clone(), &path, &body).await).await.map(drop)
+    };
+    // The job stays stopped if the restore is interrupted, so that no trainer resumes from an older round.
+    call(Method::POST, "stop", json!({})).await?;
+    call(Method::PUT, "retention", json!(job.retention)).await?;
+    // Oldest first, because rounds only increase.
+    for checkpoint in job.checkpoints.iter().rev().filter(|checkpoint| Some(checkpoint.round) >= newest) {
+        let Checkpoint { round, metric, pinned, .. } = *checkpoint;
+        if Some(round) > newest {
+            let (source, bar) = (Arc::new(directory.source(name, checkpoint)?), progress_bar());
+            let put = Put { round: Some(round), metric, ..Put::default() };
+            patiently(PATIENCE, async || client.upload(name, source.clone(), put, &bar).await).await?;
+        }
+        if pinned {
+            call(Method::PUT, &format!("checkpoints/{round}/pin"), Value::Null).await?;
+        }
+    }
+    match job.state {
+        JobState::Stopped => Ok(()),
+        JobState::Finished => call(Method::POST, "finish", json!({})).await,
+        _ => call(Method::POST, "resume", json!({})).await,
+    }
+}

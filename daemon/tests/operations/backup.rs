@@ -1,0 +1,250 @@
+//! `backup` and `restore`.
+
+use std::io::{Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::unix::net::{UnixListener, UnixStream};
+
+use rustix::process::Signal;
+
+use crate::folders::{ORDINARY_FOLDER, listing};
+use crate::hosts::{Hosts, Process, wait_for};
+
+const BACKUP: &str = "checkpoint-store backup ../backup";
+const RESTORE: &str = "checkpoint-store restore ../backup";
+
+/// Stores a file of 300 kB as each of `rounds` of job `a`, and keeps it as `../round-N`.
+fn put(hosts: &Hosts, host: u8, rounds: &str) {
+    let put =
+        "head -c 300000 /dev/urandom > ../round-$n; checkpoint-store put --job a --round $n ../round-$n";
+    hosts.ok(host, &format!("set -e; for n in {rounds}; do {put}; done"));
+}
+
+/// Returns everything that `ls` and `retain` show of `job`, except the number of copies.
+fn shown(hosts: &Hosts, host: u8, job: &str) -> String {
+    hosts.ok(
+        host,
+        &format!("checkpoint-store ls --job {job} | sed 's/[0-9]$//'; checkpoint-store retain --job {job}"),
+    )
+}
+
+fn state(hosts: &Hosts, host: u8, job: &str) -> String {
+    let response = hosts.http(host, "GET", "/v1/status/jobs");
+    let (_, rest) = response.split_once(&format!("\"job\":\"{job}\",\"state\":\"")).unwrap();
+    rest.split('"').next().unwrap().into()
+}
+
+/// A command whose requests to the daemon pass through the test.
+struct Intercepted {
+    process: Process,
+    listener: UnixListener,
+    daemon: std::path::PathBuf,
+}
+
+impl Intercepted {
+    fn start(hosts: &Hosts, host: u8, command: &str) -> Self {
+        hosts.ok(host, "rm -f proxy.sock intercepted.log");
+        let listener = UnixListener::bind(hosts.dir(host).join("proxy.sock")).unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let process = hosts.spawn(host, &format!("{command} --url unix:$PWD/proxy.sock"), "intercepted.log");
+        Self { process, listener, daemon: hosts.dir(host).join("api.sock") }
+    }
+
+    /// Forwards requests until one has `text` in its first line. Returns a function that forwards that request,
+    /// and up to the given number of bytes of its response.
+    fn until(&self, text: &str) -> impl FnOnce(u64) -> UnixStream + use<> {
+        loop {
+            let (mut client, _) = wait_for(text, || self.listener.accept().ok());
+            let mut start = vec![0; 1024];
+            let length = client.read(&mut start).unwrap();
+            start.truncate(length);
+            let is_awaited = String::from_utf8_lossy(&start).lines().next().unwrap().contains(text);
+            let mut daemon = UnixStream::connect(&self.daemon).unwrap();
+            let forward = move |limit| {
+                daemon.write_all(&start).unwrap();
+                let (mut from, mut to) = (client.try_clone().unwrap(), daemon.try_clone().unwrap());
+                std::thread::spawn(move || (std::io::copy(&mut from, &mut to), to.shutdown(Shutdown::Both)));
+                let _ = std::io::copy(&mut daemon.take(limit), &mut client);
+                client
+            };
+            if is_awaited {
+                return forward;
+            }
+            forward(u64::MAX);
+        }
+    }
+}
+
+#[test]
+fn a_backup_outlives_all_hosts_and_a_copy_that_keeps_only_contents() {
+    let mut hosts = Hosts::running("");
+    hosts.ok(1, ORDINARY_FOLDER);
+    let folder = listing(&hosts, 1, "ckpt", "%T@");
+    hosts.ok(1, "checkpoint-store retain --job best --last 1 --best 1 --mode max");
+    for (round, metric) in [(1, 0.1), (2, 0.9), (3, 0.2), (5, 0.3)] {
+        hosts.ok(1, &format!("checkpoint-store put --job best --round {round} --metric {metric} ckpt"));
+        hosts.ok(1, "checkpoint-store pin --job best 1");
+    }
+    put(&hosts, 1, "1 2");
+    hosts.ok(
+        1,
+        "checkpoint-store run --job done --dir out -- sh -c 'echo 1 > out/model; checkpoint-store put out'",
+    );
+    assert!(hosts.http(1, "POST", "/v1/jobs/a/finish").contains("job a is not stopped"));
+    assert!(hosts.http(1, "POST", "/v1/jobs/a/stop").starts_with("HTTP/1.1 204"));
+    hosts.exits(2, BACKUP, 0, "job best: rounds 5, 2, 1; copied 1.8");
+    put(&hosts, 1, "3");
+    hosts.exits(3, BACKUP, 0, "job a: rounds 3, 2; copied 300");
+    hosts.exits(3, BACKUP, 0, "job best: rounds 5, 2, 1; copied 0 ");
+    assert_eq!(hosts.ok(1, "ls ../backup/jobs/a | cut -c 1 | xargs"), "2 2 3 3\n");
+    hosts.ok(1, "cmp ../round-3 ../backup/jobs/a/3-*[!n]");
+    let jobs = ["a", "best", "done"];
+    let expected = jobs.map(|job| shown(&hosts, 1, job));
+
+    hosts.daemons.retain(|host, _| *host == 1);
+    hosts.exits(1, "checkpoint-store backup ../other --store store", 2, "its daemon is running");
+    hosts.daemons.clear();
+    hosts.ok(1, "checkpoint-store backup ../rescued --store store");
+    hosts.ok(4, "rm -r ../host[123]; cd ..; mv backup original; mkdir backup; cd original; find . -type f -exec cp --parents --no-preserve=mode {} ../backup \\;");
+    for (host, restore) in [(4, RESTORE), (5, "checkpoint-store restore ../rescued")] {
+        hosts.start_alone(host);
+        hosts.ok(host, restore);
+        assert_eq!(jobs.map(|job| shown(&hosts, host, job)), expected);
+        assert_eq!(jobs.map(|job| state(&hosts, host, job)), ["stopped", "waiting", "finished"]);
+        hosts.ok(
+            host,
+            "checkpoint-store get --job best back && checkpoint-store get --job a a && cmp a ../round-3",
+        );
+        assert_eq!(listing(&hosts, host, "back", "%T@"), folder);
+    }
+    put(&hosts, 4, "4");
+    hosts.exits(4, BACKUP, 0, "job a: rounds 4, 3; copied 300");
+}
+
+#[test]
+fn a_backup_is_not_harmed_by_an_empty_or_restarted_cluster_and_harms_no_other_folder() {
+    let mut hosts = Hosts::single();
+    put(&hosts, 1, "7 8");
+    hosts.ok(1, "mkdir mine; echo 1 > mine/notes");
+    hosts.exits(1, "checkpoint-store backup mine", 2, "mine is not empty");
+    hosts.exits(1, "checkpoint-store restore mine", 2, "mine has no backup.json");
+    assert_eq!(hosts.ok(1, "ls -A mine"), "notes\n");
+    hosts.ok(1, BACKUP);
+    let before = listing(&hosts, 1, "../backup", "");
+    hosts.ok(1, "checkpoint-store rollback --job a 7");
+    hosts.exits(1, BACKUP, 1, "round 7 cannot replace the backup's rounds 8, 7");
+
+    hosts.start_alone(2);
+    hosts.exits(2, BACKUP, 0, "job a: no longer exists; keeping rounds 8, 7");
+    for round in ["1", "9"] {
+        put(&hosts, 2, round);
+        hosts.exits(2, BACKUP, 1, "--forget a");
+    }
+    hosts.exits(2, RESTORE, 2, "the cluster has a different job a, with rounds 9, 1");
+    assert_eq!(listing(&hosts, 1, "../backup", ""), before);
+    hosts.exits(2, &format!("{BACKUP} --forget a"), 0, "job a: rounds 9, 1;");
+    hosts.ok(2, &format!("checkpoint-store rm --job a && {BACKUP} --forget a"));
+    assert_eq!(hosts.ok(2, "ls ../backup/jobs"), "");
+}
+
+#[test]
+fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    put(&hosts, 1, "1 2");
+    hosts.ok(1, BACKUP);
+    put(&hosts, 1, "3 4");
+    let mut backup = Intercepted::start(&hosts, 1, BACKUP);
+    let _half_sent = backup.until("/checkpoints/3 ")(100_000);
+    wait_for("the download", || (hosts.run(1, "ls ../backup/.checkpoint-*/checkpoint").0 == 0).then_some(()));
+    for second in [BACKUP, RESTORE] {
+        hosts.exits(1, second, 1, "another backup or restore is using");
+    }
+    backup.process.signal(Signal::KILL);
+    backup.process.wait();
+
+    let restore = Intercepted::start(&hosts, 2, RESTORE);
+    let unsent = restore.until("PUT /v1/jobs/a/checkpoints/2?");
+    drop((restore, unsent));
+    assert_eq!(state(&hosts, 2, "a"), "stopped");
+    hosts.exits(2, RESTORE, 0, "job a: restored rounds 2, 1");
+    assert_eq!(state(&hosts, 2, "a"), "waiting");
+    hosts.exits(2, RESTORE, 0, "job a: already restored");
+    hosts.ok(2, "checkpoint-store get --job a got && cmp got ../round-2");
+
+    hosts.exits(1, BACKUP, 0, "job a: rounds 4, 3; copied 300");
+    assert_eq!(hosts.ok(1, "cd ../backup; find . -type f | wc -l"), "6\n");
+}
+
+#[test]
+fn rounds_that_are_dropped_or_replaced_during_a_backup_are_left_out() {
+    let hosts = Hosts::single();
+    put(&hosts, 1, "1 2");
+    let mut backup = Intercepted::start(&hosts, 1, BACKUP);
+    let request = backup.until("/checkpoints/2 ");
+    put(&hosts, 1, "3 4");
+    request(u64::MAX);
+    let request = backup.until("/checkpoints/4 ");
+    hosts.ok(1, "checkpoint-store rollback --job a 3");
+    put(&hosts, 1, "4");
+    request(u64::MAX);
+    let request = backup.until("/checkpoints/3 ");
+    put(&hosts, 1, "5");
+    request(u64::MAX);
+    assert!(backup.process.wait().success());
+    assert!(hosts.read(1, "intercepted.log").starts_with("job a: round 4;"));
+    hosts.ok(1, "cmp ../round-4 ../backup/jobs/a/4-*[!n]");
+}
+
+#[test]
+fn damage_in_a_backup_is_found_before_anything_is_restored_and_is_repaired() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    put(&hosts, 1, "1 2");
+    hosts.ok(1, BACKUP);
+    let rot = "f=$(ls ../backup/jobs/a/2-*[!n]); dd if=../round-1 of=$f conv=notrunc";
+    hosts.ok(1, &format!("{rot}; touch -r ../round-1 $f"));
+    hosts.exits(2, RESTORE, 2, "round 2 of job a is damaged");
+    hosts.exits(2, "checkpoint-store ls", 0, "no checkpoints");
+    hosts.exits(2, &format!("{RESTORE} --skip-damaged"), 0, "job a: restored round 1\n");
+    hosts.exits(1, &format!("{BACKUP} --verify"), 0, "copied 300");
+    hosts.ok(1, "truncate -s 1 ../backup/jobs/a/1-*[!n]");
+    hosts.exits(1, BACKUP, 0, "copied 300");
+    hosts.ok(2, &format!("{RESTORE} && checkpoint-store get --job a got && cmp got ../round-2"));
+}
+
+#[test]
+fn a_lost_round_fails_the_backup_but_displaces_no_intact_one() {
+    let mut hosts = Hosts::single();
+    put(&hosts, 1, "1 2");
+    hosts.ok(1, &format!("checkpoint-store pin --job a 1 && {BACKUP}"));
+    put(&hosts, 1, "3 4");
+    hosts.stop(1);
+    let path = hosts.dir(1).join("store/node-1.chunks");
+    let mut chunks = std::fs::read(&path).unwrap();
+    for round in ["../round-3", "../round-4"] {
+        let start = &std::fs::read(hosts.dir(1).join(round)).unwrap()[..32];
+        let at = chunks.windows(start.len()).position(|bytes| bytes == start).unwrap();
+        chunks[at] ^= 1;
+    }
+    std::fs::write(path, chunks).unwrap();
+    hosts.exits(
+        1,
+        "checkpoint-store backup ../rescued --store store",
+        1,
+        "cannot copy round 4: this store has no",
+    );
+    hosts.ok(1, "cmp ../round-1 ../rescued/jobs/a/1-*[!n]");
+    hosts.start(1, "");
+    wait_for("the daemon", || (hosts.run(1, "checkpoint-store ls").0 == 0).then_some(()));
+    let output = hosts.exits(1, BACKUP, 1, "cannot copy round 4");
+    assert!(output.contains("job a: rounds 2, 1;"), "{output}");
+}
+
+#[test]
+fn a_host_without_a_leader_writes_no_backup() {
+    let mut hosts = Hosts::running("");
+    put(&hosts, 1, "1");
+    hosts.daemons.retain(|host, _| *host == 1);
+    hosts.exits(1, BACKUP, 3, "a backup needs a leader");
+    assert!(!hosts.dir(1).join("../backup").exists());
+}

@@ -1,0 +1,114 @@
+//! Follows the remedies in the error messages about hosts and membership, and checks that they work.
+
+use crate::hosts::Hosts;
+
+const SERVE: &str = "checkpoint-store serve --listen $CHECKPOINT_STORE_URL";
+
+/// Returns the text between the `index`th pair of `quote` characters in `message`, counting from 0.
+fn quoted(message: &str, quote: char, index: usize) -> &str {
+    message.split(quote).nth(2 * index + 1).unwrap_or_else(|| panic!("{message}"))
+}
+
+fn put(hosts: &Hosts) {
+    hosts.ok(1, "echo weights > ../model && checkpoint-store put --job a ../model && checkpoint-store status --wait 60");
+}
+
+fn check(hosts: &Hosts, host: u8) -> String {
+    hosts.ok(
+        host,
+        "checkpoint-store status --wait 60 && checkpoint-store get --job a got && cmp got ../model && rm got",
+    );
+    hosts.ok(host, "checkpoint-store member list")
+}
+
+#[test]
+fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
+    let mut hosts = Hosts::running("");
+    put(&hosts);
+    hosts.stop(3);
+    let advertise = format!("--advertise {}9", hosts.network);
+    let refusal = hosts.exits(3, &format!("{SERVE} {advertise}"), 2, "move the folder store away");
+    hosts.exits(1, quoted(&refusal, '`', 0), 0, "move its store folder away");
+    hosts.copy_file(1, 3);
+    // With its old store, the host would run as node 3 again, and node 4 would never join.
+    hosts.exits(
+        3,
+        &format!("timeout 30 {SERVE} {advertise}"),
+        2,
+        "store belongs to node 3; move that folder away",
+    );
+    hosts.ok(3, "mv store store.3");
+    hosts.start(3, &advertise);
+    let members = check(&hosts, 3);
+    assert!(
+        members.contains(&format!("4     {}9  member", hosts.network)) && !members.contains("\n3"),
+        "{members}"
+    );
+
+    hosts.ok(1, "checkpoint-store member remove 4");
+    assert!(hosts.daemons.get_mut(&3).unwrap().wait().success());
+    let refusal =
+        hosts.exits(3, SERVE, 2, "node 4 was removed from the cluster. To use it again, move its store away");
+    hosts.ok(3, "mv store store.4");
+    hosts.ok(1, &quoted(&refusal, '`', 0).replace("ADDRESS", &format!("{}9", hosts.network)));
+    hosts.copy_file(1, 3);
+    hosts.start(3, &advertise);
+    assert!(check(&hosts, 3).contains("\n5 "));
+}
+
+#[test]
+fn a_host_that_cannot_be_replaced_moves_by_editing_the_cluster_files() {
+    for (count, backend) in [(2, "raft"), (3, "gossip")] {
+        let mut hosts = Hosts::new();
+        let addresses: Vec<String> = (1..=count).map(|host| format!("{}{host}", hosts.network)).collect();
+        hosts.ok(1, &format!("checkpoint-store cluster {} --backend {backend}", addresses.join(" ")));
+        (2..=count).for_each(|host| hosts.copy_file(1, host));
+        (1..=count).for_each(|host| hosts.start(host, &format!("--node {host}")));
+        hosts.ok(1, "checkpoint-store status --wait 60");
+        put(&hosts);
+        (1..=count).for_each(|host| hosts.stop(host));
+        let refusal = hosts.exits(2, &format!("{SERVE} --advertise {}9", hosts.network), 2, "stop all hosts");
+        let (old, new) = (quoted(&refusal, '"', 0), quoted(&refusal, '"', 1));
+        for host in 1..=count {
+            hosts.ok(host, &format!("sed -i 's/\"{old}\"/\"{new}\"/' cluster.toml"));
+            hosts.start(host, "");
+        }
+        assert!(check(&hosts, 2).contains(new), "{backend}");
+    }
+}
+
+#[test]
+fn jobs_move_out_of_a_cluster_whose_hosts_cannot_change() {
+    let mut hosts = Hosts::running("--backend gossip");
+    put(&hosts);
+    let refusal = hosts.exits(1, "checkpoint-store member remove 3", 1, "To move the jobs");
+    hosts.start_alone(4);
+    for (host, command) in [(1, 0), (4, 1)] {
+        hosts.ok(host, &quoted(&refusal, '`', command).replace("DIR", "../moved"));
+    }
+    check(&hosts, 4);
+}
+
+#[test]
+fn a_fenced_host_gives_up_its_checkpoints_and_rejoins() {
+    let mut hosts = Hosts::running("");
+    put(&hosts);
+    hosts.stop(1);
+    hosts.ok(2, "echo newer > newer && checkpoint-store put --job a newer");
+    (2..=3).for_each(|host| hosts.stop(host));
+    hosts.ok(1, "checkpoint-store recover --accept-loss");
+    hosts.start(1, "");
+    hosts.ok(1, "checkpoint-store status --wait 60");
+    let refusal = hosts.exits(2, SERVE, 1, "this host is fenced");
+    let refusal = refusal.split_once("this host is fenced").unwrap().1;
+    let before = hosts.ok(2, "cksum store/*");
+    hosts.exits(2, &quoted(refusal, '`', 0).replace("DIR", "rescued"), 0, "job a: rounds 2, 1;");
+    assert_eq!(hosts.ok(2, "cksum store/*"), before);
+    hosts.ok(1, "checkpoint-store restore ../host2/rescued && cp ../host2/newer ../model");
+
+    hosts.ok(2, "mv store store.old");
+    hosts.ok(1, &quoted(refusal, '`', 1).replace("ADDRESS", &format!("{}2", hosts.network)));
+    hosts.copy_file(1, 2);
+    hosts.start(2, "--node 4");
+    check(&hosts, 2);
+}
