@@ -324,7 +324,8 @@ fn a_fetched_checkpoint_survives_a_power_cut() {
             cluster.start_all();
             cluster.until("round 2", async || holds(&cluster, late, digest).then_some(())).await;
             cluster.kill(late);
-            let survivor = Survivor::read(&cluster.host(late).disk.open().unwrap()).await.unwrap().unwrap();
+            let storage = cluster.host(late).disk.open().unwrap();
+            let survivor = Survivor::read(&storage).await.unwrap().unwrap();
             assert_eq!(survivor.records().last().map(|record| record.digest), Some(digest));
         });
     }
