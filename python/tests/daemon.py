@@ -31,11 +31,11 @@ _addresses = itertools.count(1)
 _jobs = itertools.count(1)
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
+def wait_until(condition: Callable[[], object], what: str, timeout_s: float = TIMEOUT_S) -> None:
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {TIMEOUT_S} s for {what}")
+            raise TimeoutError(f"waited {timeout_s} s for {what}")
         time.sleep(0.02)
 
 
@@ -76,6 +76,14 @@ class Cluster:
 
     def rounds(self, job: str, node: int = 1) -> list[int]:
         return [entry.round for entry in self.store(job, node).history()]
+
+    def status(self, job: str, node: int = 1) -> Any:
+        """Return what `checkpoint-store jobs` knows about `job`."""
+        return next(entry for entry in json.loads(self.store(job, node)._transport.request("GET", "/v1/status/jobs")) if entry["job"] == job)
+
+    def control(self, job: str, action: str) -> None:
+        """Stop or resume `job`."""
+        self.store(job)._transport.request("POST", f"/v1/jobs/{job}/{action}", {})
 
     def start(self, *nodes: int, wait: bool = True, options: Sequence[str] = ()) -> None:
         for node in nodes:
@@ -261,6 +269,7 @@ class DaemonTest(unittest.TestCase):
 
     def setUp(self) -> None:
         self.enterContext(patch("checkpoint_store.transport.RETRY_PAUSE_S", 0.01))
+        self.enterContext(patch("checkpoint_store.transport.STARTUP_WAIT_S", 0.05))
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         self.cluster = shared_cluster()
         self.proxy = Proxy(self.cluster.url())

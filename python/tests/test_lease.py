@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -12,7 +13,7 @@ from concurrent.futures import Future
 from functools import partial
 from unittest.mock import patch
 
-from checkpoint_store import JobFinished, Lease, Leased, LeaseLost, OldRound, Refused, Store
+from checkpoint_store import JobFinished, Lease, Leased, LeaseLost, OldRound, Refused, Store, Unavailable
 from checkpoint_store.store import _error_of
 from checkpoint_store.transport import Transport
 from daemon import BINARY, TIMEOUT_S, Cluster, DaemonTest, stop, wait_until
@@ -41,6 +42,13 @@ class LeaseTest(DaemonTest):
         process = subprocess.Popen([sys.executable, "-c", start + code], stdin=pipe, stdout=pipe, stderr=pipe, text=True)
         self.addCleanup(stop, process)
         return process
+
+    def under_run(self, code: str, *options: str) -> subprocess.CompletedProcess[str]:
+        """Run `code` under `checkpoint-store run --dir ckpt`, with `store`."""
+        start = "import os, sys, time; from pathlib import Path; from checkpoint_store import *; store = Store(); ckpt = Path('ckpt')\n"
+        command = [str(BINARY), "run", "--job", self.job, "--dir", "ckpt", *options, "--", sys.executable, "-c", start + code]
+        environment = {**os.environ, "CHECKPOINT_STORE_URL": self.cluster.url()}
+        return subprocess.run(command, env=environment, cwd=self.folder, capture_output=True, text=True, timeout=TIMEOUT_S)
 
     def test_a_standby_on_another_host_takes_over_and_the_old_holder_is_fenced(self) -> None:
         other = self.cluster.store(self.job, 2)
@@ -110,7 +118,7 @@ class LeaseTest(DaemonTest):
             with claim.result(TIMEOUT_S), self.assertRaises(LeaseLost):
                 self.store.put(1, b"late")
 
-    def test_a_finished_job_is_not_started_again_until_it_is_rolled_back(self) -> None:
+    def test_a_finished_job_is_not_started_again_until_it_is_resumed(self) -> None:
         with self.store.acquire():
             claim = self.standby(self.cluster.store(self.job, 2))
             self.store.put_in_background(1, b"one")
@@ -118,9 +126,9 @@ class LeaseTest(DaemonTest):
             self.store.finish()
         self.assertIsInstance(claim.exception(TIMEOUT_S), JobFinished)
         self.assertEqual(self.latest(), (1, b"one"))
-        with self.assertRaisesRegex(JobFinished, r"rollback\(\) with its newest round.*forget\(\)"):
+        with self.assertRaisesRegex(JobFinished, rf"`checkpoint-store resume --job {self.job}`.*forget\(\)"):
             self.store.acquire()
-        for remedy in (partial(self.store.rollback, 1), self.store.forget):
+        for remedy in (partial(self.cluster.command, 1, "resume", "--job", self.job), partial(self.store.rollback, 1), self.store.forget):
             remedy()
             with self.store.acquire():
                 self.store.finish()
@@ -145,19 +153,96 @@ class LeaseTest(DaemonTest):
         self.assertEqual(holder.wait(TIMEOUT_S), 0, holder.communicate()[1])
 
     def test_a_command_under_run_uses_its_lease_for_its_job_only(self) -> None:
-        code = (
-            "from checkpoint_store import Store\n"
-            "store = Store()\n"
+        run = self.under_run(
             "with store.acquire():\n"
-            "    store.put(1, b'one')\n"
+            "    (ckpt / 'model').write_text('one')\n"
+            "    store.put(1, ckpt)\n"
             "    store.finish()\n"
-            "store.put(2, b'two')\n"
-            "with Store(store.job + '-other').acquire() as other: assert not other.inherited"
+            "with Store(store.job + '-other').acquire() as other: assert not other.inherited\n"
+            "Store(store.job + '-other').put(1, b'anything')",
+            "--explicit-finish",
         )
-        command = [str(BINARY), "run", "--job", self.job, "--dir", str(self.folder / "dir"), "--", sys.executable, "-c", code]
-        run = subprocess.run(command, env={**os.environ, "CHECKPOINT_STORE_URL": self.cluster.url()}, capture_output=True, timeout=TIMEOUT_S)
         self.assertEqual(run.returncode, 0, run.stderr)
-        self.assertEqual(self.latest(), (2, b"two"))
+        self.assertEqual((self.cluster.rounds(self.job), self.cluster.status(self.job)["state"]), ([1], "finished"))
+
+    def test_puts_that_run_could_not_restore_are_refused(self) -> None:
+        run = self.under_run(
+            "def refused(data):\n"
+            "    try: store.put(1, data)\n"
+            "    except Refused as error: print(error)\n"
+            "refused(ckpt)\n"
+            "for folder in (ckpt / 'checkpoint-500', Path('other')): folder.mkdir(); (folder / 'model.pt').write_text('x')\n"
+            "for data in (b'x', ckpt / 'checkpoint-500/model.pt', ckpt / 'checkpoint-500', Path('other')): refused(data)\n"
+            "assert not store.history()\n"
+            "store.put(1, Path('other/../ckpt'))"
+        )
+        self.assertEqual(run.returncode, 0, run.stderr)
+        self.assertEqual(["save into" in line for line in run.stdout.splitlines()], [True] * 5, run.stdout)
+        self.assertEqual(self.cluster.rounds(self.job), [1])
+
+    def test_a_progress_timeout_applies_under_run(self) -> None:
+        run = self.under_run("store.acquire(progress_timeout_s=0.3); time.sleep(600)", "--max-failures=1")
+        self.assertEqual(run.returncode, 1, run.stderr)
+        self.assertIn("progress", run.stderr)
+
+    def test_a_block_that_ends_without_finish_does_not_finish_the_job_under_run(self) -> None:
+        # The second start, if `run` makes one, ends the test.
+        code = "if store.history(): sys.exit(1)\nwith store.acquire(): (ckpt / 'model').write_text('x'); store.put(1, ckpt)"
+        run = self.under_run(code, "--max-failures=1")
+        self.assertEqual(self.cluster.rounds(self.job), [1], run.stderr)
+        self.assertNotEqual(self.cluster.status(self.job)["state"], "finished")
+
+    def test_the_operator_sees_how_a_lease_has_ended(self) -> None:
+        ends: list[tuple[BaseException, str]] = [(KeyboardInterrupt(), "stopped"), (SystemExit(0), "stopped"), (ValueError("a NaN"), "failed")]
+        for error, state in ends:
+            with self.assertRaises(type(error)), self.store.acquire():
+                raise error
+            self.assertEqual(self.cluster.status(self.job)["state"], state)
+        self.assertEqual(self.cluster.status(self.job)["last_error"], "ValueError: a NaN")
+
+    def test_the_holder_is_told_to_stop_and_can_still_save(self) -> None:
+        with self.store.acquire() as lease:
+            self.assertFalse(lease.stop_requested)
+            self.cluster.control(self.job, "stop")
+            wait_until(lambda: lease.stop_requested, "the request to stop")
+            self.store.put(1, b"one")
+        self.assertEqual(self.cluster.status(self.job)["state"], "stopped")
+
+    def test_without_a_quorum_a_deferred_save_is_stored_later(self) -> None:
+        cluster = self.enterContext(Cluster(3))
+        store = cluster.store("plates")
+        with store.acquire(progress_timeout_s=TIMEOUT_S):
+            cluster.kill(2)
+            cluster.kill(3)
+            for round in (1, 2):
+                store.put_in_background(round, bytes([round]), defer=True)
+            store.wait()
+            store.timeout_s = 0.1
+            with self.assertRaises(Unavailable):
+                store.finish()
+            store.timeout_s = TIMEOUT_S
+            cluster.start(2)
+            store.finish()
+        self.assertEqual(self.latest(cluster.store("plates", 2)), (2, b"\2"))
+
+    def test_a_standby_waits_for_the_lease_timeout_of_the_holder(self) -> None:
+        cluster = self.enterContext(Cluster(3))
+        cluster.elect(2)
+        cluster.store("patient").acquire(lease_timeout_s=2 * TIMEOUT_S)
+        cluster.store("plain").acquire()
+        patient, plain = (self.standby(cluster.store(job, 2)) for job in ("patient", "plain"))
+        cluster.process(1).send_signal(signal.SIGSTOP)
+        plain.result(TIMEOUT_S).release()
+        self.assertEqual(cluster.status("patient", 2)["host"], 1)
+        # Let the standby's thread end before the cluster does.
+        cluster.store("patient", 2).forget()
+        patient.result(TIMEOUT_S).release()
+
+    def test_training_on_several_hosts_is_refused(self) -> None:
+        with patch.dict(os.environ, {"GROUP_WORLD_SIZE": "2"}):
+            with self.assertRaisesRegex(Refused, "2 nodes.*train on one host"):
+                self.store.acquire()
+            self.assertIn("train on one host", self.under_run("store.put(1, ckpt)", "--max-failures=1").stderr)
 
     def test_one_background_save_is_in_flight_and_the_lease_outlasts_it(self) -> None:
         self.store.set_retention(last=3)

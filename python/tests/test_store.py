@@ -151,6 +151,18 @@ class RetryTest(DaemonTest):
                 with self.assertRaisesRegex(NoDaemon, f"{url}: start `checkpoint-store serve`"):
                     ask()
 
+    def test_a_client_waits_for_a_daemon_that_is_just_starting(self) -> None:
+        cluster = self.enterContext(Cluster(1, start=False))
+        store = cluster.store("plates")
+        pause, starts = store._transport.pause, iter([(1,)])
+
+        def start_after_the_first_attempt(*args: Any) -> None:
+            pause(*args)
+            cluster.start(*next(starts, ()), wait=False)
+
+        with patch("checkpoint_store.transport.STARTUP_WAIT_S", TIMEOUT_S), patch.object(store._transport, "pause", start_after_the_first_attempt):
+            store.acquire().release()
+
     def test_a_standby_waits_beyond_its_timeout_for_a_daemon_that_is_not_ready(self) -> None:
         self.cluster.elect(1)
         self.proxy.refusals = [(503, "not_ready")] * 2

@@ -15,6 +15,17 @@ class StoreError(Exception):
     """Base class of all errors from the store. The subclass indicates how to recover."""
 
 
+class Stopped(SystemExit):
+    """An adapter stopped training before its end, because of a signal or `checkpoint-store stop`. The job is not finished.
+
+    This is no `StoreError`: unless it is caught, it ends the process with the exit code 128 + `signal`, so that the rest
+    of the script does not take the model for the final one.
+    """
+
+    def __init__(self, signal: int) -> None:
+        super().__init__(128 + signal)
+
+
 class Refused(StoreError, ValueError):
     """The request was rejected, and retrying it unchanged will fail again. `reason` gives the cause."""
 
@@ -34,7 +45,7 @@ class Leased(StoreError):
 class JobFinished(StoreError):
     """The job is marked as finished.
 
-    No process can acquire its lease until `rollback()` or `forget()` is called.
+    No process can acquire its lease until it is resumed, rolled back or deleted.
     """
 
 

@@ -6,34 +6,50 @@ Call `train(trainer, job="plates")` in place of `trainer.train()`.
 
 from __future__ import annotations
 
+import filecmp
 import json
-import shutil
+import logging
+import math
+import signal
 import tempfile
-from contextlib import suppress
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import TrainOutput
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import TrainOutput, has_length
 
-from .errors import NoCheckpoint, Refused
+from .errors import CheckpointLost, DiskFull, Refused, StoreError, Unavailable
+from .lease import REPORT_TIMEOUT_S
+from .state import require_loadable
 from .store import Store
-from .training import turn
+from .training import Turn
 
 __all__ = ["train"]
 
 STATE_FILE = "trainer_state.json"
-# Files that a checkpoint must contain. If one is missing, the Trainer silently resets the corresponding
-# state, such as the optimizer, instead of failing.
-REQUIRED_FILES = (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state.pth")
+# The file that this adapter adds to each checkpoint.
+OWN_FILE = "checkpoint_store.json"
+# The folder in `output_dir` for local checkpoints that the store does not have. `push_to_hub` ignores such a name.
+ASIDE_FOLDER = "_set-aside"
+
+_log = logging.getLogger("checkpoint_store")
 
 
-def train(trainer: Trainer, job: str | Store | None = None, *, progress_timeout_s: float | None = None, **kwargs: Any) -> TrainOutput:
+def train(
+    trainer: Trainer, job: str | Store | None = None, *, progress_timeout_s: float | None = None, lease_timeout_s: float | None = None, **kwargs: Any
+) -> TrainOutput:
     """Wait for the job's lease, then run `trainer.train(**kwargs)`, resuming from the job's newest checkpoint.
 
     Each `checkpoint-N` folder that the Trainer saves is uploaded in the background, as round N. The Trainer's best
     checkpoint is pinned, so that the store keeps it. The argument `resume_from_checkpoint` is used only if the job has
     no checkpoint yet.
+
+    After SIGTERM or `checkpoint-store stop`, saves at the end of the step and raises `Stopped`.
     """
     args = trainer.args
     if args.save_strategy == "no":
@@ -43,21 +59,43 @@ def train(trainer: Trainer, job: str | Store | None = None, *, progress_timeout_
     if "://" in str(args.output_dir) or str(args.output_dir).startswith("unix:"):
         raise Refused(f"output_dir={args.output_dir!r} would become a local folder: name a folder, and put the URL in CHECKPOINT_STORE_URL")
     store = job if isinstance(job, Store) else Store(job)
-    with turn(store, args.world_size, progress_timeout_s) as training:
-        uploader = _Uploader(store, Path(str(args.output_dir)), training)
-        if (restored := uploader.restore()) is not None:
+    jit = _remove_jit_checkpoints(trainer)
+    with Turn(store, progress_timeout_s, lease_timeout_s) as turn:
+        turn.catch_signals()
+        uploader = _Uploader(turn, trainer, jit)
+        if (restored := uploader.restore(keep_local=bool(kwargs.get("resume_from_checkpoint")))) is not None:
             kwargs["resume_from_checkpoint"] = str(restored)
         trainer.add_callback(uploader)
+        output: TrainOutput
         try:
-            output: TrainOutput = trainer.train(**kwargs)
-            return output
+            with uploader.resuming_streams():
+                output = trainer.train(**kwargs)
         except _NothingLeft:
-            trainer.is_in_train = False
             if args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
                 trainer._load_best_model()
-            return TrainOutput(trainer.state.global_step, 0.0, {})
+            # The Trainer reports the same for a call that trains no step.
+            metrics = dict.fromkeys(("train_runtime", "train_samples_per_second", "train_steps_per_second", "train_loss"), 0.0)
+            output = TrainOutput(trainer.state.global_step, 0.0, {**metrics, "total_flos": trainer.state.total_flos, "epoch": trainer.state.epoch or 0.0})
         finally:
+            trainer.is_in_train = False
             trainer.remove_callback(uploader)
+        turn.finish(early=trainer.state.global_step < trainer.state.max_steps)
+        return output
+
+
+def _remove_jit_checkpoints(trainer: Trainer) -> Any:
+    """Take over from `enable_jit_checkpoint`, and return its manager, which may have received SIGTERM already.
+
+    That option saves in the middle of a step without telling callbacks, and then ends training as if it were complete.
+    Its handler would also make a standby ignore SIGTERM.
+    """
+    for callback in trainer.callback_handler.callbacks:
+        if (manager := getattr(callback, "jit_manager", None)) is not None:
+            if signal.getsignal(signal.SIGTERM) == manager._sigterm_handler:
+                signal.signal(signal.SIGTERM, manager._original_sigterm_handler)
+            trainer.remove_callback(callback)
+            return manager
+    return None
 
 
 class _NothingLeft(Exception):
@@ -68,101 +106,218 @@ class _NothingLeft(Exception):
 
 
 class _Uploader(TrainerCallback):
-    def __init__(self, store: Store, output_dir: Path, training: bool) -> None:
-        self._store = store
-        self._output_dir = output_dir
-        self._training = training
-        self._round = 0
+    def __init__(self, turn: Turn, trainer: Trainer, jit: Any) -> None:
+        self._turn = turn
+        self._trainer = trainer
+        self._jit = jit
+        self._output_dir = Path(str(trainer.args.output_dir))
+        # Pinning needs a quorum, and must not hold up training while there is none.
+        self._pins = Store(turn.store.job, turn.store.url, min(turn.store.timeout_s, REPORT_TIMEOUT_S))
         self._pinned: int | None = None
+        self._best_round: int | None = None
+        # The epoch and the number of its batches that the restored checkpoint has trained, if the data has no length.
+        self._position: list[int] | None = None
+        self._is_stream = False
+        self._between_epochs = False
+        self._stop_reason = 0
 
-    def restore(self) -> Path | None:
-        """Download the newest checkpoint, and return its folder.
+    def restore(self, keep_local: bool) -> Path | None:
+        """Download the newest checkpoint, and return its folder. With `keep_local`, a new job starts from local files."""
+        self._turn.step, own = self._turn.ranks.first(lambda: self._restore(keep_local))
+        self._position = own.get("position")
+        return self._folder(self._turn.step) if self._turn.step else None
 
-        Also downloads the earlier checkpoint that the Trainer has recorded as the best, for `load_best_model_at_end`.
-        """
-        self._round = self._download(None) or 0
-        if not self._round:
-            return None
-        folder = self._folder(self._round)
-        state = json.loads((folder / STATE_FILE).read_text())
-        best = _round_of(state.get("best_model_checkpoint"))
-        if best is not None:
-            if best != self._round:
-                self._pinned = self._download(best)
-            # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
-            state["best_model_checkpoint"] = str(self._folder(best)) if best in (self._round, self._pinned) else None
-            (folder / STATE_FILE).write_text(json.dumps(state))
-        return folder
+    def _restore(self, keep_local: bool) -> tuple[int, dict[str, Any]]:
+        self._output_dir.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=self._output_dir, prefix=".restore-") as temporary:
+            newest, best = Path(temporary, "newest"), Path(temporary, "best")
+            round = self._turn.download(newest)
+            if round is None:
+                if self._turn.training and not keep_local:
+                    self._set_aside(self._local_after(0))
+                return 0, {}
+            if missing := _missing_files(newest):
+                raise Refused(
+                    f"round {round} of job {self._turn.store.job!r} lacks {missing}, so training cannot resume from it: "
+                    "roll back to a complete round, or use another job name"
+                )
+            state = _state(newest)
+            own = json.loads((newest / OWN_FILE).read_text()) if (newest / OWN_FILE).exists() else {}
+            step, best_step = state["global_step"], _step_of(state.get("best_model_checkpoint"))
+            staged = {self._folder(step): newest}
+            # `load_best_model_at_end` needs the earlier checkpoint that the Trainer has recorded as the best.
+            if best_step is not None:
+                self._best_round = own.get("best_round") or best_step
+                if best_step != step:
+                    with suppress(CheckpointLost):
+                        if self._turn.store.download(best, self._best_round) and _state(best)["global_step"] == best_step:
+                            staged[self._folder(best_step)] = best
+                            self._pinned = self._best_round
+                # Rewrite the path of the best checkpoint, because it refers to the host that saved it.
+                path = str(self._folder(best_step)) if self._folder(best_step) in staged else None
+                if path is None:
+                    _log.warning("the store does not have the best checkpoint, of step %s, so it cannot be loaded at the end", best_step)
+                if path != state["best_model_checkpoint"]:
+                    (newest / STATE_FILE).write_text(json.dumps({**state, "best_model_checkpoint": path}))
+            # Local files change only now that all downloads have succeeded.
+            staged = {folder: source for folder, source in staged.items() if not _is_same(folder, source)}
+            self._set_aside([folder for folder in staged if folder.exists()] + (self._local_after(step) if self._turn.training else []))
+            for folder, source in staged.items():
+                source.rename(folder)
+        return step, own
+
+    def _local_after(self, step: int) -> list[Path]:
+        """Return the local checkpoints of later steps, which the Trainer would overwrite, or delete to keep its limit."""
+        numbers = (folder.name.removeprefix("checkpoint-") for folder in self._output_dir.glob("checkpoint-*"))
+        return [self._output_dir / f"checkpoint-{number}" for number in numbers if number.isdecimal() and int(number) > step]
+
+    def _set_aside(self, folders: list[Path]) -> None:
+        if folders:
+            (self._output_dir / ASIDE_FOLDER).mkdir(exist_ok=True)
+            aside = Path(tempfile.mkdtemp(dir=self._output_dir / ASIDE_FOLDER, prefix=time.strftime("%Y%m%dT%H%M%SZ-", time.gmtime())))
+            for folder in folders:
+                folder.rename(aside / folder.name)
+            _log.warning("moved %s to %s, because the store does not have them", ", ".join(sorted(folder.name for folder in folders)), aside)
+
+    @contextmanager
+    def resuming_streams(self) -> Iterator[None]:
+        """Correct where the Trainer resumes in data without a length. It assumes that the first pass has never ended."""
+        trainer: Any = self._trainer
+        position, initialize = self._position, getattr(trainer, "_init_training_state", None)
+        if position is None or initialize is None or trainer.args.ignore_data_skip:
+            if position is not None and position[0] > 0:
+                _log.warning("this Trainer cannot resume a streamed dataset after its first pass, so the job will end with other weights")
+            yield
+            return
+
+        def at_position(*args: Any, **kwargs: Any) -> tuple[int, ...]:
+            initialize(*args, **kwargs)
+            return tuple(position)
+
+        trainer._init_training_state = at_position
+        try:
+            yield
+        finally:
+            del trainer._init_training_state
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        if not self._training or state.global_step >= state.max_steps:
+        if not self._turn.training or state.global_step >= state.max_steps:
             raise _NothingLeft
+        self._is_stream = not has_length(kwargs["train_dataloader"])
+        if self._is_stream and args.save_strategy == "epoch":
+            _log.warning('with save_strategy="epoch", a streamed dataset is saved only when a pass ends, and an endless one never: use "steps"')
+        if self._turn.step and not args.restore_callback_states_from_checkpoint:
+            self._restore_callbacks(state)
+
+    def _restore_callbacks(self, state: TrainerState) -> None:
+        """Restore the state of callbacks such as early stopping. The Trainer's own option would replace the objects."""
+        saved: dict[str, Any] = getattr(state, "stateful_callbacks")
+        for name, entries in saved.items():
+            callbacks = [each for each in self._trainer.callback_handler.callbacks if isinstance(each, ExportableState) and type(each).__name__ == name]
+            # For several callbacks of one class, the Trainer appends to a list at every save.
+            for callback, entry in zip(reversed(callbacks), reversed(entries if isinstance(entries, list) else [entries])):
+                for attribute, value in entry.get("attributes", {}).items():
+                    setattr(callback, attribute, value)
+
+    def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._between_epochs = False
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._store.progress()
+        if self._jit is not None and self._jit.is_checkpoint_requested:
+            self._turn.request_stop(signal.SIGTERM)
+        reason = self._turn.stop_reason()
+        # At the last step of an epoch, stop after the epoch's evaluation, which a resumed job would skip.
+        if not float(state.epoch or 0).is_integer():
+            self._stop_reason = reason
         self._before_save(control)
 
     def on_prediction_step(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._store.progress()
+        self._turn.progress()
 
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._between_epochs = not control.should_training_stop
+        self._stop_reason = self._turn.stop_reason()
         # A job that is stopped early must also save its last step.
-        if control.should_training_stop and state.global_step > self._round:
+        if control.should_training_stop and state.global_step > self._turn.step:
             control.should_save = True
         self._before_save(control)
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        turn, step = self._turn, state.global_step
         # Upload each step only once. The Trainer can save the last step of an epoch twice.
-        if state.global_step > self._round:
-            self._pin(_round_of(state.best_model_checkpoint))
-            self._store.put_in_background(state.global_step, self._folder(state.global_step))
-            self._round = state.global_step
+        if step > turn.step:
+            # Every process writes a part of the folder.
+            turn.ranks.gather(None)
+            previous_best = self._best_round
+            if _step_of(state.best_model_checkpoint) == step:
+                self._best_round = turn.next_round(step)
+            try:
+                turn.ranks.first(lambda: self._complete(args, state))
+            except (Refused, OSError) as error:
+                turn.skip(step, error)
+            else:
+                turn.upload(step, self._folder(step), partial(self._pin, previous_best))
         if control.should_training_stop:
-            self._store.wait()
+            # The Trainer may delete this folder when it ends. If the upload fails again, `finish()` reports that.
+            with suppress(DiskFull, Unavailable, OSError):
+                turn.flush()
+        elif self._stop_reason:
+            turn.stop(self._stop_reason)
+
+    def _complete(self, args: TrainingArguments, state: TrainerState) -> None:
+        """Check that the Trainer could resume from the folder that it has saved, and add this adapter's file."""
+        folder = self._folder(state.global_step)
+        if missing := _missing_files(folder):
+            raise Refused(f"{folder} lacks {missing}: remove the adapter, and start the script with `checkpoint-store run`")
+        for name in ("optimizer.pt", "scheduler.pt"):
+            require_loadable(folder / name)
+        own: dict[str, Any] = {"best_round": self._best_round}
+        if self._is_stream:
+            # Without a length, the Trainer counts an epoch as `max_steps` steps.
+            epochs = state.epoch or 0.0
+            epoch = math.ceil(epochs) - 1
+            batches = round((epochs - epoch) * state.max_steps * args.gradient_accumulation_steps)
+            own["position"] = [epoch + 1, 0] if self._between_epochs else [epoch, batches]
+        (folder / OWN_FILE).write_text(json.dumps(own))
 
     def _before_save(self, control: TrainerControl) -> None:
-        """Wait for the running upload if the Trainer is about to save, stop or evaluate.
+        """Save if the job has to stop, and wait for the running upload if the Trainer is about to save, stop or evaluate.
 
         The Trainer may then rewrite or delete the folder that is being uploaded.
         """
+        if self._stop_reason and not control.should_training_stop:
+            control.should_save = True
         if control.should_save or control.should_evaluate or control.should_training_stop:
-            self._store.wait()
+            self._turn.ranks.first(self._turn.store.wait)
 
     def _pin(self, best: int | None) -> None:
         """Pin the checkpoint of round `best`, so that the store keeps it when newer ones are added."""
-        if best is None or best == self._pinned or best > self._round:
+        if best is None or best == self._pinned:
             return
-        # An operator may have removed the new or the previous best checkpoint. Training continues anyway.
-        with suppress(NoCheckpoint):
-            self._store.pin(best)
+        # An operator may have removed the checkpoint, or the cluster may have no quorum. The next save tries again.
+        with suppress(StoreError):
+            self._pins.pin(best)
             previous, self._pinned = self._pinned, best
             if previous is not None:
-                self._store.unpin(previous)
+                self._pins.unpin(previous)
 
-    def _folder(self, round: int) -> Path:
-        return self._output_dir / f"checkpoint-{round}"
-
-    def _download(self, round: int | None) -> int | None:
-        """Download a checkpoint to where the Trainer would have saved it, and return its round."""
-        self._output_dir.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=self._output_dir, prefix=".restore-") as temporary:
-            staged = Path(temporary, "checkpoint")
-            saved = self._store.download(staged, round)
-            if saved is None:
-                return None
-            if missing := [name for name in REQUIRED_FILES if not (staged / name).is_file()]:
-                raise Refused(
-                    f"round {saved.round} of job {self._store.job!r} lacks {', '.join(missing)}, so training cannot resume from it: "
-                    "roll back to a complete round, or use another job name"
-                )
-            # Replace any local folder of the same name, because it may be incomplete or date from before a
-            # rollback.
-            folder = self._folder(saved.round)
-            if folder.exists():
-                shutil.rmtree(folder)
-            staged.rename(folder)
-        return saved.round
+    def _folder(self, step: int) -> Path:
+        return self._output_dir / f"checkpoint-{step}"
 
 
-def _round_of(folder: str | None) -> int | None:
+def _state(folder: Path) -> Any:
+    return json.loads((folder / STATE_FILE).read_text())
+
+
+def _missing_files(folder: Path) -> str:
+    """Name the files that a checkpoint lacks. Without them, the Trainer silently resets state such as the optimizer."""
+    return ", ".join(name for name in (STATE_FILE, "optimizer.pt", "scheduler.pt", "rng_state*.pth") if not any(folder.glob(name)))
+
+
+def _is_same(local: Path, stored: Path) -> bool:
+    names, stored_names = ({path.relative_to(folder) for path in folder.rglob("*") if path.is_file()} for folder in (local, stored))
+    return names == stored_names and all(filecmp.cmp(local / name, stored / name, shallow=False) for name in names)
+
+
+def _step_of(folder: str | None) -> int | None:
     return None if folder is None else int(folder.rpartition("-")[2])

@@ -17,12 +17,15 @@ from collections.abc import Callable, Generator
 from contextlib import suppress
 from typing import Any
 
-from .errors import JobFinished, LeaseLost, NotReady, Refused, StoreError, Unavailable
+from .errors import JobFinished, LeaseLost, NotReady, Refused, Stopped, StoreError, Unavailable
 from .transport import RETRY_PAUSE_S, SILENCE_S, Deadline, Transport
 
 # The minimum time between two progress reports to the daemon. A tenth of the lease's progress timeout is used
 # instead if that is shorter.
 PROGRESS_INTERVAL_S = 1.0
+# How long a report is retried that only informs the operator, and is not worth holding up the program.
+REPORT_TIMEOUT_S = 2.0
+MAX_ERROR_CHARACTERS = 500
 
 _log = logging.getLogger("checkpoint_store")
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
@@ -44,7 +47,8 @@ class Lease:
     """The right to write a job's checkpoints, from `Store.acquire()`. Leaving its `with` block releases it.
 
     `token` is the fencing token, which is larger than that of every earlier holder of the job's lease. `inherited` is
-    true if `checkpoint-store run` acquired the lease for this process. That command then also releases it.
+    true if `checkpoint-store run` acquired the lease for this process. `stop_requested` becomes true when an operator
+    runs `checkpoint-store stop`; the holder should then save and release. Under `run`, SIGTERM tells it so instead.
     """
 
     def __init__(
@@ -53,6 +57,10 @@ class Lease:
         self.token = token
         self.inherited = sock is None
         self.released = False
+        self.stop_requested = False
+        # Whether the daemon still has to replicate the last checkpoint.
+        self._deferred = False
+        self._pid = os.getpid()
         self._job = job
         self._transport = transport
         self._flush = flush
@@ -73,10 +81,13 @@ class Lease:
         return cls(job, transport, flush, int(token), None, PROGRESS_INTERVAL_S)
 
     @classmethod
-    def acquire(cls, job: str, transport: Transport, flush: Callable[[], None], progress_timeout_s: float | None) -> Lease:
+    def acquire(
+        cls, job: str, transport: Transport, flush: Callable[[], None], progress_timeout_s: float | None, lease_timeout_s: float | None
+    ) -> Lease:
         """Wait for the lease. `flush` completes pending writes, and is called before the lease is released."""
-        body = {} if progress_timeout_s is None else {"progress_timeout_s": progress_timeout_s}
-        interval_s = math.inf if progress_timeout_s is None else min(PROGRESS_INTERVAL_S, progress_timeout_s / 10)
+        options = {"progress_timeout_s": progress_timeout_s, "lease_timeout_s": lease_timeout_s}
+        body = {name: value for name, value in options.items() if value is not None}
+        interval_s = math.inf if progress_timeout_s is None else _interval_s(progress_timeout_s)
         deadline, announced = Deadline(transport.timeout_s), False
         while True:
             try:
@@ -88,11 +99,12 @@ class Lease:
                         deadline = Deadline(transport.timeout_s)
                         if state["state"] == "held":
                             lease = cls(job, transport, flush, state["token"], sock, interval_s)
+                            lease.stop_requested = state.get("stop", False)
                             threading.Thread(target=lease._watch, args=(states,), name="checkpoint-store lease", daemon=True).start()
                             return lease
                         if state["state"] == "finished":
                             raise JobFinished(
-                                f"job {job!r} is finished: to train on, call rollback() with its newest round; "
+                                f"job {job!r} is finished: to train on, run `checkpoint-store resume --job {job}`; "
                                 "to start again, call forget() or use another job name"
                             )
                         if not announced:
@@ -132,42 +144,74 @@ class Lease:
     def progress(self) -> None:
         """Tell the daemon that training is advancing, unless it was told recently. See `Store.progress()`."""
         self.check()
-        now = time.monotonic()
-        if now - self._reported_at >= self._interval_s:
-            self._post("progress")
-            self._reported_at = now
+        if time.monotonic() - self._reported_at >= self._interval_s:
+            # The next report makes up for one that is lost, and `_watch()` notices a daemon that has died.
+            with suppress(Unavailable):
+                self._post("progress", {}, 0.0)
+            self._reported_at = time.monotonic()
+
+    def _set_progress_timeout(self, timeout_s: float) -> None:
+        self._post("progress", {"progress_timeout_s": timeout_s})
+        self._interval_s = _interval_s(timeout_s)
+
+    def _report(self, error: str) -> None:
+        """Record `error` as the job's last error, if the daemon can be told."""
+        with suppress(StoreError):
+            self._post("progress", {"error": error[:MAX_ERROR_CHARACTERS]}, REPORT_TIMEOUT_S)
 
     def finish(self) -> None:
         """Mark the job as finished and release the lease. See `Store.finish()`."""
-        # If the lease is inherited, leave this to `checkpoint-store run`, which finishes the job when this
-        # process exits successfully.
-        if not self.inherited and not self._finished:
-            self._post("finish")
+        if not self._finished:
+            self._post("finish", {})
             self._finished = True
-            self.release()
+            self._close()
 
-    def release(self) -> None:
-        """Wait for the background save, then let another process have the lease. Releasing twice does nothing."""
+    def release(self, error: str | None = None) -> None:
+        """Wait for the background save, then let another process have the lease. Releasing twice does nothing.
+
+        The job is not finished. `checkpoint-store jobs` shows it as stopped, or as failed if `error` says what went wrong.
+        """
+        # A forked child shares this object, but the lease is its parent's.
+        if os.getpid() != self._pid:
+            return
         try:
             self._flush()
+        except Exception as failure:
+            error = error or describe(failure)
+            raise
         finally:
-            if self._socket is not None:
-                self.released = True
-                # Shutting the socket down wakes the thread in `_watch()`, which then closes it.
-                with suppress(OSError):
-                    self._socket.shutdown(socket.SHUT_RDWR)
+            self._end(error)
+
+    def _end(self, error: str | None) -> None:
+        try:
+            if self.held:
+                body = {} if error is None else {"error": error[:MAX_ERROR_CHARACTERS]}
+                self._post("release", body, None if self._deferred else REPORT_TIMEOUT_S)
+        except StoreError as failure:
+            # Closing the connection ends the lease too.
+            if self._deferred:
+                _log.error("the last checkpoint of job %s may not have been saved: %s", self._job, failure)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        self.released = True
+        if self._socket is not None:
+            # Shutting the socket down wakes the thread in `_watch()`, which then closes it.
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
 
     def __enter__(self) -> Lease:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         # If an exception is already propagating, do not replace it with the error of a failed background
         # save. That error has been logged.
-        with suppress(*((StoreError, OSError) if kind else ())):
-            self.release()
+        with suppress(*((StoreError, OSError) if error else ())):
+            self.release(describe(error) if error and is_failure(error) else None)
 
-    def _post(self, action: str) -> None:
-        self._transport.request("POST", f"/v1/jobs/{self._job}/{action}?lease={self.token}", {})
+    def _post(self, action: str, body: dict[str, Any], timeout_s: float | None = None) -> None:
+        self._transport.request("POST", f"/v1/jobs/{self._job}/{action}?lease={self.token}", body, timeout_s)
 
     def _watch(self, states: Generator[dict[str, Any], None, None]) -> None:
         reason = "the daemon closed the connection"
@@ -176,11 +220,28 @@ class Lease:
                 if state["state"] != "held":
                     reason = state.get("reason", f"the job is {state['state']}")
                     break
+                self.stop_requested = state.get("stop", False)
         except Unavailable as error:
             reason = str(error)
         finally:
             self._lost = reason
             states.close()
+
+
+def is_failure(error: BaseException) -> bool:
+    """Whether a program that ends with `error` has failed, rather than stopped on purpose."""
+    if isinstance(error, SystemExit):
+        return not isinstance(error, Stopped) and error.code not in (None, 0)
+    return not isinstance(error, KeyboardInterrupt)
+
+
+def describe(error: BaseException) -> str:
+    """Return `error` as the last line of a traceback shows it."""
+    return f"{type(error).__name__}: {error}".removesuffix(": ")
+
+
+def _interval_s(progress_timeout_s: float) -> float:
+    return min(PROGRESS_INTERVAL_S, progress_timeout_s / 10)
 
 
 def _states(transport: Transport, job: str, body: dict[str, Any], sock: socket.socket) -> Generator[dict[str, Any], None, None]:

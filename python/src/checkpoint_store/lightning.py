@@ -9,21 +9,31 @@ which it has to use private attributes of Lightning's training loop.
 
 from __future__ import annotations
 
-import tempfile
+import logging
+import signal
 from pathlib import Path
 from typing import Any
 
+import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import Checkpoint
+from lightning.pytorch.callbacks import Checkpoint, ModelPruning, Timer
+from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+from torch.nn.utils import prune
 
 from .errors import Refused
-from .store import Store
-from .training import random_state, save_in_background, set_random_state, turn
+from .state import Freezing, load, random_state, set_random_state
+from .store import SEVERAL_HOSTS, Store, require_one_host
+from .training import WHEN_SAVED, Turn
 
 __all__ = ["fit"]
 
 # The entry that this adapter adds to Lightning's checkpoint.
 KEY = "checkpoint_store"
+# The default of `every_n_steps` for data without a length, whose first epoch may never end.
+STREAM_EVERY_N_STEPS = 500
+
+_log = logging.getLogger("checkpoint_store")
 
 
 def fit(
@@ -33,64 +43,171 @@ def fit(
     job: str | Store | None = None,
     every_n_steps: int | None = None,
     progress_timeout_s: float | None = None,
+    lease_timeout_s: float | None = None,
     **kwargs: Any,
 ) -> None:
     """Wait for the job's lease, then run `trainer.fit(model, ...)`, resuming from the job's newest checkpoint.
 
     A checkpoint is saved in the background after every epoch, with `trainer.global_step` as its round. With
     `every_n_steps`, one is also saved at that interval of optimizer steps, which needs a data loader with
-    `state_dict()`. The argument `ckpt_path` is used only if the job has no checkpoint yet.
+    `state_dict()` or without a length. The argument `ckpt_path` is used only if the job has no checkpoint yet.
+
+    Raises `Stopped` after SIGTERM, `checkpoint-store stop` or the Trainer's `max_time`.
     """
     if every_n_steps is not None and every_n_steps < 1:
         raise Refused(f"every_n_steps={every_n_steps!r}: use 1 or more, or None to save after each epoch only")
     store = job if isinstance(job, Store) else Store(job)
-    with turn(store, trainer.world_size, progress_timeout_s) as training, tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "checkpoint.ckpt")
-        saved = store.download(path)
-        if saved is not None:
-            kwargs["ckpt_path"] = path
-        saver = _Saver(store, saved.round if saved else 0, every_n_steps)
+    _start_processes(trainer)
+    with Turn(store, progress_timeout_s, lease_timeout_s) as turn, turn.restored() as restored:
+        # The other signals are caught later, because Lightning requeues a Slurm job only if its signal has no handler yet.
+        turn.catch_signals((signal.SIGTERM, signal.SIGINT))
+        saver = _Saver(turn, every_n_steps, is_checked=kwargs.get("weights_only") is not False)
+        if restored is not None:
+            _, kwargs["ckpt_path"], own = restored
+            saver.own_file = own if own != kwargs["ckpt_path"] else None
+            saver.is_resumed = True
         callbacks: list[Callback] = getattr(trainer, "callbacks")
+        # With another limit, `max_time` only ends this process's turn. The adapter then watches the time itself, because
+        # Lightning would end the job as it does for early stopping.
+        if trainer.max_steps != -1 or trainer.max_epochs not in (None, -1):
+            saver.timers = {callback: callback._duration for callback in callbacks if isinstance(callback, Timer) and callback._duration is not None}
         limit = trainer.limit_train_batches
-        if training:
-            callbacks[:] = [_First(saver), *callbacks, _Last(saver)]
-        else:
+        if not turn.training:
             # The job is finished. With a limit of zero batches, Lightning restores the checkpoint but does
             # not train, even if the job had stopped before its last epoch.
             trainer.limit_train_batches = 0
+        callbacks[:] = [_First(saver), *callbacks, _Last(saver)]
+        for timer in saver.timers:
+            timer._duration = None
         try:
             trainer.fit(model, *args, **kwargs)
+        except SIGTERMException:
+            # The signal came before training started. Lightning's exception would end the process with exit code 0.
+            turn.stop(signal.SIGTERM)
         finally:
             trainer.limit_train_batches = limit
+            for timer, duration in saver.timers.items():
+                timer._duration = duration
             # Get the list of callbacks again, because Lightning replaces it during `fit()`.
             callbacks = getattr(trainer, "callbacks")
             callbacks[:] = [callback for callback in callbacks if not isinstance(callback, (_First, _Last))]
+        turn.finish(early=trainer.should_stop)
+
+
+def _start_processes(trainer: Trainer) -> None:
+    """Start and connect the processes of a parallel trainer, as `fit()` would, because they wait for the lease together."""
+    require_one_host()
+    if trainer.num_nodes > 1:
+        raise Refused(f"num_nodes={trainer.num_nodes}: {SEVERAL_HOSTS}")
+    strategy: Any = trainer.strategy
+    if trainer.world_size > 1:
+        if type(strategy) is not DDPStrategy or strategy._start_method != "popen":
+            raise Refused(
+                'with several devices, this adapter supports only strategy="ddp": '
+                "use that, or remove the adapter and start the script with `checkpoint-store run`"
+            )
+        strategy.launcher.launch(strategy.setup_environment, trainer=trainer)
 
 
 class _Saver:
-    def __init__(self, store: Store, round: int, every_n_steps: int | None) -> None:
-        self.store = store
-        self.round = round
+    """The state that the two callbacks share."""
+
+    def __init__(self, turn: Turn, every_n_steps: int | None, is_checked: bool) -> None:
+        self.turn = turn
         self.every_n_steps = every_n_steps
+        self.is_checked = is_checked
+        self.is_resumed = False
+        self.own_file: Path | None = None
+        self.timers: dict[Any, float] = {}
+        self.freezing: Freezing
+        self.pruning: _Pruning
+
+    def stop_reason(self) -> int:
+        if any(timer.time_elapsed() >= duration for timer, duration in self.timers.items()):
+            self.turn.request_stop(WHEN_SAVED)
+        return self.turn.stop_reason()
 
     def save(self, trainer: Trainer, between_epochs: bool) -> None:
-        if trainer.global_step <= self.round:
+        if trainer.global_step <= self.turn.step:
             return
         # Build the checkpoint directly instead of calling `save_checkpoint()`, which ignores a
         # PermissionError and may return before an asynchronous plugin has written the file.
         checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-        checkpoint[KEY] = {"random": random_state(), "between_epochs": between_epochs}
+        for timer in self.timers:
+            checkpoint["callbacks"].pop(timer.state_key, None)
+        checkpoint[KEY] = {"between_epochs": between_epochs, "freezing": self.freezing.changes(), "pruning": self.pruning.save(checkpoint["state_dict"])}
+        own: dict[str, Any] = {"random": random_state()}
+        loop = checkpoint["loops"]["fit_loop"]
+        # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would give every process the
+        # state of the first. It would also ignore the state of an exhausted loader, or run an empty epoch with it.
+        own["loaders"] = loop["state_dict"].pop("combined_loader", [])
         if between_epochs:
-            loop = checkpoint["loops"]["fit_loop"]
             # Lightning has already counted the next epoch as ready. Undo that, because the epoch has not
             # started.
             for counters in loop["epoch_progress"].values():
                 counters["ready"] = counters["started"]
-            # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would ignore
-            # the state of an exhausted loader, or run an empty epoch with it.
-            checkpoint[KEY]["loaders"] = loop["state_dict"].pop("combined_loader", [])
-        save_in_background(self.store, trainer.global_step, checkpoint)
-        self.round = trainer.global_step
+            own["generators"] = [generator.get_state() for generator in _generators(trainer.fit_loop)]
+        else:
+            # Without a length, Lightning reads one batch ahead. The loader's state is already past that batch.
+            own["prefetched"] = getattr(trainer.fit_loop._data_fetcher, "batches", [])
+        checkpoint[KEY].update(own)
+        self.turn.save(trainer.global_step, checkpoint if trainer.is_global_zero else own, self.is_checked)
+
+
+def _generators(loop: Any) -> list[Any]:
+    """Return the random generators that were given to the training loaders and their samplers."""
+    loaders = loop._combined_loader.flattened
+    owners: list[Any] = [*loaders, *(getattr(loader, "sampler", None) for loader in loaders)]
+    return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
+
+
+class _Pruning:
+    """Saves and restores the masks of `ModelPruning`. Lightning drops them, so pruned weights would grow again."""
+
+    def __init__(self, trainer: Trainer, model: LightningModule) -> None:
+        self._model = model
+        self._callbacks: list[Any] = [callback for callback in getattr(trainer, "callbacks") if isinstance(callback, ModelPruning)]
+        self._pruned_before = set(self._pruned())
+
+    def save(self, weights: dict[str, Any]) -> dict[str, Any]:
+        """Return the masks, and change `weights` so that a model that is not pruned yet can load them."""
+        masks = {}
+        for path, name in (pruned for pruned in self._pruned() if pruned not in self._pruned_before):
+            module, key = self._model.get_submodule(path), f"{path}.{name}".lstrip(".")
+            original, mask = masks[path, name] = getattr(module, f"{name}_orig").detach(), getattr(module, f"{name}_mask")
+            weights.pop(f"{key}_orig", None)
+            weights.pop(f"{key}_mask", None)
+            weights[key] = original * mask
+        layers = self._initial_layers()
+        initial = {parameter.data_ptr() for layer in layers for parameter in layer.parameters()}
+        is_shared = bool(initial) and any(parameter.data_ptr() in initial for parameter in self._model.parameters())
+        return {"masks": masks, "initial": [layer.state_dict() for layer in layers], "is_shared": is_shared}
+
+    def restore(self, state: dict[str, Any]) -> None:
+        for (path, name), (original, mask) in state["masks"].items():
+            module = self._model.get_submodule(path)
+            # A layer with several names is listed under each.
+            if hasattr(module, f"{name}_mask"):
+                continue
+            parameter = getattr(module, name)
+            with torch.no_grad():
+                parameter.copy_(original)
+            prune.custom_from_mask(module, name, mask.to(parameter.device))
+        for layer, weights in zip(self._initial_layers(), state["initial"]):
+            layer.load_state_dict(weights)
+        # On a CPU, Lightning's reset makes the model share its memory with the copies, so that training changes both.
+        for callback in self._callbacks if state["is_shared"] else ():
+            if callback._original_layers:
+                callback.apply_lottery_ticket_hypothesis()
+
+    def _pruned(self) -> list[tuple[str, str]]:
+        modules = self._model.named_modules(remove_duplicate=False) if self._callbacks else ()
+        hooks = [(path, hook) for path, module in modules for hook in module._forward_pre_hooks.values()]
+        return [(path, hook._tensor_name) for path, hook in hooks if isinstance(hook, prune.BasePruningMethod)]
+
+    def _initial_layers(self) -> list[Any]:
+        """Return the copies of the layers that the lottery ticket hypothesis resets the model to."""
+        return [layer["data"] for callback in self._callbacks for layer in (callback._original_layers or {}).values()]
 
 
 class _First(Callback):
@@ -104,10 +221,12 @@ class _First(Callback):
 
     def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._saver.save(trainer, between_epochs=True)
+        if reason := self._saver.stop_reason():
+            self._saver.turn.stop(reason)
 
 
 class _Last(Checkpoint):
-    """Restores the loader and random state, reports progress, and saves mid-epoch and final checkpoints.
+    """Restores what Lightning does not, reports progress, and saves mid-epoch and final checkpoints.
 
     Derives from `Checkpoint` because Lightning calls such callbacks after all others.
     """
@@ -115,31 +234,74 @@ class _Last(Checkpoint):
     def __init__(self, saver: _Saver) -> None:
         self._saver = saver
         self._restored: dict[str, Any] | None = None
+        self._saves_within_epochs = False
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        self._saver.freezing = Freezing(pl_module)
+        self._saver.pruning = _Pruning(trainer, pl_module)
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        saver = self._saver
+        if saver.is_resumed:
+            saver.turn.step = checkpoint["global_step"]
         self._restored = checkpoint.get(KEY)
+        if self._restored is not None and saver.own_file is not None:
+            self._restored.update(load(saver.own_file) if saver.is_checked else torch.load(saver.own_file, "cpu", weights_only=False))
+
+    def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # The optimizers exist by now. They were configured for the model as it was at the start of the job.
+        if self._restored is not None and "pruning" in self._restored:
+            self._saver.pruning.restore(self._restored["pruning"])
+            self._saver.freezing.apply(self._restored["freezing"])
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        saver = self._saver
+        # This also replaces Lightning's handler of SIGTERM, which would stop without a checkpoint.
+        saver.turn.catch_signals()
         loop: Any = trainer.fit_loop
-        loaders = loop._combined_loader
-        if self._saver.every_n_steps and not all(hasattr(loader, "load_state_dict") for loader in loaders.flattened):
+        stateful = all(hasattr(loader, "load_state_dict") for loader in loop._combined_loader.flattened)
+        is_stream = loop._data_fetcher.length is None
+        self._saves_within_epochs = stateful or is_stream
+        if saver.every_n_steps and not self._saves_within_epochs:
             raise Refused(
                 "every_n_steps needs a data loader that can resume within an epoch: "
                 "use torchdata's StatefulDataLoader, or leave every_n_steps out to save after each epoch"
             )
-        if self._restored is None:
-            return
-        if self._restored["between_epochs"]:
-            if self._restored["loaders"]:
-                loaders._load_state_dicts(self._restored["loaders"])
+        if is_stream:
+            saver.every_n_steps = saver.every_n_steps or STREAM_EVERY_N_STEPS
+            if not stateful and trainer.is_global_zero:
+                _log.warning(
+                    "the training data has neither a length nor a state_dict(), so a resumed job reads the epoch's batches again to "
+                    "skip them, and ends with other weights unless they come in the same order. torchdata's StatefulDataLoader avoids that"
+                )
+        if self._restored is not None:
+            self._restore_loaders(loop, self._restored, stateful)
+            set_random_state(self._restored["random"])
+            self._restored = None
+
+    def _restore_loaders(self, loop: Any, restored: dict[str, Any], stateful: bool) -> None:
+        loaders, fetcher = loop._combined_loader, loop._data_fetcher
+        if restored["between_epochs"]:
+            if restored["loaders"]:
+                loaders._load_state_dicts(restored["loaders"])
                 # Create and discard one iterator. A loader applies the restored state to its next iterator,
                 # and that state describes the exhausted iterator of the previous epoch.
                 iter(loaders)
+            for generator, state in zip(_generators(loop), restored.get("generators", [])):
+                generator.set_state(state)
             # Clear Lightning's restart flags, so that the next epoch creates a new iterator from the restored
             # random generators.
             for part in (loop, loop.epoch_loop, loop.epoch_loop.val_loop):
                 part.on_iteration_done()
-        set_random_state(self._restored["random"])
+        elif "prefetched" in restored:
+            if stateful:
+                loaders._load_state_dicts(restored["loaders"])
+                fetcher.iterator = iter(loaders)
+            else:
+                for _ in range(loop.epoch_loop.batch_progress.current.ready):
+                    next(fetcher.iterator, None)
+                    self._saver.turn.progress()
+            fetcher.batches = restored["prefetched"]
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int) -> None:
         saver = self._saver
@@ -147,17 +309,24 @@ class _Last(Checkpoint):
         # Clear Lightning's restart flag. While it is set, ReduceLROnPlateau is not stepped at the end of an
         # epoch that was resumed halfway.
         loop._restarting = False
-        saver.store.progress()
-        if saver.every_n_steps is None or trainer.global_step // saver.every_n_steps == saver.round // saver.every_n_steps:
+        reason, every = saver.stop_reason(), saver.every_n_steps
+        if trainer.is_last_batch or trainer.global_step == trainer.max_steps:
+            # The next checkpoint comes before the next batch. Resuming from this step would skip an epoch.
             return
-        # Postpone the save at the last batch, during gradient accumulation and just before a validation.
-        # Resuming from such a step would skip an epoch, lose the gradients or skip the validation.
-        validates = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
-        if not (trainer.is_last_batch or loop._should_accumulate() or validates):
-            saver.save(trainer, between_epochs=False)
+        if not self._saves_within_epochs:
+            # The sender of a signal would not wait for the end of the epoch.
+            if reason not in (0, WHEN_SAVED):
+                saver.turn.stop(reason)
+        elif reason or (every and trainer.global_step // every != saver.turn.step // every):
+            # Postpone the save during gradient accumulation and just before a validation. Resuming from such a step
+            # would lose the gradients or skip the validation.
+            if not (loop._should_accumulate() or loop.epoch_loop._should_check_val_fx(loop._data_fetcher)):
+                saver.save(trainer, between_epochs=False)
+                if reason:
+                    saver.turn.stop(reason)
 
     def on_validation_batch_end(self, *args: Any, **kwargs: Any) -> None:
-        self._saver.store.progress()
+        self._saver.turn.progress()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._saver.save(trainer, between_epochs=True)

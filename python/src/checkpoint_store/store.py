@@ -103,6 +103,8 @@ class Store:
         self._saving: threading.Thread | None = None
         self._save_error: BaseException | None = None
         self._epoch: str | None = None
+        # Set by an adapter, to store the final state when the program calls `finish()` itself.
+        self._finish_instead: Callable[[], None] | None = None
 
     @property
     def timeout_s(self) -> float:
@@ -113,21 +115,29 @@ class Store:
     def timeout_s(self, value: float) -> None:
         self._transport.timeout_s = value
 
-    def acquire(self, progress_timeout_s: float | None = None) -> Lease:
+    def acquire(self, progress_timeout_s: float | None = None, lease_timeout_s: float | None = None) -> Lease:
         """Block until this process holds the job's lease. Raises `JobFinished` if the job is marked as finished.
 
         The lease is held until it is released (use the result in a `with` statement), or this process or its daemon ends.
         With `progress_timeout_s` it is also lost after that long without a `put()` or `progress()`.
+        `lease_timeout_s` is how long this host may be unreachable before a standby takes over.
         Under `checkpoint-store run`, this returns that command's lease at once.
         """
-        if progress_timeout_s is not None and not 0 < progress_timeout_s < math.inf:
-            raise Refused(f"progress_timeout_s={progress_timeout_s!r}: use a positive number of seconds, or None for no limit")
+        for name, value in (("progress_timeout_s", progress_timeout_s), ("lease_timeout_s", lease_timeout_s)):
+            if value is not None and not 0 < value < math.inf:
+                raise Refused(f"{name}={value!r}: use a positive number of seconds, or None for the default")
+        require_one_host()
         if self._lease is not None and self._lease.inherited:
+            self._lease.check()
+            if lease_timeout_s is not None:
+                _log.warning("lease_timeout_s has no effect under `checkpoint-store run`: give it the option --lease-timeout")
+            if progress_timeout_s is not None:
+                self._lease._set_progress_timeout(progress_timeout_s)
             return self._lease
         if self._lease is not None and self._lease.held:
             raise Refused(f"this Store already holds the lease of job {self.job!r}: call acquire() once, outside the training loop")
         self.wait()
-        self._lease = Lease.acquire(self.job, self._transport, self.wait, progress_timeout_s)
+        self._lease = Lease.acquire(self.job, self._transport, self.wait, progress_timeout_s, lease_timeout_s)
         self._epoch = None
         return self._lease
 
@@ -145,10 +155,9 @@ class Store:
         """Wait for the background save, mark the job as finished, and end the lease.
 
         Other processes that are waiting in `acquire()` then get `JobFinished`.
-
-        Under `checkpoint-store run`, this method only waits for the background save, because `run` marks the job as
-        finished when its command succeeds.
         """
+        if self._finish_instead is not None:
+            return self._finish_instead()
         self.wait()
         self._require_lease("finish").finish()
 
@@ -165,15 +174,24 @@ class Store:
         After `acquire()` every write carries the lease's token, and after `lead()` the leader's epoch. So a process that
         was cut off cannot overwrite the rounds of its successor.
         """
-        return self._prepare_put(round, data, metric, exclude)()
+        self._check_data(data)
+        return _info(json.loads(self._prepare_put(round, data, metric, exclude)()))
 
-    def put_in_background(self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = ()) -> None:
+    def put_in_background(
+        self, round: int | Literal["next"], data: Data, *, metric: float | None = None, exclude: Sequence[str] = (), defer: bool = False
+    ) -> None:
         """Start a `put()` in a thread, after waiting for the previous one. A path must not change until `wait()` returns.
 
         A failure is logged at once, and raised by the next call that reads or writes checkpoints, `progress()` or `wait()`.
-        """
-        put = self._prepare_put(round, bytes(data) if isinstance(data, (bytearray, memoryview)) else data, metric, exclude)
 
+        With `defer`, which needs the lease, a cluster without a quorum is no failure: this host's daemon keeps the newest
+        such checkpoint and replicates it when the quorum is back. `wait()` then does not wait for that, but `finish()` does.
+        """
+        self._check_data(data)
+        copy = bytes(data) if isinstance(data, (bytearray, memoryview)) else data
+        self._in_background(round, self._prepare_put(round, copy, metric, exclude, defer))
+
+    def _in_background(self, round: int | str, put: Callable[[], object]) -> None:
         def save() -> None:
             try:
                 put()
@@ -332,21 +350,38 @@ class Store:
         The daemon reports the revocation too, but too late for an `acquire()` that follows immediately.
         """
         if self._lease is not None:
-            self._lease.release()
+            self._lease._close()
 
     def _change(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
         self.wait()
         self._transport.request(method, self._path + path, body)
 
-    def _prepare_put(self, round: int | Literal["next"], data: Data, metric: float | None, exclude: Sequence[str]) -> Callable[[], CheckpointInfo]:
+    def _check_data(self, data: Data) -> None:
+        """Raise if `data` is no checkpoint, or one that `checkpoint-store run` could not restore for this program."""
+        if not isinstance(data, (bytes, bytearray, memoryview, os.PathLike)):
+            raise Refused(f"a checkpoint cannot be a {type(data).__name__}: pass bytes, or a file or folder as a pathlib.Path")
+        folder = os.environ.get("CHECKPOINT_STORE_DIR")
+        if self._lease is None or not self._lease.inherited or not folder:
+            return
+        require_one_host()
+        if not isinstance(data, os.PathLike) or Path(data).resolve() != Path(folder).resolve():
+            raise Refused(
+                f"`checkpoint-store run` restores each checkpoint as the whole of {folder}, so the next start could not use "
+                f"{os.fspath(data) if isinstance(data, os.PathLike) else 'bytes'}: save into that folder, and put Path({folder!r})"
+            )
+
+    def _prepare_put(
+        self, round: int | Literal["next"], data: Data | files.Body, metric: float | None, exclude: Sequence[str] = (), defer: bool = False
+    ) -> Callable[[], bytes]:
         """Validate the arguments and the lease locally, and return a function that sends the write.
 
         A background save thus raises these errors in the calling thread, before it starts.
         """
         name = round if round == "next" else _round(round)
-        if not isinstance(data, (bytes, bytearray, memoryview, os.PathLike)):
-            raise Refused(f"a checkpoint cannot be a {type(data).__name__}: pass bytes, or a file or folder as a pathlib.Path")
         query: dict[str, object] = {}
+        if defer:
+            self._require_lease("put_in_background")
+            query["defer"] = "true"
         if metric is not None:
             if not math.isfinite(metric):
                 raise Refused(f"metric={metric!r}: pass a finite number, or None to store the checkpoint without a metric")
@@ -359,9 +394,12 @@ class Store:
             query["lease"] = self._lease.token
         return partial(self._put, f"{self._path}/checkpoints/{name}?{urlencode(query, safe='@')}".rstrip("?"), data, exclude)
 
-    def _put(self, path: str, data: Data, exclude: Sequence[str]) -> CheckpointInfo:
-        body = files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data
-        return _info(json.loads(self._transport.request("PUT", path, body)))
+    def _put(self, path: str, data: Data | files.Body, exclude: Sequence[str]) -> bytes:
+        answer = self._transport.request("PUT", path, files.read(Path(data), exclude) if isinstance(data, os.PathLike) else data)
+        if self._lease is not None:
+            # The answer to a deferred write is empty.
+            self._lease._deferred = not answer
+        return answer
 
     def _read_path(self, round: int | None) -> str:
         return self._with_lease(f"{self._path}/checkpoints/{'latest' if round is None else _round(round)}")
@@ -373,6 +411,19 @@ class Store:
             return path
         self._lease.check()
         return f"{path}?lease={self._lease.token}"
+
+
+SEVERAL_HOSTS = (
+    "training that spans several hosts is not supported, because the hosts could resume from different steps: "
+    "train on one host (torchrun --standalone), and start the others as standbys"
+)
+
+
+def require_one_host() -> None:
+    """Raise if torchrun started this process as part of a group on several hosts."""
+    # LOCAL_WORLD_SIZE would be no evidence, because Accelerate sets it to 1 if the launcher has not set it.
+    if (hosts := os.environ.get("GROUP_WORLD_SIZE", "1")) != "1":
+        raise Refused(f"torchrun has {hosts} nodes (GROUP_WORLD_SIZE): {SEVERAL_HOSTS}")
 
 
 def _round(round: Any) -> int:

@@ -7,16 +7,15 @@ Usage: `for epoch in resumable(range(100), "plates", model=model, optimizer=opti
 from __future__ import annotations
 
 import pickle
-import tempfile
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
 
 from .errors import Refused
+from .state import Freezing, load, random_state, set_random_state
 from .store import Store
-from .training import random_state, save_in_background, set_random_state, turn
+from .training import Turn
 
 __all__ = ["resumable"]
 
@@ -24,14 +23,21 @@ _T = TypeVar("_T")
 
 
 def resumable(
-    steps: Sequence[_T], job: str | Store | None = None, *, every: int = 1, progress_timeout_s: float | None = None, **objects: Any
+    steps: Sequence[_T],
+    job: str | Store | None = None,
+    *,
+    every: int = 1,
+    progress_timeout_s: float | None = None,
+    lease_timeout_s: float | None = None,
+    **objects: Any,
 ) -> Iterator[_T]:
     """Wait for the job's lease, restore `objects` and the random generators, and yield the steps that are left.
 
     Each of `objects` must have `state_dict()` and `load_state_dict()`, or be a `torch.Generator`. They are saved in the
     background every `every` steps, with the number of completed steps as the checkpoint's round.
 
-    After the last step, they are saved once more and the job is marked as finished. Leaving the loop early saves
+    After the last step, they are saved once more and the job is marked as finished. After SIGTERM or
+    `checkpoint-store stop`, they are saved at the end of the step, and `Stopped` is raised. Leaving the loop early saves
     nothing more and releases the lease, so that a standby process resumes the job.
     """
     if not isinstance(steps, Sequence):
@@ -43,46 +49,110 @@ def resumable(
     for name, value in objects.items():
         if not isinstance(value, torch.Generator) and not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
             raise Refused(f"{name}= cannot be saved: pass an object with state_dict() and load_state_dict(), or a torch.Generator")
-    return _run(steps, job if isinstance(job, Store) else Store(job), every, progress_timeout_s, objects)
+    store = job if isinstance(job, Store) else Store(job)
+    return _run(steps, Turn(store, progress_timeout_s, lease_timeout_s), every, _Objects(objects))
 
 
-def _run(steps: Sequence[_T], store: Store, every: int, progress_timeout_s: float | None, objects: dict[str, Any]) -> Iterator[_T]:
-    distributed = torch.distributed.is_available() and torch.distributed.is_initialized()
-    with turn(store, torch.distributed.get_world_size() if distributed else 1, progress_timeout_s) as training:
-        done = _restore(store, objects)
-        while training and done < len(steps):
-            yield steps[done]
-            done += 1
-            store.progress()
-            if done % every == 0 or done == len(steps):
-                states = {name: value.get_state() if isinstance(value, torch.Generator) else value.state_dict() for name, value in objects.items()}
-                save_in_background(store, done, {"objects": states, "random": random_state()})
+def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iterator[_T]:
+    def save(step: int) -> None:
+        if step > turn.step:
+            turn.save(step, {"step": step, "random": random_state(), **objects.state(turn.ranks.rank)})
 
+    def finish_early() -> None:
+        if turn.training:
+            save(done + 1)
+            turn.finish(early=True)
 
-def _restore(store: Store, objects: dict[str, Any]) -> int:
-    """Load the newest checkpoint, and return its round: 0 if there is none."""
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "checkpoint.pt")
-        saved = store.download(path)
-        if saved is None:
-            return 0
-        about = f"round {saved.round} of job {store.job!r}"
-        remedy = f'use another job name, or delete its checkpoints with Store("{store.job}").forget()'
+    with turn:
+        turn.catch_signals()
+        done = turn.step = _restore(turn, objects)
+        turn.store._finish_instead = finish_early
         try:
-            # Load with `weights_only`, so that a malicious checkpoint cannot run code on this host.
-            state = torch.load(path, map_location="cpu", weights_only=True)
-            states = state["objects"]
-        except (pickle.UnpicklingError, IsADirectoryError, EOFError, RuntimeError, LookupError, TypeError) as error:
+            while turn.training and done < len(steps):
+                if reason := turn.stop_reason():
+                    save(done)
+                    turn.stop(reason)
+                yield steps[done]
+                done += 1
+                if turn.training and (done % every == 0 or done == len(steps)):
+                    save(done)
+            turn.finish()
+        finally:
+            turn.store._finish_instead = None
+
+
+def _restore(turn: Turn, objects: _Objects) -> int:
+    """Load the newest checkpoint, and return its step: 0 if there is none."""
+    with turn.restored() as restored:
+        if restored is None:
+            return 0
+        round, first, own = restored
+        about = f"round {round} of job {turn.store.job!r}"
+        remedy = f'use another job name, or delete its checkpoints with Store("{turn.store.job}").forget()'
+        try:
+            state = load(own)
+            if own != first:
+                state["objects"] = {**load(first)["objects"], **state["objects"]}
+            names = sorted(state["objects"])
+        except (pickle.UnpicklingError, FileNotFoundError, EOFError, RuntimeError, LookupError, TypeError) as error:
             raise Refused(
                 f"{about} cannot be loaded: if resumable() wrote it, allow the types in it with "
                 f"torch.serialization.add_safe_globals(); otherwise {remedy}"
             ) from error
-    if states.keys() != objects.keys():
-        raise Refused(f"{about} has {sorted(states)}, not {sorted(objects)}: pass the same objects, {remedy}")
-    for name, value in objects.items():
-        if isinstance(value, torch.Generator):
-            value.set_state(states[name])
-        else:
-            value.load_state_dict(states[name])
+    if names != sorted(objects.by_name):
+        raise Refused(f"{about} has {names}, not {sorted(objects.by_name)}: pass the same objects, {remedy}")
+    objects.load(state)
     set_random_state(state["random"])
-    return saved.round
+    return int(state.get("step", round))
+
+
+class _Objects:
+    """What the loop trains, including the layers that it unfreezes and adds to an optimizer on the way."""
+
+    def __init__(self, by_name: dict[str, Any]) -> None:
+        self.by_name = by_name
+        self._models = {name: value for name, value in by_name.items() if isinstance(value, torch.nn.Module)}
+        self._optimizers = {name: value for name, value in by_name.items() if isinstance(value, torch.optim.Optimizer)}
+        self._freezing = {name: Freezing(model) for name, model in self._models.items()}
+        self._initial_groups = {name: len(optimizer.param_groups) for name, optimizer in self._optimizers.items()}
+
+    def state(self, rank: int) -> dict[str, Any]:
+        own = {name: value for name, value in self.by_name.items() if rank == 0 or not self._is_replicated(value)}
+        return {
+            "objects": {name: value.get_state() if isinstance(value, torch.Generator) else value.state_dict() for name, value in own.items()},
+            "freezing": {name: freezing.changes() for name, freezing in self._freezing.items()},
+            "added_groups": {name: self._added_groups(name) for name in self._optimizers},
+        }
+
+    def load(self, state: dict[str, Any]) -> None:
+        for name, changes in state.get("freezing", {}).items():
+            self._freezing[name].apply(changes)
+        parameters = self._parameters()
+        for name, groups in state.get("added_groups", {}).items():
+            for index, keys in groups.items():
+                if index >= len(self._optimizers[name].param_groups):
+                    self._optimizers[name].add_param_group({"params": [parameters[key] for key in keys]})
+        for name, value in self.by_name.items():
+            if isinstance(value, torch.Generator):
+                value.set_state(state["objects"][name])
+            else:
+                value.load_state_dict(state["objects"][name])
+
+    def _parameters(self) -> dict[tuple[str, str], Any]:
+        return {(name, path): parameter for name, model in self._models.items() for path, parameter in model.named_parameters()}
+
+    def _added_groups(self, name: str) -> dict[int, list[tuple[str, str]]]:
+        """Return the names of the parameters in each group that `add_param_group()` has added to an optimizer."""
+        added = list(enumerate(self._optimizers[name].param_groups))[self._initial_groups[name] :]
+        keys = {id(parameter): key for key, parameter in self._parameters().items()} if added else {}
+        if any(id(parameter) not in keys for _, group in added for parameter in group["params"]):
+            raise Refused(f"{name}= has gained parameters that are not saved: pass their module to resumable() too")
+        return {index: [keys[id(parameter)] for parameter in group["params"]] for index, group in added}
+
+    def _is_replicated(self, value: object) -> bool:
+        """Whether `value` is the same in all processes, so that only the first has to save it."""
+        parallel = [model for model in self._models.values() if isinstance(model, torch.nn.parallel.DistributedDataParallel)]
+        if isinstance(value, torch.optim.Optimizer):
+            shared = {id(parameter) for model in parallel for parameter in model.parameters()}
+            return all(id(parameter) in shared for group in value.param_groups for parameter in group["params"])
+        return any(value is model for model in parallel)

@@ -1,102 +1,292 @@
 # mypy: disable-error-code="import-not-found"
-"""Code shared by the PyTorch, Lightning and Hugging Face adapters."""
+"""One process's turn at training a job, from the lease to its release. The adapters share this.
+
+A turn ends in one of three ways. Only the first marks the job as finished:
+
+- `finish()`: training is complete, and its last checkpoint is stored.
+- `Stopped`: a signal or an operator asked for it. The adapter saves first, if it can.
+- Any other exception, which becomes the job's last error.
+"""
 
 from __future__ import annotations
 
 import logging
-import random
-import sys
+import os
+import signal
 import tempfile
-import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from types import FrameType
+from typing import Any, NoReturn
 
-import torch
-
-from .errors import JobFinished, Refused
+from . import state, transport
+from .errors import CheckpointLost, JobFinished, LeaseLost, OldRound, Refused, Stopped, StoreError, Unavailable
+from .files import Body
+from .lease import Lease, describe, is_failure
+from .ranks import Ranks
 from .store import Store
+
+# Schedulers announce a preemption with one of these. SIGINT keeps its meaning, which is to stop at once.
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+# A reason to stop is the number of a signal, or 0 for none. This one, unlike a signal, sets no deadline.
+WHEN_SAVED = -1
 
 _log = logging.getLogger("checkpoint_store")
 
 
-@contextmanager
-def turn(store: Store, processes: int, progress_timeout_s: float | None) -> Iterator[bool]:
-    """Hold the job's lease during the `with` block, and mark the job as finished if the block completes.
+class Turn:
+    """Waits for the job's lease when it is entered. All processes of the trainer call its methods in the same order.
 
-    Yields whether to train. If the job is already finished, yields False without a lease, and the caller should only
-    load the final checkpoint.
+    `training` is false if the job is already finished; the adapter should then only load the final checkpoint.
+    `step` is the step of the newest checkpoint, which the adapter sets when it has restored one.
     """
-    if processes > 1:
-        # Distributed training would deadlock: one process would get the lease and wait for the other
-        # processes, while they wait for the lease.
-        raise Refused(
-            f"this adapter supports one training process, not {processes}: "
-            "use one device, or remove the adapter and start the launcher with `checkpoint-store run`"
-        )
-    try:
-        lease = store.acquire(progress_timeout_s)
-    except JobFinished:
-        lease = None
-    if lease is None:
-        for newest in store.history()[:1]:
+
+    def __init__(self, store: Store, progress_timeout_s: float | None, lease_timeout_s: float | None) -> None:
+        self.store = store
+        self.ranks = Ranks()
+        self.training = False
+        self.step = 0
+        # The newest round. It is the step, unless a lost round has taken that number.
+        self.round = 0
+        self._acquire = partial(store.acquire, progress_timeout_s, lease_timeout_s)
+        self._lease: Lease | None = None
+        self._pid = os.getpid()
+        self._cleanup = ExitStack()
+        self._handlers: dict[int, Any] = {}
+        # The last signal received, and the reason for which this process wants to stop.
+        self._signal = 0
+        self._stop = 0
+        self._has_saved = False
+        # If the newest checkpoint is not stored: the reason, and a function that tries again.
+        self._unsaved: tuple[Exception, Callable[[], object] | None] | None = None
+
+    def __enter__(self) -> Turn:
+        self.training = self.ranks.first(self._wait_for_lease)
+        self._cleanup.enter_context(state.harmless_types())
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if os.getpid() != self._pid:
+            return
+        with self._cleanup:
+            if self._lease is None or error is None:
+                return
+            # A signal often ends the program with another error, for example because it has killed a data loader's workers.
+            failed = is_failure(error) and not self._signal
+            # A generator is not told why its loop was left.
+            text = f"an exception or `break` ended the loop; its checkpoint is of step {self.step}"
+            with suppress(StoreError, OSError):
+                if self._lease.held and not failed:
+                    self.flush()
+            with suppress(StoreError, OSError):
+                self._lease.release((text if isinstance(error, GeneratorExit) else describe(error)) if failed else None)
+
+    def _wait_for_lease(self) -> bool:
+        try:
+            self._lease = self._acquire()
+        except JobFinished:
             _log.warning(
-                'job %s is finished, so its last checkpoint is loaded and nothing is trained. To train on, call Store("%s").rollback(%s)',
-                store.job,
-                store.job,
-                newest.round,
+                "job %s is finished, so its last checkpoint is loaded and nothing is trained. To train on, run `checkpoint-store resume --job %s`",
+                self.store.job,
+                self.store.job,
             )
-        yield False
-        return
-    with lease:
-        yield True
-        store.finish()
+        return self._lease is not None
 
+    # Restoring
 
-def save_in_background(store: Store, round: int, state: dict[str, Any]) -> None:
-    """Serialize `state` now, because training changes its tensors in place, and upload it in the background."""
-    # Wait for the previous upload first, so that only one serialized copy exists at a time.
-    store.wait()
-    # Serialize to a temporary file, because a growing buffer in memory takes almost twice as long.
-    staged = _UnnamedFile()
-    # Pass the open file rather than its path. Reopening would truncate the file, and ext4 then flushes the
-    # file to disk when it is closed, which would slow down the save.
-    torch.save(state, staged.file)
-    staged.file.flush()
-    store.put_in_background(round, staged)
+    def download(self, path: Path) -> int | None:
+        """Download the newest checkpoint that is not lost, and return its round. Only the first process calls this."""
+        try:
+            saved = self.store.download(path)
+            self.round = saved.round if saved else 0
+            return self.round or None
+        except CheckpointLost:
+            # An older round must not pass for the result of a finished job.
+            if not self.training:
+                raise
+            rounds = [entry.round for entry in self.store.history()]
+            for older in rounds[1:]:
+                with suppress(CheckpointLost):
+                    if self.store.download(path, older):
+                        _log.warning("round %s of job %s is lost, so training resumes from round %s", rounds[0], self.store.job, older)
+                        self.round = rounds[0]
+                        return older
+            raise
 
+    @contextmanager
+    def restored(self) -> Iterator[tuple[int, Path, Path] | None]:
+        """Download what `save()` stored. Yields its round, the first process's file and this process's file, or None."""
+        with tempfile.TemporaryDirectory() as temporary:
+            path = self.ranks.gather(Path(temporary, "checkpoint"))[0]
+            round = self.ranks.first(lambda: self.download(path))
+            if round is None:
+                yield None
+            elif not path.is_dir():
+                # A single file was stored by hand, with `checkpoint-store put`.
+                yield round, path, path
+            else:
+                count = 1 + len(list(path.glob("rank-*.pt")))
+                if count != self.ranks.size and self._lease is not None:
+                    _log.warning("round %s was saved by %s processes, not %s, so the result will differ", round, count, self.ranks.size)
+                yield round, path / state.file_name(0), path / state.file_name(self.ranks.rank % count)
+            # The first process deletes the files only when all have read them.
+            self.ranks.gather(None)
 
-class _UnnamedFile:
-    """A temporary file that is deleted when this object is freed.
+    # Stopping
 
-    The file has no name, so even a killed process leaves nothing behind.
-    """
+    def catch_signals(self, signals: tuple[signal.Signals, ...] = SIGNALS) -> None:
+        """Turn signals that would kill the process into requests to stop. The program's own handlers are still called."""
+        if not self.training or threading.current_thread() is not threading.main_thread():
+            return
+        for number in signals:
+            if number not in self._handlers:
+                if (handler := signal.getsignal(number)) in (None, signal.SIG_IGN):
+                    continue
+                self._handlers[number] = handler
+                self._cleanup.callback(self._restore_handler, number)
+            signal.signal(number, self._on_signal)
 
-    def __init__(self) -> None:
-        self.file = tempfile.TemporaryFile()
-        weakref.finalize(self, self.file.close)
+    def _restore_handler(self, number: int) -> None:
+        # A generator may be closed by the garbage collector, in any thread.
+        if signal.getsignal(number) == self._on_signal and threading.current_thread() is threading.main_thread():
+            signal.signal(number, self._handlers[number])
 
-    def __fspath__(self) -> str:
-        return f"/proc/self/fd/{self.file.fileno()}"
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        previous = self._handlers[number]
+        if os.getpid() == self._pid:
+            self._signal = number
+            if number == signal.SIGTERM or not callable(previous):
+                self._stop = number
+        elif not callable(previous):
+            # A forked child, such as the worker of a pool, must still die.
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        if callable(previous):
+            previous(number, frame)
 
+    def request_stop(self, reason: int) -> None:
+        self._stop = self._stop or reason
 
-def random_state() -> dict[str, Any]:
-    """Return the state of the global random generators, in types that `torch.load(weights_only=True)` accepts."""
-    state: dict[str, Any] = {"python": random.getstate(), "torch": torch.get_rng_state()}
-    if "numpy" in sys.modules:
-        name, keys, *rest = sys.modules["numpy"].random.get_state()
-        state["numpy"] = (name, keys.tolist(), *rest)
-    if torch.cuda.is_initialized():
-        state["cuda"] = torch.cuda.get_rng_state_all()
-    return state
+    def progress(self) -> None:
+        """Report progress. Unlike the other methods, a process can call this on its own."""
+        if self._lease is not None:
+            self.store.progress()
 
+    def stop_reason(self) -> int:
+        """Report progress, and return the reason to stop that any process has: a signal, `WHEN_SAVED`, or 0 for none."""
+        self.progress()
+        requested = self._lease is not None and self._lease.stop_requested
+        return self.ranks.strongest(self._stop or WHEN_SAVED * requested)
 
-def set_random_state(state: dict[str, Any]) -> None:
-    """Restore what `random_state()` returned."""
-    random.setstate(state["python"])
-    torch.set_rng_state(state["torch"].cpu())
-    if "numpy" in state and "numpy" in sys.modules:
-        sys.modules["numpy"].random.set_state(state["numpy"])
-    # This host may have fewer devices than the one that saved.
-    for device, device_state in enumerate(state.get("cuda", [])[: torch.cuda.device_count()]):
-        torch.cuda.set_rng_state(device_state.cpu(), device)
+    def stop(self, reason: int) -> NoReturn:
+        """Wait for the last save, release the lease, and raise `Stopped`."""
+        number = signal.SIGTERM if reason == WHEN_SAVED else reason
+
+        def release() -> None:
+            assert self._lease is not None
+            try:
+                self.flush()
+            except (StoreError, OSError) as error:
+                _log.error("job %s stops, and its last checkpoint is not stored: %s", self.store.job, error)
+                self._lease.release(describe(error))
+            else:
+                _log.warning("job %s stops unfinished, with a checkpoint of step %s", self.store.job, self.step)
+                self._lease.release()
+
+        # The other processes wait, because a launcher kills all of them when one exits.
+        self.ranks.first(release)
+        raise Stopped(number)
+
+    def finish(self, early: bool = False) -> None:
+        """Mark the job as finished, once its last checkpoint is stored. `early` says that it has not reached its limit."""
+        if not self.training:
+            return
+        # The program's own handler of a signal may have ended training, which then only looks like early stopping.
+        if early and (number := self.ranks.strongest(self._signal)):
+            self.stop(number)
+        if not self.ranks.first(self._finish):
+            self.stop(self.ranks.strongest(self._stop))
+        self.training = False
+
+    def _finish(self) -> bool:
+        """Wait for a quorum as long as it takes. Returns false if a signal has ended the wait."""
+        assert self._lease is not None
+        while True:
+            try:
+                self.flush()
+                self._lease.finish()
+                return True
+            except Unavailable as error:
+                if self._stop > 0:
+                    return False
+                # Under `run`, no stream reports the end of the lease, but `run` then ends this process.
+                self._lease.check()
+                _log.warning("job %s is trained, and waits until its last checkpoint is stored: %s", self.store.job, error)
+                time.sleep(transport.RETRY_PAUSE_S)
+
+    # Saving
+
+    def save(self, step: int, content: object, check: bool = True) -> None:
+        """Serialize `content` now, because training changes its tensors in place, and upload it in the background."""
+        # Wait for the previous upload first, so that only one serialized copy exists at a time.
+        self.ranks.first(self.store.wait)
+        self._unsaved = None
+        with ExitStack() as own:
+            try:
+                paths = self.ranks.each(lambda: state.path_of(own.enter_context(state.stage(content, check))))
+                # The first process opens the files of the others, which can then close them.
+                folder = state.StagedFolder()
+                self.ranks.first(lambda: folder.open(paths))
+            except (Refused, OSError) as error:
+                return self.skip(step, error)
+        self.upload(step, folder.body())
+
+    def next_round(self, step: int) -> int:
+        """Return the round that `upload()` gives the checkpoint of `step`."""
+        return max(step, self.round + 1)
+
+    def upload(self, step: int, data: Path | Body, before: Callable[[], None] = lambda: None) -> None:
+        """Store `data` as the checkpoint of `step` in the background, after calling `before` there."""
+        self.step, self.round = step, self.next_round(step)
+        if self._lease is not None:
+            put = self.store._prepare_put(self.round, data, None, defer=True)
+
+            def save() -> None:
+                try:
+                    before()
+                    put()
+                    self._unsaved = None
+                except (StoreError, OSError) as error:
+                    self._failed(step, error, put, is_first)
+
+            is_first = not self._has_saved
+            self.store._in_background(self.round, save)
+        self._has_saved = True
+
+    def skip(self, step: int, error: Exception) -> None:
+        """Go on without the checkpoint of `step`, which could not be made."""
+        self.step = step
+        self._failed(step, error, None, not self._has_saved)
+
+    def _failed(self, step: int, error: Exception, retry: Callable[[], object] | None, is_first: bool) -> None:
+        self._unsaved = error, retry
+        # Another process may have taken over. Or the program has a mistake, which is best reported before it has trained long.
+        if isinstance(error, (LeaseLost, OldRound)) or (is_first and isinstance(error, Refused)):
+            raise error
+        if self._lease is not None:
+            _log.warning("step %s of job %s is not saved; training goes on, and the next save tries again: %s", step, self.store.job, error)
+            self._lease._report(f"step {step} is not saved: {error}")
+
+    def flush(self) -> None:
+        """Wait for the upload, and repeat it once if it has failed. Raises unless the daemon has the newest checkpoint."""
+        self.store.wait()
+        if self._unsaved is not None:
+            error, retry = self._unsaved
+            if retry is None:
+                raise error
+            retry()
+            self._unsaved = None

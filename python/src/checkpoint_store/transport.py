@@ -22,6 +22,8 @@ Payload = bytes | bytearray | memoryview | files.Body | dict[str, Any] | None
 
 DEFAULT_URL = "http://127.0.0.1:9465"
 RETRY_PAUSE_S = 0.25
+# How long the client waits for a daemon that has never answered, which may have been started just before it.
+STARTUP_WAIT_S = 5.0
 # While a response is outstanding, the client asks the daemon at this interval whether checkpoint data is
 # still moving. This is also the timeout of each such request.
 PROGRESS_POLL_S = 1.0
@@ -34,7 +36,8 @@ class Deadline:
     """A deadline on the monotonic clock that is extended while a transfer makes progress."""
 
     def __init__(self, timeout_s: float) -> None:
-        self.at = time.monotonic() + timeout_s
+        self.started = time.monotonic()
+        self.at = self.started + timeout_s
         self._furthest_bytes = 0
 
     def postponed_by(self, pieces: Iterable[bytes]) -> Iterator[bytes]:
@@ -83,13 +86,15 @@ class Transport:
         self._error_of = error_of
         self._has_answered = False
 
-    def request(self, method: str, path: str, body: Payload = None) -> bytes:
-        """Send a request and return the response body."""
-        return self.exchange(method, path, body, lambda response, _: response.read())
+    def request(self, method: str, path: str, body: Payload = None, timeout_s: float | None = None) -> bytes:
+        """Send a request and return the response body. `timeout_s` replaces the transport's timeout."""
+        return self.exchange(method, path, body, lambda response, _: response.read(), timeout_s)
 
-    def exchange(self, method: str, path: str, body: Payload, receive: Callable[[HTTPResponse, Deadline], _T]) -> _T:
+    def exchange(
+        self, method: str, path: str, body: Payload, receive: Callable[[HTTPResponse, Deadline], _T], timeout_s: float | None = None
+    ) -> _T:
         """Retry the request until `receive` gets a complete response. Every request of this API is safe to repeat."""
-        deadline = Deadline(self.timeout_s)
+        deadline = Deadline(self.timeout_s if timeout_s is None else timeout_s)
         while True:
             try:
                 with self.open(method, path, body, max(deadline.at - time.monotonic(), 1.0), deadline) as response:
@@ -111,8 +116,8 @@ class Transport:
 
     def pause(self, error: Unavailable, deadline: Deadline) -> None:
         """Sleep before the next attempt, or raise if retrying is pointless or the deadline has passed."""
-        # Retry only if the daemon has responded before and may be restarting. Otherwise it was probably never started.
-        never_there = isinstance(error, NoDaemon) and not self._has_answered
+        # A daemon that has responded before may be restarting. Any other was probably never started.
+        never_there = isinstance(error, NoDaemon) and not self._has_answered and time.monotonic() > deadline.started + STARTUP_WAIT_S
         if never_there or time.monotonic() + RETRY_PAUSE_S > deadline.at:
             raise error
         time.sleep(RETRY_PAUSE_S)

@@ -7,16 +7,24 @@ As a program, it is one host of test_failover.py.
 from __future__ import annotations
 
 import hashlib
+import itertools
+import json
 import logging
+import os
 import random
+import signal
 import sys
 import tempfile
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
+from io import StringIO
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from checkpoint_store import Store
 
@@ -40,13 +48,33 @@ def kill_at(victim: int) -> OnStep:
     return on_step
 
 
+def signal_at(victim: int, number: int = signal.SIGTERM) -> OnStep:
+    return lambda step: step == victim and signal.raise_signal(number)
+
+
+class Stream(IterableDataset):
+    """Yields `items` for `passes` passes, or endlessly, and has no length."""
+
+    def __init__(self, items: Any, passes: int | None) -> None:
+        self.items, self.passes = items, passes
+
+    def __iter__(self) -> Iterator[Any]:
+        return itertools.chain.from_iterable(itertools.repeat(self.items, *filter(None, [self.passes])))
+
+
+def reseed_by_rank() -> None:
+    """Give each process its own noise, so that a resumed job needs the random state of each."""
+    seed = int(os.environ.get("LOCAL_RANK", "0"))
+    random.seed(seed)
+    np.random.seed(seed)
+
+
 def digest(model: torch.nn.Module) -> str:
     return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())).hexdigest()
 
 
 def begin() -> tuple[torch.nn.Module, TensorDataset]:
-    random.seed(0)
-    np.random.seed(0)
+    reseed_by_rank()
     torch.manual_seed(0)
     inputs = torch.randn(4 * STEPS_PER_EPOCH, 3)
     network = torch.nn.Sequential(torch.nn.Linear(3, 8), torch.nn.Dropout(0.3), torch.nn.Linear(8, 1))
@@ -58,16 +86,26 @@ def loss_of(network: torch.nn.Module, inputs: torch.Tensor, targets: torch.Tenso
     return torch.nn.functional.mse_loss(network(inputs + noise), targets)
 
 
-def plain(store: Store | None, on_step: OnStep, workers: int = 0, epochs: int = EPOCHS, **options: Any) -> str:
+def cosine_of(step: int) -> Any:
+    return np.cos(step / 20)
+
+
+def plain(store: Store | None, on_step: OnStep, workers: int = 0, epochs: int = EPOCHS, cosine: bool = False, unfreeze: bool = False, **options: Any) -> str:
     from checkpoint_store.torch import resumable
 
     model, data = begin()
-    shuffle = torch.Generator().manual_seed(1)
+    first = model[0].requires_grad_(not unfreeze)
+    if "RANK" in os.environ:
+        torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    shuffle = torch.Generator().manual_seed(1 + int(os.environ.get("RANK", "0")))
     loader = DataLoader(data, batch_size=4, shuffle=True, generator=shuffle, num_workers=workers, multiprocessing_context="fork" if workers else None)
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
-    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    optimizer = torch.optim.Adam([parameter for parameter in model.parameters() if parameter.requires_grad], lr=0.05)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, cosine_of) if cosine else torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     objects = {"model": model, "optimizer": optimizer, "schedule": schedule, "shuffle": shuffle}
     for epoch in range(epochs) if store is None else resumable(range(epochs), store, **objects, **options):
+        if unfreeze and epoch == 1:
+            optimizer.add_param_group({"params": first.requires_grad_().parameters(), "lr": 0.01})
         for step, batch in enumerate(loader, epoch * STEPS_PER_EPOCH + 1):
             on_step(step)
             optimizer.zero_grad()
@@ -84,6 +122,10 @@ def lightning(
     workers: int = 0,
     validate: bool = False,
     every_n_steps: int | None = None,
+    stream: Callable[[Any], Any] | None = None,
+    hyperparameter: object = None,
+    own_generator: bool = False,
+    make_callbacks: Callable[[], list[Any]] = list,
     **options: Any,
 ) -> str:
     from lightning.pytorch import LightningModule, Trainer
@@ -95,6 +137,8 @@ def lightning(
         def __init__(self) -> None:
             super().__init__()
             self.network = network
+            self.backbone = network[0]
+            self.hparams["value"] = hyperparameter
 
         def training_step(self, batch: Any, index: int) -> torch.Tensor:
             on_step(self.global_step + 1)
@@ -106,7 +150,7 @@ def lightning(
             loss_of(self.network, *batch)
 
         def configure_optimizers(self) -> Any:
-            optimizer = torch.optim.Adam(self.parameters(), lr=0.05)
+            optimizer = torch.optim.Adam([parameter for parameter in self.parameters() if parameter.requires_grad], lr=0.05)
             schedules = [
                 {"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"},
                 {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0), "monitor": "plateau"},
@@ -115,11 +159,12 @@ def lightning(
 
     network, data = begin()
     model = Model()
-    loaders = [(StatefulDataLoader if stateful else DataLoader)(data, batch_size=4, shuffle=True, num_workers=workers)]
+    shuffling = {"shuffle": not stream, "generator": torch.Generator().manual_seed(1) if own_generator else None}
+    loaders = [(StatefulDataLoader if stateful else DataLoader)(stream(list(data)) if stream else data, batch_size=4, num_workers=workers, **shuffling)]
     loaders += [DataLoader(data, batch_size=8)] * validate
     with tempfile.TemporaryDirectory() as folder:
         quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-        trainer = Trainer(**{"accelerator": "cpu", "default_root_dir": folder, "max_epochs": EPOCHS, **quiet, **options})
+        trainer = Trainer(**{"accelerator": "cpu", "default_root_dir": folder, "max_epochs": EPOCHS, "callbacks": make_callbacks(), **quiet, **options})
         if store is None:
             trainer.fit(model, *loaders)
         else:
@@ -127,7 +172,14 @@ def lightning(
     return digest(model)
 
 
-def huggingface(store: Store | None, on_step: OnStep, callbacks: tuple[Any, ...] = (), **options: Any) -> str:
+def huggingface(
+    store: Store | None,
+    on_step: OnStep,
+    make_callbacks: Callable[[], list[Any]] = list,
+    stream: Callable[[Any], Any] | None = None,
+    cosine: bool = False,
+    **options: Any,
+) -> str:
     from transformers import GPT2Config, GPT2LMHeadModel, PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
     from checkpoint_store.huggingface import train
@@ -146,27 +198,45 @@ def huggingface(store: Store | None, on_step: OnStep, callbacks: tuple[Any, ...]
     with tempfile.TemporaryDirectory() as folder:
         defaults = {"output_dir": folder, "num_train_epochs": EPOCHS, "per_device_train_batch_size": 4, "learning_rate": 0.05, "save_steps": 2}
         args = TrainingArguments(**{**defaults, "use_cpu": True, "disable_tqdm": True, "report_to": "none", **options})
-        trainer = Trainer(model, args, train_dataset=data, eval_dataset=data[:4], compute_metrics=metrics, callbacks=[Steps(), *callbacks])
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.05)
+        trainer = Trainer(
+            model,
+            args,
+            train_dataset=stream(data) if stream else data,
+            eval_dataset=data[:4],
+            compute_metrics=metrics,
+            callbacks=[Steps(), *make_callbacks()],
+            optimizers=(optimizer, torch.optim.lr_scheduler.LambdaLR(optimizer, cosine_of)) if cosine else (None, None),
+        )
         trainer.remove_callback(PrinterCallback)
         if store is None:
             trainer.train()
         else:
-            train(trainer, store)
+            output = train(trainer, store)
+            with redirect_stdout(StringIO()):
+                trainer.log_metrics("train", output.metrics)
     return digest(model)
 
 
 def main() -> None:
-    """Arguments: the job's function, the daemon's URL, and a step before which to hang. Prints each step, then the digest."""
-    name, url, hang_at = sys.argv[1:]
+    """Arguments: the job's function, its options as JSON, and a step. Prints each step, then the digest.
+
+    Before that step, the first process waits until a file `go` exists. Without CHECKPOINT_STORE_URL, no adapter is used.
+    """
+    name, options, pause_at = sys.argv[1:]
+    is_first = os.environ.get("LOCAL_RANK", "0") == "0"
 
     def on_step(step: int) -> None:
-        print(f"step {step}", flush=True)
-        if step == int(hang_at):
-            sys.stdin.read()
+        if is_first:
+            print(f"step {step} in process {os.getpid()}", flush=True)
+            while step == int(pause_at) and not Path("go").exists():
+                time.sleep(0.01)
 
-    # Forked data loader workers outlive their killed parent for some seconds.
-    options = {"workers": 1} if name == "plain" else {}
-    print(globals()[name](Store(name, url), on_step, **options))
+    weights = globals()[name](Store(name) if "CHECKPOINT_STORE_URL" in os.environ else None, on_step, **json.loads(options))
+    if is_first:
+        print(f"weights {weights}", flush=True)
+    if torch.distributed.is_initialized():
+        torch.distributed.destroy_process_group()
 
 
 if __name__ == "__main__":

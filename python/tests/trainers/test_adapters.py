@@ -5,12 +5,19 @@ from __future__ import annotations
 import errno
 import itertools
 import logging
+import multiprocessing
 import os
 import runpy
+import signal
+import tempfile
+import time
 import unittest
 import warnings
 from collections.abc import Callable
 from contextlib import redirect_stdout
+from datetime import timedelta
+from fractions import Fraction
+from functools import partial
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -18,14 +25,30 @@ from unittest.mock import patch
 
 import torch
 import transformers
-from lightning.pytorch.callbacks import EarlyStopping
+from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, LambdaCallback, ModelPruning
 from lightning.pytorch.plugins import AsyncCheckpointIO
 
 import jobs
-from checkpoint_store import DiskFull, LeaseLost, Refused, Store
+from checkpoint_store import CheckpointLost, DiskFull, LeaseLost, Refused, Stopped, Store
 from checkpoint_store.torch import resumable
-from daemon import DaemonTest
-from jobs import STEPS, Killed, kill_at
+from daemon import Cluster, DaemonTest, wait_until
+from jobs import STEPS, Killed, Stream, kill_at, signal_at
+
+
+def lose_next_round(cluster: Cluster, store: Store, folder: Path, finish: bool = False) -> None:
+    """Store round 100 on the single node of `cluster`, and damage its bytes on the disk."""
+    data = os.urandom(400_000)
+    (folder / "doomed").mkdir()
+    (folder / "doomed" / "data").write_bytes(data)
+    with store.acquire():
+        store.put(100, folder / "doomed")
+        if finish:
+            store.finish()
+    cluster.kill(1)
+    with next(cluster.folder.rglob("*.chunks")).open("r+b") as file:
+        file.seek(file.read().index(data[:64]))
+        file.write(bytes(64))
+    cluster.start(1)
 
 
 class Adapter(DaemonTest):
@@ -59,6 +82,92 @@ class Adapter(DaemonTest):
         with self.assertLogs("checkpoint_store", "WARNING"):
             self.assertEqual(self.steps_and_weights(self.store, **options()), ([], weights))
 
+    def check_stops(self, on_step: jobs.OnStep, first: int, code: int = 143, **options: Any) -> None:
+        """Check that `on_step` stops the job without finishing it, and that it resumes at step `first` to the same weights."""
+        steps, weights = self.steps_and_weights(None, **options)
+        self.store.forget()
+        handlers = [signal.getsignal(number) for number in signal.Signals]
+        with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(Stopped) as stopped:
+            self.train(self.store, on_step, **options)
+        self.assertEqual((stopped.exception.code, self.cluster.status(self.job)["state"]), (code, "stopped"))
+        self.assertEqual([signal.getsignal(number) for number in signal.Signals], handlers)
+        self.cluster.control(self.job, "resume")
+        self.assertEqual(self.steps_and_weights(self.store, **options), ([step for step in steps if step >= first], weights))
+
+    def stop_at(self, victim: int) -> jobs.OnStep:
+        """Stop the job as an operator."""
+
+        def on_step(step: int) -> None:
+            if step == victim:
+                self.cluster.control(self.job, "stop")
+                wait_until(lambda: self.store._require_lease("stop").stop_requested, "the request to stop")
+
+        return on_step
+
+    def check_interrupt(self, raised: type[BaseException] = KeyboardInterrupt) -> None:
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
+        self.store.forget()
+        with self.assertRaises(raised):
+            self.train(self.store, signal_at(6, signal.SIGINT))
+        self.assertEqual(self.cluster.status(self.job)["state"], "stopped")
+
+    def check_failed_saves(self) -> None:
+        """Training goes on after failed saves, also the first, and the operator sees them."""
+        request, failures = self.store._transport.request, itertools.count()
+
+        def fail_twice(method: str, *args: Any) -> bytes:
+            if method == "PUT" and next(failures) < 2:
+                raise DiskFull("no room")
+            return request(method, *args)
+
+        def on_step(step: int) -> None:
+            if step == 10:
+                wait_until(lambda: "no room" in (self.cluster.status(self.job)["last_error"] or ""), "the report of the failure")
+
+        with patch.object(self.store._transport, "request", fail_twice), self.assertLogs("checkpoint_store", "WARNING") as logs:
+            self.assertEqual(self.train(self.store, on_step), self.train(None, int))
+        self.assertEqual(sum("training goes on" in line for line in logs.output), 2)
+        self.assertEqual(self.cluster.status(self.job)["state"], "finished")
+
+    def check_outage(self, **options: Any) -> None:
+        """The job trains to its end without a quorum, and is finished when the quorum returns."""
+        cluster = self.enterContext(Cluster(3))
+        store = cluster.store(self.job)
+
+        def on_step(step: int) -> None:
+            if step == 6:
+                store.wait()
+                cluster.kill(2)
+                cluster.kill(3)
+            if step == STEPS:
+                store.wait()
+                cluster.start(2, wait=False)
+
+        weights = self.train(store, on_step, **options)
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.assertEqual(self.steps_and_weights(cluster.store(self.job, 2), **options), ([], weights))
+
+    def check_lost_round(self, kill: int, first: int, **options: Any) -> None:
+        """After the only copy of the newest round is damaged, the job resumes from the round before, and saves again."""
+        cluster = self.enterContext(Cluster(1))
+        store = cluster.store(self.job)
+        steps, weights = self.steps_and_weights(None, **options)
+        with self.assertRaises(Killed):
+            self.train(store, kill_at(kill), **options)
+        lose_next_round(cluster, store, self.folder)
+        with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Killed):
+            self.train(store, kill_at(first + 4), **options)
+        self.assertRegex(logs.output[0], "round 100 .* is lost, so training resumes from round")
+        self.assertEqual(self.steps_and_weights(store, **options), ([step for step in steps if step >= first + 4], weights))
+
+    def check_trains_on(self, **limit: Any) -> None:
+        self.train(self.store, int)
+        self.cluster.command(1, "resume", "--job", self.job)
+        steps, weights = self.steps_and_weights(self.store, **limit)
+        self.assertEqual(steps, [17, 18, 19, 20])
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.assertEqual(self.steps_and_weights(self.store, **limit), ([], weights))
+
     def check_fenced(self) -> None:
         """A trainer whose lease is revoked stops with an error, and stores nothing more."""
 
@@ -81,12 +190,12 @@ class TorchTest(Adapter):
         self.check_resumes({3: 1, 5: 5, 11: 9})
         self.check_resumes({11: 1, 15: 13}, every=3)
 
-    def test_a_finished_job_is_loaded_and_trains_on_after_the_suggested_rollback(self) -> None:
+    def test_a_finished_job_is_loaded_and_trains_on_after_the_suggested_resume(self) -> None:
         self.check_finished(lambda: {"every": 3})
         with self.assertLogs("checkpoint_store", "WARNING") as logs:
             self.assertEqual(self.steps_and_weights(self.store, epochs=5)[0], [])
-        self.assertIn(f'Store("{self.job}").rollback(4)', logs.output[0])
-        self.store.rollback(4)
+        self.assertIn(f"`checkpoint-store resume --job {self.job}`", logs.output[0])
+        self.cluster.command(1, "resume", "--job", self.job)
         self.assertEqual(self.steps_and_weights(self.store, epochs=5), ([17, 18, 19, 20], self.train(None, int, epochs=5)))
 
     def test_a_fenced_trainer_stops(self) -> None:
@@ -100,7 +209,7 @@ class TorchTest(Adapter):
             if step == 1:
                 self.proxy.uploads.set()
         self.store.download(self.folder / "first", round=1)
-        self.assertEqual(torch.load(self.folder / "first")["objects"]["model"]["bias"].item(), 0)
+        self.assertEqual(torch.load(self.folder / "first/checkpoint.pt")["objects"]["model"]["bias"].item(), 0)
 
     def test_a_save_that_fails_halfway_publishes_nothing(self) -> None:
         def half(_: object, file: Any) -> None:
@@ -112,10 +221,75 @@ class TorchTest(Adapter):
         self.assertEqual(self.store.history(), [])
 
     def test_a_failed_last_save_is_raised_and_does_not_finish_the_job(self) -> None:
-        with self.assertLogs("checkpoint_store", "ERROR"), self.assertRaises(DiskFull):
+        with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(DiskFull):
             for _ in resumable(range(1), self.store, model=torch.nn.Linear(1, 1)):
-                self.proxy.refusals = [(507, "disk_full")]
+                # The save, the report of its failure, and its repetition.
+                self.proxy.refusals = [(507, "disk_full")] * 3
+        self.assertEqual(self.cluster.status(self.job)["state"], "failed")
         self.assertEqual(list(resumable(range(1), self.store, model=torch.nn.Linear(1, 1))), [0])
+
+    def test_a_signal_or_an_operator_stops_the_job_after_a_save(self) -> None:
+        self.check_stops(signal_at(6), 9, every=3)
+        self.check_stops(signal_at(6, signal.SIGUSR1), 9, 128 + signal.SIGUSR1, every=3)
+        self.check_stops(self.stop_at(6), 9, every=3)
+        self.check_interrupt()
+
+    def test_a_forked_child_still_dies_of_sigterm(self) -> None:
+        for _ in resumable(range(1), self.store, model=torch.nn.Linear(1, 1)):
+            context = multiprocessing.get_context("fork")
+            started = context.Event()
+            child = context.Process(target=lambda: (started.set(), time.sleep(20)))
+            child.start()
+            started.wait()
+            child.terminate()
+            child.join()
+        self.assertEqual(child.exitcode, -signal.SIGTERM)
+
+    def test_early_stopping_stores_the_last_step_and_finishes(self) -> None:
+        model = torch.nn.Linear(1, 1)
+        for step in resumable(range(9), self.store, every=5, model=model):
+            torch.nn.init.constant_(model.bias, step)
+            if step == 6:
+                self.store.finish()
+                break
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.assertEqual(list(resumable(range(9), self.store, model=(standby := torch.nn.Linear(1, 1)))), [])
+        self.assertEqual(standby.bias.item(), 6)
+
+    def test_training_survives_failed_saves_and_outages(self) -> None:
+        self.check_failed_saves()
+        self.check_outage()
+
+    def test_a_full_temporary_folder_does_not_end_training(self) -> None:
+        files = iter([lambda: open("/dev/full", "wb"), tempfile.TemporaryFile])
+        with patch("tempfile.TemporaryFile", lambda: next(files)()), self.assertLogs("checkpoint_store", "WARNING") as logs:
+            self.assertEqual(list(resumable(range(2), self.store, model=torch.nn.Linear(99, 99))), [0, 1])
+        self.assertIn("No space left", logs.output[0])
+        self.assertEqual(self.cluster.rounds(self.job), [2])
+
+    def test_a_lost_round_is_skipped_unless_it_is_the_result(self) -> None:
+        self.check_lost_round(kill=5, first=5)
+        cluster = self.enterContext(Cluster(1))
+        with self.assertRaises(Killed):
+            self.train(cluster.store(self.job), kill_at(5))
+        lose_next_round(cluster, cluster.store(self.job), Path(self.enterContext(tempfile.TemporaryDirectory())), finish=True)
+        with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(CheckpointLost):
+            self.train(cluster.store(self.job), int)
+
+    def test_numpy_rates_and_added_parameter_groups_are_restored(self) -> None:
+        self.check_resumes({11: 9}, cosine=True)
+        self.check_resumes({5: 5, 11: 9}, unfreeze=True)
+
+    def test_a_checkpoint_that_could_not_be_loaded_is_refused_at_the_first_save(self) -> None:
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD([{"params": model.parameters(), "share": Fraction(1, 3)}])
+        loop = resumable(range(3), self.store, optimizer=optimizer)
+        next(loop)
+        with self.assertRaisesRegex(Refused, "holds fractions.Fraction.*add_safe_globals"):
+            next(loop)
+        self.assertEqual(self.store.history(), [])
+        with torch.serialization.safe_globals([Fraction]):
+            self.assertEqual(list(resumable(range(1), self.store, optimizer=optimizer)), [0])
 
     def test_bad_input_and_foreign_checkpoints_are_refused(self) -> None:
         model = torch.nn.Linear(1, 1)
@@ -126,6 +300,8 @@ class TorchTest(Adapter):
             resumable(range(1), self.store)
         with self.assertRaisesRegex(Refused, r"best= cannot be saved"):
             resumable(range(1), self.store, best=0.5)
+        with patch.dict(os.environ, {"LOCAL_RANK": "1", "WORLD_SIZE": "2"}), self.assertRaisesRegex(Refused, "init_process_group"):
+            resumable(range(1), self.store, model=model)
         with self.assertRaises(Killed):
             self.train(self.store, kill_at(5))
         with self.assertRaisesRegex(Refused, r"has \['model', 'optimizer', 'schedule', 'shuffle'\], not \['model'\]"):
@@ -147,6 +323,10 @@ class LightningTest(Adapter):
     def test_a_job_resumes_without_local_files_with_its_generators_and_plateau_schedule(self) -> None:
         for options in ({}, {"validate": True}, {"workers": 1}, {"max_epochs": -1, "max_steps": 14, "validate": True}):
             self.check_resumes({5: 5, 11: 9}, **options)
+
+    def test_a_loaders_own_generator_is_restored(self) -> None:
+        for stateful in (False, True):
+            self.check_resumes({11: 9}, own_generator=True, stateful=stateful)
 
     def test_a_stateful_loader_neither_skips_nor_repeats_an_epoch(self) -> None:
         for options in ({}, {"workers": 1}, {"max_epochs": -1, "max_steps": 14}):
@@ -174,7 +354,7 @@ class LightningTest(Adapter):
         self.assertEqual(self.steps_and_weights(self.store, stateful=True, every_n_steps=1), ([STEPS], self.train(None, int, stateful=True)))
         # Lightning infers from these counters where a checkpoint was taken.
         self.store.download(self.folder / "last", round=STEPS - 1)
-        counters = torch.load(self.folder / "last")["loops"]["fit_loop"]["epoch_progress"]["total"]
+        counters = torch.load(self.folder / "last/checkpoint.pt")["loops"]["fit_loop"]["epoch_progress"]["total"]
         self.assertEqual(counters, {"ready": 4, "started": 4, "processed": 3, "completed": 3})
 
     def test_saving_within_an_epoch_needs_a_stateful_loader(self) -> None:
@@ -195,9 +375,85 @@ class LightningTest(Adapter):
             self.train(self.store, kill_at(9), plugins=[AsyncCheckpointIO()], enable_checkpointing=False)
         self.assertEqual(self.cluster.rounds(self.job), [8, 4])
 
-    def test_several_processes_are_refused(self) -> None:
-        with self.assertRaisesRegex(Refused, "one training process, not 2"):
-            self.train(self.store, kill_at(1), devices=2, strategy="ddp")
+    def test_several_hosts_and_other_strategies_are_refused(self) -> None:
+        with self.assertRaisesRegex(Refused, "num_nodes=2.*train on one host"):
+            self.train(self.store, kill_at(1), num_nodes=2, strategy="ddp")
+        with self.assertRaisesRegex(Refused, 'only strategy="ddp"'):
+            self.train(self.store, kill_at(1), devices=2, strategy="ddp_spawn")
+
+    def test_a_signal_or_an_operator_stops_the_job_after_a_save(self) -> None:
+        self.check_stops(signal_at(6), 7, stateful=True)
+        self.check_stops(signal_at(8, signal.SIGUSR1), 9, 128 + signal.SIGUSR1, validate=True)
+        # This loader cannot resume within an epoch. Only an operator waits for its end.
+        self.check_stops(signal_at(6), 5)
+        self.check_stops(self.stop_at(6), 9)
+        self.check_interrupt(SystemExit)
+
+    def test_a_slurm_job_is_requeued_and_stops_at_its_sigterm(self) -> None:
+        def scontrol(command: list[str]) -> int:
+            signal.raise_signal(signal.SIGTERM)
+            return 0
+
+        slurm = {"SLURM_NTASKS": "1", "SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_LOCALID": "0", "SLURM_NODEID": "0"}
+        with patch.dict(os.environ, slurm), patch("lightning.pytorch.trainer.connectors.signal_connector.call", scontrol):
+            self.check_stops(signal_at(6, signal.SIGUSR1), 7, stateful=True)
+
+    def test_a_handler_that_ends_training_does_not_finish_the_job(self) -> None:
+        received: list[int] = []
+        self.addCleanup(signal.signal, signal.SIGUSR2, signal.signal(signal.SIGUSR2, lambda number, _: received.append(number)))
+        stop = LambdaCallback(on_train_epoch_end=lambda trainer, _: setattr(trainer, "should_stop", bool(received and received.pop())))
+        self.check_stops(signal_at(6, signal.SIGUSR2), 9, 128 + signal.SIGUSR2, make_callbacks=lambda: [stop])
+
+    def test_max_time_ends_a_turn_unless_it_is_the_only_limit(self) -> None:
+        clock = self.enterContext(patch("lightning.pytorch.callbacks.timer.time"))
+        clock.monotonic.return_value = 0
+
+        def on_step(step: int) -> None:
+            clock.monotonic.return_value += 3600 * (step == 6)
+
+        self.check_stops(on_step, 7, stateful=True, max_time=timedelta(hours=1))
+        self.store.forget()
+        self.train(self.store, on_step, max_epochs=-1, max_time=timedelta(hours=1))
+        self.assertEqual((self.cluster.status(self.job)["state"], self.cluster.rounds(self.job)[0]), ("finished", 6))
+
+    def test_an_exception_becomes_the_last_error(self) -> None:
+        with self.assertRaises(Killed):
+            self.train(self.store, kill_at(3))
+        self.assertEqual([self.cluster.status(self.job)[key] for key in ("state", "last_error")], ["failed", "Killed"])
+
+    def test_training_survives_failed_saves_and_a_lost_round(self) -> None:
+        self.check_failed_saves()
+        self.check_lost_round(kill=5, first=5)
+
+    def test_a_resumed_job_trains_on_to_a_higher_limit(self) -> None:
+        self.check_trains_on(max_epochs=5)
+        self.store.forget()
+        self.train(self.store, int, max_epochs=-1, max_steps=6)
+        self.cluster.control(self.job, "resume")
+        self.assertEqual(self.steps_and_weights(self.store, max_epochs=-1, max_steps=9)[0], [7, 8, 9])
+
+    def test_hyperparameters_are_loadable_or_refused(self) -> None:
+        self.check_resumes({11: 9}, hyperparameter=Path("data"))
+        self.store.forget()
+        with self.assertRaisesRegex(Refused, "holds fractions.Fraction"):
+            self.train(self.store, kill_at(5), hyperparameter=Fraction(1, 3))
+
+    def test_unfrozen_layers_and_pruning_masks_are_restored(self) -> None:
+        self.check_resumes({5: 5, 11: 9, 15: 13}, make_callbacks=lambda: [BackboneFinetuning(1)])
+        for options in ({}, {"use_lottery_ticket_hypothesis": False}, {"make_pruning_permanent": False}):
+            pruning = partial(ModelPruning, "l1_unstructured", amount=0.2, **options)
+            self.check_resumes({5: 5, 11: 9}, make_callbacks=lambda: [pruning()])
+            self.check_resumes({7: 7}, make_callbacks=lambda: [pruning()], stateful=True, every_n_steps=1)
+
+    def test_data_without_a_length_is_saved_within_its_epoch(self) -> None:
+        self.enterContext(patch("checkpoint_store.lightning.STREAM_EVERY_N_STEPS", 3))
+        endless: dict[str, Any] = {"stream": partial(Stream, passes=None), "max_steps": 14}
+        finite: dict[str, Any] = {"stream": partial(Stream, passes=1), "validate": True}
+        for options in (endless, finite):
+            self.check_resumes({5: 4 + (options is finite), 8: 7, 11: 10}, stateful=True, **options)
+            with self.assertLogs("checkpoint_store", "WARNING") as logs:
+                self.check_resumes({4: 4, 8: 7, 11: 10}, **options)
+            self.assertIn("StatefulDataLoader", logs.output[0])
 
 
 class HuggingFaceTest(Adapter):
@@ -233,7 +489,62 @@ class HuggingFaceTest(Adapter):
             def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
                 control.should_training_stop = state.global_step == 3
 
-        self.check_finished(lambda: {"callbacks": (Stop(),)})
+        self.check_finished(lambda: {"make_callbacks": lambda: [Stop()]})
+
+    def test_a_signal_or_an_operator_stops_the_job_after_a_save(self) -> None:
+        self.check_stops(signal_at(5), 6, save_steps=100)
+        self.check_stops(self.stop_at(5), 6, save_steps=100)
+        self.check_stops(signal_at(4), 5, **{**self.BEST, "eval_strategy": "epoch", "save_strategy": "epoch"})
+        self.check_interrupt()
+
+    def test_training_survives_failed_saves_outages_and_a_lost_round(self) -> None:
+        self.check_failed_saves()
+        self.check_outage(**self.BEST)
+        self.check_lost_round(kill=3, first=3, **self.BEST)
+
+    def test_a_resumed_job_trains_on_to_a_higher_limit(self) -> None:
+        self.check_trains_on(num_train_epochs=5)
+
+    def test_early_stopping_keeps_its_patience(self) -> None:
+        self.check_resumes({9: 9}, make_callbacks=lambda: [transformers.EarlyStoppingCallback(3)], **self.BEST)
+        self.assertEqual((self.cluster.status(self.job)["state"], self.cluster.rounds(self.job)[0]), ("finished", 10))
+
+    def test_a_streamed_dataset_resumes_in_any_pass(self) -> None:
+        options: dict[str, Any] = {"stream": partial(Stream, passes=1), "max_steps": 14}
+        self.check_resumes({3: 3, 5: 5, 7: 7, 11: 11}, **options)
+        self.check_resumes({4: 4, 6: 6}, save_steps=1, gradient_accumulation_steps=3, **options)
+        with self.assertLogs("checkpoint_store", "WARNING") as logs:
+            self.check_resumes({11: 9}, save_strategy="epoch", eval_strategy="epoch", **options)
+        self.assertIn("an endless one never", logs.output[0])
+
+    def test_numpy_rates_are_restored(self) -> None:
+        self.check_resumes({11: 11}, cosine=True)
+
+    def test_local_checkpoints_that_the_store_lacks_are_kept(self) -> None:
+        output = self.folder / "output"
+
+        def files() -> dict[str, bytes]:
+            return {str(path.relative_to(output)): path.read_bytes() for path in output.rglob("*") if path.is_file()}
+
+        # The files are those of another job, or of a cluster that no longer exists.
+        self.train(None, int, output_dir=str(output), save_total_limit=1)
+        before = files()
+        with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Killed):
+            self.train(self.store, kill_at(3), output_dir=str(output), save_total_limit=1)
+        [aside] = (output / "_set-aside").iterdir()
+        self.assertIn(f"moved checkpoint-16 to {aside}", logs.output[0])
+        self.assertEqual({name: (aside / name).read_bytes() for name in before}, before)
+        # A folder that the store has is not kept twice.
+        with self.assertNoLogs("checkpoint_store", "WARNING"), self.assertRaises(Killed):
+            self.train(self.store, kill_at(3), output_dir=str(output))
+        (output / "checkpoint-2" / "notes.txt").write_text("only here")
+        before = files()
+        with patch("checkpoint_store.files._unpack", side_effect=OSError(errno.ENOSPC, "full")), self.assertRaises(OSError):
+            self.train(self.store, int, output_dir=str(output))
+        self.assertEqual(files(), before)
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.train(self.store, int, output_dir=str(output))
+        self.assertEqual([path.read_text() for path in output.rglob("notes.txt")], ["only here"])
 
     def test_a_fenced_trainer_stops(self) -> None:
         self.check_fenced()

@@ -1,60 +1,148 @@
-"""The training host is killed, daemon and trainer. A standby on another host ends with the weights of an uninterrupted run."""
+"""A trainer is killed or preempted. A standby on another host ends with the weights of an uninterrupted run."""
 
 from __future__ import annotations
 
+import json
+import os
+import re
+import signal
 import subprocess
 import sys
 import time
 import unittest
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import jobs
-from daemon import TIMEOUT_S, Cluster, stop, wait_until
+from daemon import BINARY, TIMEOUT_S, Cluster, stop, wait_until
 
-HANG_AT = 11
+PAUSE_AT = 11
+# Up to three processes import PyTorch at the same time.
+START_TIMEOUT_S = 180.0
+TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+DDP = {"devices": 2, "strategy": "ddp"}
+
+
+class Host:
+    """One start of jobs.py, in a folder of its own. Node 0 trains without an adapter."""
+
+    def __init__(self, test: FailoverTest, node: int, name: str, options: dict[str, Any], launcher: list[str], run: bool, pause_at: int = 0) -> None:
+        self.folder = test.cluster.folder / f"host-{node}"
+        self.folder.mkdir()
+        environment = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINT_STORE_")}
+        environment.update({"CHECKPOINT_STORE_URL": test.cluster.url(node)} if node else {}, TMPDIR=str(self.folder))
+        command = [sys.executable, *launcher, jobs.__file__, name, json.dumps(options), str(pause_at)]
+        with (self.folder / "log").open("wb") as log:
+            supervisor = [str(BINARY), "run", "--job", name, "--dir", "ckpt", "--"] * run
+            self.process = subprocess.Popen(supervisor + command, cwd=self.folder, env=environment, stdout=log, stderr=log)
+        test.addCleanup(self.close)
+
+    def log(self) -> str:
+        return (self.folder / "log").read_text()
+
+    def await_text(self, text: str) -> None:
+        with suppress(TimeoutError):
+            wait_until(lambda: self.process.poll() is not None or text in self.log(), repr(text), START_TIMEOUT_S)
+        assert text in self.log(), self.log()
+
+    def trainer(self) -> int:
+        """Return the id of the first training process."""
+        return int(re.findall(r"in process (\d+)", self.log())[-1])
+
+    def result(self) -> tuple[list[int], str]:
+        self.await_text("weights ")
+        assert self.process.wait(TIMEOUT_S) == 0, self.log()
+        return [int(step) for step in re.findall(r"step (\d+) in", self.log())], re.findall(r"weights (\w{64})", self.log())[0]
+
+    def close(self) -> None:
+        # A launcher that is killed leaves its workers behind.
+        (self.folder / "go").touch()
+        self.process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(30)
+        stop(self.process)
 
 
 class FailoverTest(unittest.TestCase):
-    def host(self, name: str, node: int, hang_at: int = 0) -> tuple[subprocess.Popen[bytes], Path]:
-        log = self.cluster.folder / f"trainer-{node}.log"
-        with log.open("wb") as file:
-            command = [sys.executable, jobs.__file__, name, self.cluster.url(node), str(hang_at)]
-            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, stderr=file)
-        self.addCleanup(stop, process)
-        return process, log
-
-    def await_line(self, process: subprocess.Popen[bytes], log: Path, text: str) -> None:
-        wait_until(lambda: process.poll() is not None or text in log.read_text(), repr(text))
-        self.assertIn(text, log.read_text())
-
-    def check(self, name: str, saved_round: int, saved_step: int) -> None:
-        expected = getattr(jobs, name)(None, lambda _: None)
+    def begin(self, name: str, options: dict[str, Any], launcher: list[str] = [], run: bool = False) -> tuple[Host, Host]:
+        """Start a trainer that pauses before step 11, and a standby."""
         self.cluster = self.enterContext(Cluster(3))
+        if launcher or "devices" in options:
+            self.expected = Host(self, 0, name, options, launcher, run=False).result()[1]
+        else:
+            self.expected = getattr(jobs, name)(None, int, **{key: options[key] for key in options.keys() - {"enable_jit_checkpoint", "output_dir"}})
         # The hardest case: the host that dies also leads the cluster.
         self.cluster.elect(1)
-        victim, victim_log = self.host(name, 1, HANG_AT)
-        self.await_line(victim, victim_log, f"step {HANG_AT}\n")
-        standby, log = self.host(name, 2)
-        self.await_line(standby, log, "waiting for the lease")
+        victim = Host(self, 1, name, options, launcher, run, PAUSE_AT)
+        victim.await_text(f"step {PAUSE_AT} in")
+        standby = Host(self, 2, name, options, launcher, run)
+        standby.await_text("waiting for the lease")
+        return victim, standby
+
+    def check_kill(self, name: str, saved_round: int, saved_step: int, options: dict[str, Any] = {}, **how: Any) -> None:
+        victim, standby = self.begin(name, options, **how)
         wait_until(lambda: saved_round in self.cluster.rounds(name), "the background save")
         self.cluster.kill(1)
-        victim.kill()
+        os.kill(victim.trainer(), signal.SIGKILL)
         killed = time.monotonic()
-        self.await_line(standby, log, "step ")
-        print(f"{name}: training resumed {time.monotonic() - killed:.1f} s after the kill", file=sys.stderr)
-        self.assertEqual(standby.wait(TIMEOUT_S), 0, log.read_text())
-        lines = log.read_text().splitlines()
-        self.assertEqual([line for line in lines if line.startswith("step ")], [f"step {n + 1}" for n in range(saved_step, jobs.STEPS)])
-        self.assertIn(expected, lines)
+        standby.await_text(" in process")
+        print(f"{self.id()}: training resumed {time.monotonic() - killed:.1f} s after the kill", file=sys.stderr)
+        self.assertEqual(standby.result(), (list(range(saved_step + 1, jobs.STEPS + 1)), self.expected))
+
+    def check_preemption(self, name: str, saved_step: int, options: dict[str, Any] = {}, **how: Any) -> None:
+        """Only the first training process gets SIGTERM, so that no supervisor knows of it."""
+        victim, standby = self.begin(name, options, **how)
+        os.kill(victim.trainer(), signal.SIGTERM)
+        (victim.folder / "go").touch()
+        self.assertEqual(standby.result(), (list(range(saved_step + 1, jobs.STEPS + 1)), self.expected))
+        self.assertEqual(self.cluster.status(name)["state"], "finished")
+        if not how.get("run"):
+            self.assertNotEqual(victim.process.wait(TIMEOUT_S), 0)
+            self.assertNotIn("weights ", victim.log())
 
     def test_torch(self) -> None:
-        self.check("plain", saved_round=2, saved_step=8)
+        # Forked data loader workers outlive their killed parent for some seconds.
+        self.check_kill("plain", 2, 8, {"workers": 1})
 
     def test_lightning(self) -> None:
-        self.check("lightning", saved_round=8, saved_step=8)
+        self.check_kill("lightning", 8, 8)
 
     def test_huggingface(self) -> None:
-        self.check("huggingface", saved_round=10, saved_step=10)
+        self.check_kill("huggingface", 10, 10)
+
+    def test_huggingface_is_preempted_with_its_own_handler_enabled(self) -> None:
+        self.check_preemption("huggingface", 11, {"enable_jit_checkpoint": True})
+
+    def test_huggingface_is_preempted_under_run(self) -> None:
+        self.check_preemption("huggingface", 11, {"enable_jit_checkpoint": True, "output_dir": "ckpt"}, run=True)
+
+    def test_lightning_is_preempted_under_run(self) -> None:
+        victim, standby = self.begin("lightning", {"stateful": True}, run=True)
+        # The trainer stays in its step until `run` has passed the signal on.
+        status = Path(f"/proc/{victim.trainer()}/status")
+        os.kill(victim.trainer(), signal.SIGSTOP)
+        wait_until(lambda: "(stopped)" in status.read_text(), "the trainer to be suspended")
+        victim.process.terminate()
+        wait_until(lambda: not re.search(r"ShdPnd:\s+0+\n", text := status.read_text()) or "(stopped)" not in text, "the signal")
+        (victim.folder / "go").touch()
+        os.kill(victim.trainer(), signal.SIGCONT)
+        self.assertEqual(standby.result(), (list(range(12, jobs.STEPS + 1)), self.expected))
+
+    def test_torchrun(self) -> None:
+        self.check_kill("plain", 2, 8, launcher=TORCHRUN)
+
+    def test_torchrun_under_run(self) -> None:
+        self.check_kill("plain", 2, 8, launcher=TORCHRUN, run=True)
+
+    def test_torchrun_with_lightning_is_preempted(self) -> None:
+        self.check_preemption("lightning", 11, {**DDP, "stateful": True, "use_distributed_sampler": False}, launcher=TORCHRUN)
+
+    def test_lightning_starts_its_own_processes(self) -> None:
+        self.check_kill("lightning", 10, 10, {**DDP, "max_epochs": 8})
+
+    def test_torchrun_with_huggingface_is_preempted(self) -> None:
+        self.check_preemption("huggingface", 11, {"num_train_epochs": 8, "output_dir": "output"}, launcher=TORCHRUN)
 
 
 if __name__ == "__main__":
