@@ -28,7 +28,7 @@ mod texts;
 pub type Target = fn(&[u8]) -> bool;
 
 /// All targets by name. The name is also that of the target's folder in `corpus/`.
-pub const TARGETS: [(&str, Target); 21] = [
+pub const TARGETS: [(&str, Target); 22] = [
     ("frame", planes::frame),
     ("replication_plane", planes::replication),
     ("gossip_state", planes::gossip),
@@ -37,6 +37,7 @@ pub const TARGETS: [(&str, Target); 21] = [
     ("storage", stores::storage),
     ("cifar", stores::cifar),
     ("tensors", stores::tensors),
+    ("layout", replication::fuzz::layout),
     ("rest", lines::rest),
     ("control", lines::control),
     ("flower", lines::flower),

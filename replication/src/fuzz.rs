@@ -13,6 +13,7 @@ use crate::transfer::protocol::{Await, Holding, Piece, Pull, Pulled, Subject};
 use crate::transport::{Frame, Refusal};
 use crate::{admission, backup, gossip, ledger, members, raft, wire};
 
+pub use crate::blobs::fuzz_layout as layout;
 pub use crate::gossip::fuzz::{gossip_message, gossip_value};
 pub use crate::transport::quic::greeting;
 pub use crate::wire::{again, stable};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use checkpoint_store::Error;
 use checkpoint_store::jobs::Fence;
 use checkpoint_store::jobs::{JobName, Stored};
 use replication::NodeId;
@@ -34,8 +35,13 @@ async fn arrives(cluster: &Cluster, node: NodeId, stored: &Stored) {
 /// Stores `bytes` as the checkpoint of `round`. Returns the average number of bytes that were sent to each
 /// replica.
 async fn cost(cluster: &Cluster, round: u64, bytes: &Bytes) -> usize {
+    cost_of(cluster, cluster.try_put(round, bytes.clone()), bytes).await
+}
+
+/// Like [`cost`], for any `put` of a checkpoint with the content `bytes`.
+async fn cost_of(cluster: &Cluster, put: impl Future<Output = Result<Stored, Error>>, bytes: &[u8]) -> usize {
     let before = cluster.bulk_bytes();
-    let stored = cluster.try_put(round, bytes.clone()).await.unwrap();
+    let stored = put.await.unwrap();
     sleep(Duration::from_secs(60)).await;
     let sent = cluster.bulk_bytes() - before;
     let holds = |node: &NodeId| cluster.jobs(*node).unwrap().store().holds(stored.content.digest);
@@ -78,6 +84,49 @@ fn differences_are_compressed_on_slow_links_only() {
         cost(&cluster, 4, &weights(4)).await;
         let slow = cost(&cluster, 5, &weights(5)).await;
         assert!(slow < SIZE * 3 / 10, "{slow}");
+    });
+}
+
+/// Returns a shard as torch.distributed.checkpoint writes it: one zip archive per tensor, with the same names.
+/// Its weights differ from those of another step only in their lowest byte.
+fn shard(number: u64, step: u64) -> Vec<u8> {
+    const TENSOR_BYTES: usize = 200_000;
+    let archive = |tensor| {
+        let mut values = parameters(10 * number + tensor, TENSOR_BYTES).to_vec();
+        let changes = parameters(step + 10 * number + tensor, TENSOR_BYTES / 4);
+        values.iter_mut().step_by(4).zip(changes).for_each(|(byte, new)| *byte = new);
+        let header = [&b"PK\x03\x04\0\0\x08"[..], &[0; 19], &[6, 0, 0, 0], b"data/0"].concat();
+        let size = (TENSOR_BYTES as u32).to_le_bytes();
+        let descriptor = [*b"PK\x07\x08", [0; 4], size, size].concat();
+        [&header[..], &values, &descriptor, b"PK\x01\x02", &[0; 42], b"PK\x05\x06", &[0; 18]].concat()
+    };
+    (0..3).flat_map(archive).collect()
+}
+
+#[test]
+fn differences_are_found_across_step_numbers_in_paths() {
+    simulate(1, async {
+        let cluster = Cluster::running("raft").await;
+        cluster.set_link(2, Some(EIGHT_MBIT_PER_S));
+        // The put goes to a follower, so that the leader's pull is covered too.
+        let jobs = cluster.ready(cluster.others(cluster.leader().await)[0]).await;
+        let save = async |steps: &[u64]| {
+            let (mut upload, mut bytes) = (jobs.store().blobs().upload_folder(), Vec::new());
+            for (step, number) in steps.iter().flat_map(|step| [(*step, 0), (*step, 1)]) {
+                let content = shard(number, step);
+                upload.next_file(&format!("checkpoint-{step}/__{number}_0.distcp")).await.unwrap();
+                upload.write(&content).await.unwrap();
+                bytes.extend(content);
+            }
+            let blob = upload.finish().await.unwrap();
+            cost_of(&cluster, jobs.commit(&job(), None, Fence::Unleased, &blob, None), &bytes).await
+        };
+        let all = save(&[800]).await;
+        for steps in [&[900][..], &[900, 1000], &[900, 1000, 1100]] {
+            let sent = save(steps).await;
+            // A quarter of the bytes have changed. A single tensor without its base would add an eighth.
+            assert!(sent < all / 3, "{steps:?}: {sent} of {all}");
+        }
     });
 }
 

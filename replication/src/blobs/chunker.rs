@@ -17,7 +17,6 @@ const CHUNK_BYTES: usize = 128 * 1024;
 /// buffers.
 #[derive(Debug, Default)]
 pub(super) struct Chunker {
-    path: String,
     layout: Layout,
     /// Offset of the next chunk in the file.
     offset: u64,
@@ -27,11 +26,6 @@ pub(super) struct Chunker {
 }
 
 impl Chunker {
-    /// Creates a chunker for the file `path` of a folder.
-    pub(super) fn new(path: &str) -> Self {
-        Self { path: path.into(), ..Self::default() }
-    }
-
     /// Returns the size of the next chunk and its [`Anchor`], which identifies the same position in other
     /// versions of the model. Returns `None` if more data is needed. `data` holds the bytes not yet cut;
     /// `at_end` is true if it reaches the end of the file.
@@ -58,11 +52,7 @@ impl Chunker {
         };
         let mut anchor = Anchor::default();
         let mut hasher = blake3::Hasher::new();
-        hasher
-            .update(self.path.as_bytes())
-            .update(&[0])
-            .update(&self.tensor)
-            .update(&self.count.to_le_bytes());
+        hasher.update(&self.tensor).update(&self.count.to_le_bytes());
         hasher.finalize_xof().fill(&mut anchor);
         (self.offset, self.count) = (offset + bytes as u64, self.count + 1);
         Some((bytes, anchor))
@@ -71,6 +61,8 @@ impl Chunker {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -128,7 +120,8 @@ mod tests {
                 file.extend([b"PK\x07\x08", &[0; 4], &size[..4], &size[..4]].concat());
             }
         }
-        [&file[..], b"PK\x01\x02", &[0; 60]].concat()
+        let zip64 = [&b"PK\x06\x06"[..], &44_u64.to_le_bytes(), &[0; 44], b"PK\x06\x07", &[0; 16]].concat();
+        [&file[..], b"PK\x01\x02", &[0; 42], &zip64, b"PK\x05\x06", &[0; 18]].concat()
     }
 
     const LOCAL: &[u8] = b"PK\x03\x04";
@@ -145,6 +138,14 @@ mod tests {
             let sizes: Vec<u32> = same.map(|chunk| chunk.bytes).collect();
             assert_eq!(sizes, [131_072, 131_072, 37_856, 5000, 131_072]);
         }
+    }
+
+    /// torch.distributed.checkpoint writes a sequence of archives, whose entries have the same names.
+    #[test]
+    fn the_tensors_of_concatenated_archives_are_found_and_told_apart() {
+        let all = chunks(&zip(Some("archive/"), 3).repeat(3));
+        let tensors = all.iter().filter(|chunk| [131_072, 37_856, 5000].contains(&chunk.bytes));
+        assert_eq!(tensors.map(|chunk| chunk.anchor).collect::<BTreeSet<_>>().len(), 3 * 5);
     }
 
     /// Guards against an upgrade of fastcdc that moves the chunk boundaries. After such an upgrade, no stored

@@ -1,5 +1,6 @@
 //! Finds the tensors in a file while it is being streamed, so that chunks can start and end at tensor
-//! boundaries. Supports safetensors files and the zip archives of NumPy and PyTorch. This module does no I/O.
+//! boundaries. Supports safetensors files, the zip archives of NumPy and PyTorch, and the files of
+//! torch.distributed.checkpoint, which are sequences of such archives. This module does no I/O.
 //!
 //! Only headers are read; nothing is unpickled or decompressed. The result only affects chunk boundaries, so
 //! the scan simply stops at anything unexpected.
@@ -20,6 +21,10 @@ const MAX_HEADER_BYTES: u64 = 8 * 1024 * 1024;
 // Signatures and sizes of zip records; see PKWARE's APPNOTE.TXT 6.3, section 4.3.
 const LOCAL_HEADER: &[u8] = b"PK\x03\x04";
 const LOCAL_HEADER_BYTES: usize = 30;
+const CENTRAL_HEADER: &[u8] = b"PK\x01\x02";
+const ZIP64_END: &[u8] = b"PK\x06\x06";
+const ZIP64_LOCATOR: &[u8] = b"PK\x06\x07";
+const END: &[u8] = b"PK\x05\x06";
 const DESCRIPTOR: &[u8] = b"PK\x07\x08";
 const DESCRIPTOR_BYTES: usize = 16;
 const ZIP64_DESCRIPTOR_BYTES: usize = 24;
@@ -38,8 +43,8 @@ pub(super) struct Tensor {
 enum Next {
     #[default]
     Magic,
-    /// A zip entry begins at the scan position.
-    Entry,
+    /// A zip record begins at the scan position.
+    Record,
     /// The scan position is inside the zip entry that begins at `start`.
     Descriptor {
         start: u64,
@@ -57,6 +62,12 @@ pub(super) struct Layout {
     /// The folder in which `torch.save` puts all zip entries. It is named after the file, so it is stripped
     /// from tensor names to keep them the same in every checkpoint.
     prefix: Option<Vec<u8>>,
+    /// The number of earlier archives with tensors. It is part of a tensor's name, because all archives in a
+    /// file of torch.distributed.checkpoint use the same names. Archives without tensors hold values such as
+    /// counters, and do not count because their number may change between checkpoints.
+    archives: u64,
+    /// Whether the current archive has a tensor.
+    has_tensors: bool,
 }
 
 /// Reads a little-endian number of `bytes` bytes at `at`.
@@ -74,7 +85,7 @@ impl Layout {
             let rest = data.get(skipped..).unwrap_or_default();
             let next = match self.next {
                 Next::Magic => self.magic(rest),
-                Next::Entry => self.entry(rest),
+                Next::Record => self.record(rest),
                 Next::Descriptor { start } => self.descriptor(rest, start),
                 Next::Nothing => return u64::MAX,
             };
@@ -93,6 +104,7 @@ impl Layout {
     fn add(&mut self, tensor: Tensor) {
         let follows = self.tensors.back().is_none_or(|last| last.end <= tensor.start);
         if follows && tensor.end.saturating_sub(tensor.start) >= MIN_TENSOR_BYTES {
+            self.has_tensors |= tensor.end != u64::MAX;
             self.tensors.push_back(tensor);
         }
     }
@@ -105,7 +117,7 @@ impl Layout {
 
         let (header_bytes, first) = (number(data, 0, 8)?, *data.get(8)?);
         if data.starts_with(LOCAL_HEADER) {
-            return Some(Next::Entry);
+            return Some(Next::Record);
         }
         if first == b'{' && header_bytes <= MAX_HEADER_BYTES {
             let header = data.get(8..8 + header_bytes as usize)?;
@@ -125,16 +137,28 @@ impl Layout {
         Some(Next::Nothing)
     }
 
+    /// Reads an entry, or skips a record of the central directory, after which another archive may follow.
+    fn record(&mut self, data: &[u8]) -> Option<Next> {
+        let bytes = match data.get(..LOCAL_HEADER.len())? {
+            LOCAL_HEADER => return self.entry(data),
+            CENTRAL_HEADER => 46 + number(data, 28, 2)? + number(data, 30, 2)? + number(data, 32, 2)?,
+            ZIP64_END => number(data, 4, 8)?.saturating_add(12),
+            ZIP64_LOCATOR => 20,
+            END => 22 + number(data, 20, 2)?,
+            _ => return Some(Next::Nothing),
+        };
+        self.archives += u64::from(std::mem::take(&mut self.has_tensors));
+        self.scanned = self.scanned.saturating_add(bytes);
+        Some(Next::Record)
+    }
+
     fn entry(&mut self, data: &[u8]) -> Option<Next> {
-        if data.get(..LOCAL_HEADER.len())? != LOCAL_HEADER {
-            return Some(Next::Nothing);
-        }
         let (name_bytes, extra_bytes) = (number(data, 26, 2)? as usize, number(data, 28, 2)? as usize);
         let header = data.get(..LOCAL_HEADER_BYTES + name_bytes + extra_bytes)?;
         let (name, extra) = header[LOCAL_HEADER_BYTES..].split_at(name_bytes);
         let prefix =
             self.prefix.get_or_insert_with(|| name.strip_suffix(b"data.pkl").unwrap_or_default().into());
-        let name = name.strip_prefix(&prefix[..]).unwrap_or(name).to_vec();
+        let name = [&self.archives.to_le_bytes(), name.strip_prefix(&prefix[..]).unwrap_or(name)].concat();
         let start = self.scanned + header.len() as u64;
         if number(header, 6, 2)? & HAS_DESCRIPTOR != 0 {
             self.add(Tensor { name, start, end: u64::MAX });
@@ -146,7 +170,7 @@ impl Layout {
         let Some(end) = size.and_then(|size| start.checked_add(size)) else { return Some(Next::Nothing) };
         self.add(Tensor { name, start, end });
         self.scanned = end;
-        Some(Next::Entry)
+        Some(Next::Record)
     }
 
     /// Searches for the end of the current zip entry, which a data descriptor marks. The descriptor's
@@ -165,10 +189,32 @@ impl Layout {
         if let Some(open) = self.tensors.pop_back() {
             self.add(Tensor { end, ..open });
         }
-        let is_short = data[at + DESCRIPTOR_BYTES..].starts_with(LOCAL_HEADER);
+        let is_short =
+            [LOCAL_HEADER, CENTRAL_HEADER].iter().any(|next| data[at + DESCRIPTOR_BYTES..].starts_with(next));
         self.scanned = end + if is_short { DESCRIPTOR_BYTES } else { ZIP64_DESCRIPTOR_BYTES } as u64;
-        Some(Next::Entry)
+        Some(Next::Record)
     }
+}
+
+/// Scans `file` at once and in small steps. Returns whether it has a tensor.
+///
+/// # Panics
+/// If the two scans disagree, or tensors overlap.
+#[cfg(feature = "fuzz")]
+#[must_use]
+pub fn fuzz_layout(file: &[u8]) -> bool {
+    let scan = |step: usize| {
+        let (mut layout, mut known) = (Layout::default(), 0);
+        for arrived in (0..file.len()).step_by(step).chain([file.len()]) {
+            let offset = known.min(arrived as u64);
+            known = layout.scan(&file[offset as usize..arrived], offset);
+        }
+        Vec::from(layout.tensors)
+    };
+    let tensors = scan(usize::MAX);
+    assert_eq!(scan(61), tensors);
+    assert!(tensors.windows(2).all(|pair| pair[0].start < pair[0].end && pair[0].end <= pair[1].start));
+    !tensors.is_empty()
 }
 
 /// Returns the size of a zip entry's data from the Zip64 record in `extra`, the extra field of its local

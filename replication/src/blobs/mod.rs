@@ -42,6 +42,8 @@ use tokio::time::Instant;
 
 pub(crate) use self::index::FALLBACKS;
 use self::index::{CHUNKS, Content, Damage, Index, MANIFESTS, PLAIN, PROMISES};
+#[cfg(feature = "fuzz")]
+pub use self::layout::fuzz_layout;
 pub use self::pinned::PinnedBlob;
 pub(crate) use self::pinned::{Attempt, Incoming};
 pub(crate) use self::promises::{Promise, Renewal};

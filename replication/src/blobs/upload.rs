@@ -131,7 +131,7 @@ impl Upload {
         let mut state = locked(&self.0);
         let Some(files) = &mut state.files else { panic!("next_file requires a folder upload") };
         files.push(FileEntry { bytes: 0, ..entry });
-        state.chunker = Chunker::new(path);
+        state.chunker = Chunker::default();
         state.count_in_manifest(path.len() + target_bytes)
     }
 

@@ -11,6 +11,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::versions::Versions;
 use super::{Digest, MAX_CHECKPOINT_BYTES};
 
 /// Limit on one chunk, in bytes.
@@ -30,7 +31,7 @@ const FIXED_CHUNK_BYTES: usize = 64 * 1024;
 /// Domain separator: makes a manifest's digest differ from that of a file with the same bytes.
 const HASH_CONTEXT: &str = "checkpoint store 2026-12-25 manifest";
 
-/// Identifies a chunk's position in a model, such as the third chunk of one tensor. Delta compression uses
+/// Identifies a chunk's position in a file, such as the third chunk of one tensor. Delta compression uses
 /// the anchor to find the previous version of a chunk. If two positions get the same anchor, the data
 /// compresses less well but is still correct.
 pub(crate) type Anchor = [u8; 4];
@@ -199,7 +200,7 @@ pub(crate) struct Manifest {
     chunks: Vec<Chunk>,
     /// The offset at which each chunk ends.
     ends: Vec<u64>,
-    anchors: OnceLock<BTreeMap<Anchor, u32>>,
+    versions: OnceLock<Versions>,
 }
 
 impl fmt::Debug for Manifest {
@@ -241,7 +242,7 @@ impl Manifest {
             Some(*offset)
         };
         let ends = chunks.iter().scan(0, end).collect();
-        Self { digest, encoded, files, chunks, ends, anchors: OnceLock::new() }
+        Self { digest, encoded, files, chunks, ends, versions: OnceLock::new() }
     }
 
     /// Decodes a manifest from a peer or a disk. Returns `None` if it does not match `digest` or is invalid.
@@ -309,12 +310,16 @@ impl Manifest {
         indices.iter().map(|index| Some(u64::from(self.chunks.get(*index as usize)?.bytes))).sum()
     }
 
-    /// Returns the index of the earlier version of `chunk` in this manifest: the chunk with the same anchor
-    /// and size.
-    pub(crate) fn earlier_version(&self, chunk: &Chunk) -> Option<u32> {
-        let anchors =
-            self.anchors.get_or_init(|| self.chunks.iter().map(|chunk| chunk.anchor).zip(0..).collect());
-        anchors.get(&chunk.anchor).copied().filter(|index| self.chunks[*index as usize].bytes == chunk.bytes)
+    /// Returns the index of the earlier version, in this manifest, of the chunk `index` of `later`: the chunk
+    /// of the corresponding file with the same anchor and size.
+    pub(crate) fn earlier_version(&self, later: &Self, index: u32) -> Option<u32> {
+        let chunk = later.chunks.get(index as usize)?;
+        let earlier = self.versions().find(later.versions(), index, chunk.anchor)?;
+        (self.chunks[earlier as usize].bytes == chunk.bytes).then_some(earlier)
+    }
+
+    fn versions(&self) -> &Versions {
+        self.versions.get_or_init(|| Versions::new(self.files().unwrap_or_default(), &self.chunks))
     }
 
     /// Returns whether `bytes` are the content of the blob.

@@ -1,6 +1,7 @@
 //! The checkpoint data model: bytes with their digest, and an id that records where in a job they were taken.
 
 mod manifest;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

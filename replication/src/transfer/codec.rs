@@ -71,9 +71,9 @@ fn add(zigzag: u16, base: u16) -> u16 {
     base.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg())
 }
 
-/// Compresses `chunk`, or returns it raw if compression does not make it smaller. If `base` is given, only
-/// the difference is encoded. `base` holds the index and the bytes of an earlier version of the chunk, which
-/// must have the same length.
+/// Compresses `chunk`, or returns it raw if compression does not make it smaller. If `base` is given, the
+/// difference from it may be encoded instead. `base` holds the index and the bytes of an earlier version of the
+/// chunk, which must have the same length.
 pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Bytes) {
     let compress = || -> io::Result<(Encoding, Vec<u8>)> {
         let mut zstd = Compressor::new(LEVEL)?;
@@ -83,11 +83,20 @@ pub(super) fn encode(chunk: Bytes, base: Option<(u32, Bytes)>) -> (Encoding, Byt
                 .collect::<io::Result<Vec<_>>>()?
                 .concat())
         };
+        let mut delta = None;
         if let Some((index, base)) = &base {
-            return Ok((Encoding::Delta(*index), planes(&combine(chunk.to_vec(), base, subtract))?));
+            let encoded = planes(&combine(chunk.to_vec(), base, subtract))?;
+            // A large difference may come from a base that is unrelated, such as Adam's first moments after
+            // many steps. Only then is it worth the time to try the other encodings.
+            if encoded.len() <= chunk.len() / 4 * 3 {
+                return Ok((Encoding::Delta(*index), encoded));
+            }
+            delta = Some((Encoding::Delta(*index), encoded));
         }
         let (planes, whole) = (planes(&chunk)?, zstd.compress(&chunk)?);
-        Ok(if planes.len() < whole.len() { (Encoding::Planes, planes) } else { (Encoding::Zstd, whole) })
+        let direct =
+            if planes.len() < whole.len() { (Encoding::Planes, planes) } else { (Encoding::Zstd, whole) };
+        Ok(delta.filter(|(_, delta)| delta.len() < direct.1.len()).unwrap_or(direct))
     };
     match compress() {
         Ok((encoding, compressed)) if compressed.len() < chunk.len() => (encoding, compressed.into()),
@@ -133,6 +142,12 @@ mod tests {
         assert_eq!(encoding, Encoding::Delta(7));
         assert!(encoded.len() < chunk.len() / 4 + 100, "{}", encoded.len());
         assert_eq!(decode(encoding, encoded, chunk.len(), Some(&base)), Some(chunk));
+    }
+
+    #[test]
+    fn an_unrelated_base_costs_nothing() {
+        let chunk: Bytes = parameters(1, 64 * 1024).iter().flat_map(|byte| [*byte, 0x3c]).collect();
+        assert_eq!(encode(chunk.clone(), Some((0, parameters(2, chunk.len())))), encode(chunk, None));
     }
 
     #[test]

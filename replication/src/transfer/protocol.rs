@@ -195,7 +195,7 @@ impl Piece {
         compress: Option<Option<&PinnedBlob>>,
     ) -> (Self, Vec<Bytes>) {
         let earlier_version = |base: &PinnedBlob, index: u32| {
-            let at = base.manifest()?.earlier_version(blob.manifest()?.chunks().get(index as usize)?)?;
+            let at = base.manifest()?.earlier_version(blob.manifest()?, index)?;
             Some((at, base.chunk(at)?))
         };
         let encode = |(index, chunk): (u32, Bytes)| {
