@@ -99,12 +99,12 @@ impl Acknowledged {
         Self { retained: retained.max(1), slots: BTreeMap::new() }
     }
 
-    /// Restores the set from the database rows that were saved, one per slot (see [`row`](Self::row)).
+    /// Restores the set from the saved checkpoints of each slot (see [`row`](Self::row)).
     pub(crate) fn of_rows(retained: usize, rows: impl IntoIterator<Item = (Slot, VecDeque<Record>)>) -> Self {
         Self { slots: rows.into_iter().collect(), ..Self::new(retained) }
     }
 
-    /// Returns the retained checkpoints of a slot, oldest first. This is the unit that is written to disk.
+    /// Returns the retained checkpoints of a slot, oldest first.
     pub(crate) fn row(&self, slot: Slot) -> Option<&VecDeque<Record>> {
         self.slots.get(&slot)
     }

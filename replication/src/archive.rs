@@ -1,9 +1,8 @@
 //! Persists the state of backends that have no log: the acknowledged checkpoints with their bytes, and a few
 //! small values such as the last epoch.
 //!
-//! All checkpoint records of a slot form one database row, which is rewritten whenever they change. The bytes
-//! of a checkpoint are written before the row that refers to them. If the node has no storage, nothing is
-//! persisted. Callers apply the ordering rules and decide when a write must be durable.
+//! The bytes of a checkpoint are written before the row that refers to them. If the node has no storage,
+//! nothing is persisted. Callers apply the ordering rules and decide when a write must be durable.
 
 use std::collections::VecDeque;
 
@@ -13,16 +12,14 @@ use serde::de::DeserializeOwned;
 use crate::acknowledged::Acknowledged;
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{NodeId, Record, Slot};
+use crate::records::{RecordTable, Slots};
 use crate::storage::{Batch, Storage, StorageError};
 
-/// Name of the database table that holds the checkpoint records, in one row per slot.
+/// Name of the database table that holds the checkpoint [records](crate::records).
 pub(crate) const CHECKPOINTS: &str = "ledger";
 /// Name of the database table that holds small named values: the node's election promises, its last epoch and
 /// the cluster's members.
 pub(crate) const NODE_STATE: &str = "facts";
-
-/// A slot with its checkpoints, oldest first.
-pub(crate) type Row = (Slot, VecDeque<Record>);
 
 /// Copies `blobs` to `storage`, which must not be in use by a store. The copies are durable after the next
 /// flush.
@@ -44,12 +41,12 @@ pub(crate) async fn copy_blobs(
 
 /// Reads and writes a node's persistent state. If the node has no storage, writes do nothing.
 #[derive(Debug, Clone)]
-pub(crate) struct Archive(Option<Storage>);
+pub(crate) struct Archive(Option<(Storage, RecordTable)>);
 
 /// The persistent state that a node loads at startup.
 pub(crate) struct Opened {
     pub(crate) archive: Archive,
-    pub(crate) rows: Vec<Row>,
+    pub(crate) rows: Slots,
 }
 
 impl Archive {
@@ -66,17 +63,12 @@ impl Archive {
         cluster: &str,
     ) -> Result<Opened, StorageError> {
         let Some(storage) = storage else {
-            return Ok(Opened { archive: Self(None), rows: Vec::new() });
+            return Ok(Opened { archive: Self(None), rows: Slots::new() });
         };
         storage.claim(node, cluster).await?;
-        let rows = Self::rows(&storage)?;
-        rows.iter().flat_map(|(_, records)| records).for_each(|record| blobs.refer(record.id, record.digest));
-        Ok(Opened { archive: Self(Some(storage)), rows })
-    }
-
-    fn rows(storage: &Storage) -> Result<Vec<Row>, StorageError> {
-        let rows = storage.load(CHECKPOINTS)?.into_iter();
-        rows.map(|(slot, records)| Ok((storage.decode(&slot)?, storage.decode(&records)?))).collect()
+        let (table, rows) = RecordTable::open(&storage, CHECKPOINTS)?;
+        rows.values().flatten().for_each(|record| blobs.refer(record.id, record.digest));
+        Ok(Opened { archive: Self(Some((storage, table))), rows })
     }
 
     /// Returns whether the state is backed by storage.
@@ -86,13 +78,9 @@ impl Archive {
 
     /// Queues a write that replaces the saved checkpoints of `slot` with `records`. `None` deletes the slot.
     pub(crate) fn keep(&self, slot: Slot, records: Option<&VecDeque<Record>>) {
-        let Some(storage) = &self.0 else { return };
+        let Some((storage, table)) = &self.0 else { return };
         let mut batch = Batch::default();
-        let key = Storage::encode(&slot);
-        match records {
-            Some(records) => batch.put(CHECKPOINTS, key, Storage::encode(records)),
-            None => batch.remove(CHECKPOINTS, key),
-        }
+        table.replace(&mut batch, slot, records);
         storage.write(batch);
     }
 
@@ -106,7 +94,7 @@ impl Archive {
     /// Queues a small value for writing under `name`. On a full disk, this write may go ahead of larger
     /// queued writes, so it often still succeeds.
     pub(crate) fn save_state<T: Serialize>(&self, name: &'static str, value: &T) {
-        let Some(storage) = &self.0 else { return };
+        let Some((storage, _)) = &self.0 else { return };
         let mut batch = Batch::default();
         batch.put(NODE_STATE, name.as_bytes(), Storage::encode(value));
         storage.write_priority(batch);
@@ -119,21 +107,21 @@ impl Archive {
         &self,
         name: &'static str,
     ) -> Result<Option<T>, StorageError> {
-        let Some(storage) = &self.0 else { return Ok(None) };
+        let Some((storage, _)) = &self.0 else { return Ok(None) };
         let found = storage.load(NODE_STATE)?.into_iter().find(|(key, _)| key[..] == *name.as_bytes());
         found.map(|(_, value)| storage.decode(&value)).transpose()
     }
 
     pub(crate) fn damaged(&self, reason: String) -> StorageError {
         match &self.0 {
-            Some(storage) => storage.damaged(reason),
+            Some((storage, _)) => storage.damaged(reason),
             None => StorageError::Damaged { file: "memory".into(), reason },
         }
     }
 
     /// Backpressure: waits while too many bytes are queued for the disk.
     pub(crate) async fn room(&self) {
-        if let Some(storage) = &self.0 {
+        if let Some((storage, _)) = &self.0 {
             storage.room().await;
         }
     }
@@ -144,7 +132,7 @@ impl Archive {
     /// [`StorageError`]: the write failed.
     pub(crate) async fn flush(&self) -> Result<(), StorageError> {
         match &self.0 {
-            Some(storage) => storage.flush().await,
+            Some((storage, _)) => storage.flush().await,
             None => Ok(()),
         }
     }
@@ -155,14 +143,14 @@ impl Archive {
     /// [`StorageError`]: the write failed.
     pub(crate) async fn flush_state(&self) -> Result<(), StorageError> {
         match &self.0 {
-            Some(storage) => storage.flush_priority().await,
+            Some((storage, _)) => storage.flush_priority().await,
             None => Ok(()),
         }
     }
 
     /// Flushes the queue and releases the file.
     pub(crate) async fn close(&self) {
-        if let Some(storage) = &self.0 {
+        if let Some((storage, _)) = &self.0 {
             storage.close().await;
         }
     }

@@ -138,6 +138,7 @@ mod members;
 pub mod memory;
 pub mod node;
 pub mod raft;
+mod records;
 pub mod recover;
 mod refill;
 pub mod settings;

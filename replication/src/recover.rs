@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::admission;
-use crate::archive::{CHECKPOINTS, NODE_STATE, Row, copy_blobs};
+use crate::archive::{CHECKPOINTS, NODE_STATE, copy_blobs};
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Digest, HeldCheckpoint, NodeId, Record, Slot};
 use crate::members;
 use crate::raft;
+use crate::records::{self, Slots};
 use crate::refill::Salvaged;
 use crate::storage::{Batch, Storage, StorageError};
 
@@ -31,7 +32,7 @@ pub enum Survivor {
 #[derive(Debug, Clone)]
 pub struct Replica {
     /// Checkpoints whose bytes are available, by slot, oldest first.
-    rows: Vec<Row>,
+    rows: Slots,
     bytes: BTreeMap<Digest, PinnedBlob>,
     lacking: Vec<Record>,
     /// The election state of the survivor: the epochs that it promised to support, and the last epoch. It is
@@ -98,7 +99,7 @@ impl Survivor {
     pub fn records(&self) -> Vec<&Record> {
         match self {
             Self::Raft(survivor) => survivor.records().collect(),
-            Self::Replica(replica) => replica.rows.iter().flat_map(|(_, records)| records).collect(),
+            Self::Replica(replica) => replica.rows.values().flatten().collect(),
         }
     }
 
@@ -114,7 +115,7 @@ impl Survivor {
         match self {
             Self::Raft(survivor) => survivor.newest_of(slot),
             Self::Replica(replica) => {
-                let (_, records) = replica.rows.iter().find(|(of, _)| *of == slot)?;
+                let records = replica.rows.get(&slot)?;
                 records.back().map(|record| HeldCheckpoint { id: record.id, digest: record.digest })
             }
         }
@@ -152,13 +153,9 @@ impl Survivor {
 impl Replica {
     fn read(storage: &Storage, blobs: &Blobs) -> Result<Option<Self>, StorageError> {
         let node_state = storage.load(NODE_STATE)?;
-        let mut records = Vec::new();
-        for (_, row) in storage.load(CHECKPOINTS)? {
-            records.extend(storage.decode::<Vec<Record>>(&row)?);
-        }
+        let records: Vec<Record> = records::load(storage, CHECKPOINTS)?.into_values().flatten().collect();
         let empty = records.is_empty() && node_state.is_empty();
-        let Salvaged { slots, bytes, lacking } = Salvaged::of(records, blobs.fallbacks(), blobs);
-        let rows = slots.into_iter().collect();
+        let Salvaged { slots: rows, bytes, lacking } = Salvaged::of(records, blobs.fallbacks(), blobs);
         Ok((!empty).then_some(Self { rows, bytes, lacking, node_state }))
     }
 
@@ -168,9 +165,7 @@ impl Replica {
         }
         copy_blobs(self.bytes.values(), storage).await?;
         let mut batch = Batch::default();
-        for (slot, records) in &self.rows {
-            batch.put(CHECKPOINTS, Storage::encode(slot), Storage::encode(records));
-        }
+        records::put(&mut batch, CHECKPOINTS, self.rows.values().flatten());
         storage.write(batch);
         let mut node_state = Batch::default();
         // Do not copy the saved membership, because the new cluster has its own members.

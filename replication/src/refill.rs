@@ -16,6 +16,7 @@ use crate::archive::NODE_STATE;
 use crate::blobs::{Blobs, FALLBACKS, PinnedBlob};
 use crate::checkpoint::{Digest, Epoch, NodeId, Record, Slot};
 use crate::members::{self, Members};
+use crate::records;
 use crate::storage::{Batch, Tables};
 use crate::transport::Refusal;
 use crate::wire;
@@ -46,10 +47,9 @@ impl Donor {
         value.map(|value| wire::decode(value)).transpose()
     }
 
-    /// Returns the checkpoints in `table`, which must have one list of records per slot.
+    /// Returns the checkpoints in `table`, by slot and oldest first.
     pub(crate) fn records(&self, table: &str) -> Result<Vec<Record>, Refusal> {
-        let slots = self.rows(table).map(|(_, records)| wire::decode::<Vec<Record>>(records));
-        Ok(slots.collect::<Result<Vec<_>, _>>()?.concat())
+        self.rows(table).map(|(_, record)| wire::decode(record)).collect()
     }
 
     /// Removes the checkpoints with `lost` bytes from `table`, and adds the older ones that the donor has
@@ -58,8 +58,7 @@ impl Donor {
         let fallbacks = self.rows(FALLBACKS).map(|(_, record)| wire::decode(record));
         let fallbacks: Vec<Record> = fallbacks.collect::<Result<_, _>>()?;
         let slots = salvage(self.records(table)?, fallbacks, |digest| !lost.contains(&digest));
-        let rows = slots.iter().map(|(slot, records)| (wire::encode(slot), wire::encode(records)));
-        self.tables.insert(table.into(), rows.collect());
+        self.tables.insert(table.into(), slots.values().flatten().map(records::row).collect());
         Ok(())
     }
 }
@@ -143,10 +142,10 @@ impl Seed {
         for record in records {
             slots.entry(record.id.slot).or_default().push_back(record);
         }
-        for (slot, mut records) in slots {
+        for mut records in slots.into_values() {
             let newest = records.len() - 1;
             discard_before(&mut records, newest, retained);
-            self.rows.put(table, wire::encode(&slot), wire::encode(&records));
+            records::put(&mut self.rows, table, &records);
             self.records.extend(records);
         }
     }

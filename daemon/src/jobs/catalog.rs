@@ -4,9 +4,14 @@
 //! Every change writes the whole catalog to the job's slot in the store, as one new record. The record's data
 //! is the newest checkpoint, and its metadata lists the older checkpoints to retain. Storing a checkpoint,
 //! rolling back and deleting a job therefore each take a single write, which is atomic with every backend.
+//!
+//! A record cannot hold only the change, because a gossip replica may miss any record but the newest, and a
+//! recovery may continue from any older one. Instead the list is compact: about 95 bytes per checkpoint.
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
 use replication::{CheckpointId, Digest, Epoch, Metadata, NodeId, RETAIN_KEY, Record};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -15,7 +20,10 @@ use super::JobName;
 use super::register::Versioned;
 use crate::Error;
 
+/// The metadata key of the catalog without its checkpoints, as JSON.
 const CATALOG_KEY: &str = "catalog";
+/// The metadata key of the catalog's checkpoints: a list of [`Listed`], encoded with postcard and Base64.
+const CHECKPOINTS_KEY: &str = "checkpoints";
 
 /// Maximum number of checkpoints that a job retains in each of three groups: newest, best and pinned. The
 /// list of all retained checkpoints must fit into the metadata of one record.
@@ -146,9 +154,31 @@ pub struct Catalog {
     pub checkpoints: Vec<Stored>,
 }
 
+/// A [`Stored`] in a record. It omits the digest, which the record has anyway.
+#[derive(Serialize, Deserialize)]
+struct Listed {
+    round: u64,
+    epoch: Epoch,
+    /// Whether the digest is that of the record's data. Otherwise it is the next one under [`RETAIN_KEY`].
+    is_data: bool,
+    bytes: u64,
+    is_folder: bool,
+    metric: Option<f64>,
+    pinned: bool,
+}
+
 impl Versioned for Catalog {
     fn of(record: &Record) -> Option<Self> {
-        serde_json::from_str(record.metadata.get(CATALOG_KEY)?).ok()
+        let listed = BASE64.decode(record.metadata.get(CHECKPOINTS_KEY)?).ok()?;
+        let listed: Vec<Listed> = postcard::from_bytes(&listed).ok()?;
+        let mut older = record.metadata.get(RETAIN_KEY)?.split(',');
+        let stored = |Listed { round, epoch, is_data, bytes, is_folder, metric, pinned }| {
+            let digest = if is_data { record.digest } else { Digest::from_hex(older.next()?)? };
+            let content = Content { digest, bytes, is_folder };
+            Some(Stored { round, epoch, content, metric, pinned, replicas: Vec::new() })
+        };
+        let checkpoints = listed.into_iter().map(stored).collect::<Option<_>>()?;
+        Some(Self { checkpoints, ..serde_json::from_str(record.metadata.get(CATALOG_KEY)?).ok()? })
     }
 
     fn version(&self) -> u64 {
@@ -159,8 +189,17 @@ impl Versioned for Catalog {
         let digests = self.checkpoints.iter().map(|stored| stored.content.digest);
         let older: Vec<String> =
             digests.filter(|digest| *digest != data).map(|digest| digest.to_hex()).collect();
-        let Ok(catalog) = serde_json::to_string(self) else { unreachable!("plain data encodes") };
-        [(CATALOG_KEY.into(), catalog), (RETAIN_KEY.into(), older.join(","))].into()
+        let listed = |stored: &Stored| {
+            let Stored { round, epoch, content, metric, pinned, replicas: _ } = *stored;
+            let Content { digest, bytes, is_folder } = content;
+            Listed { round, epoch, is_data: digest == data, bytes, is_folder, metric, pinned }
+        };
+        let listed = postcard::to_stdvec(&Vec::from_iter(self.checkpoints.iter().map(listed)));
+        let catalog = serde_json::to_string(&Self { checkpoints: Vec::new(), ..self.clone() });
+        let (Ok(catalog), Ok(listed)) = (catalog, listed) else { unreachable!("plain data encodes") };
+        [(CATALOG_KEY, catalog), (CHECKPOINTS_KEY, BASE64.encode(listed)), (RETAIN_KEY, older.join(","))]
+            .map(|(key, value)| (key.into(), value))
+            .into()
     }
 }
 
@@ -331,6 +370,23 @@ mod tests {
         let pinned =
             [put(1, 0.0), put(2, 0.0), Change::Pin { round: 2, pinned: true }, Change::Rollback { round: 1 }];
         assert!(matches!(after(pinned), Err(Error::Refused(_))));
+    }
+
+    #[test]
+    fn a_catalog_is_read_back_whichever_data_its_record_has() {
+        let pin = Change::Pin { round: 1, pinned: true };
+        let mut catalog = after([put(1, 0.1), pin, put(2, 0.2), put(3, 0.3)]).unwrap();
+        catalog.checkpoints[2].content = catalog.checkpoints[0].content;
+        for digest in catalog.checkpoints.iter().map(|stored| stored.content.digest).chain([Digest::of(&[])])
+        {
+            let record = Record {
+                id: catalog.id(Epoch::default()),
+                digest,
+                bytes: 0,
+                metadata: catalog.metadata(digest),
+            };
+            assert_eq!(Catalog::of(&record).as_ref(), Some(&catalog));
+        }
     }
 
     #[test]

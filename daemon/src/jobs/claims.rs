@@ -221,6 +221,10 @@ impl LocalClaims {
         entries.values().filter_map(stop).collect()
     }
 
+    pub(super) fn holds_lease(&self) -> bool {
+        lock(&self.state).entries.values().any(|entry| entry.token().is_some())
+    }
+
     /// Ends the leases that have expired, or that this host must give up.
     pub(super) fn expire(&self, circumstances: &Circumstances, now: Instant) {
         let State { entries, ended, .. } = &mut *lock(&self.state);

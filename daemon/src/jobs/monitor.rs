@@ -17,6 +17,9 @@ use crate::{lock, rpc};
 
 /// Pause between two test writes to the disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How many test writes pass between two that write a page and so wear the disk, on a leader and on a follower.
+/// A host with a lease always writes a page, because it waits out a disk problem before it ends the lease.
+const PROBES_PER_PAGE: [u32; 2] = [3, 30];
 /// The interval of surveys, and the time that a peer has to answer one. The latter is extended on links with
 /// long round trips.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,8 +45,16 @@ impl Jobs {
     /// Runs forever. Each activity has its own loop, because all but the decisions may wait for a long time.
     pub(super) async fn monitor(&self) -> Infallible {
         let probing = async {
+            let mut since_page = 0;
             loop {
-                self.node.probe_disk().await;
+                since_page += 1;
+                let [as_leader, as_follower] = PROBES_PER_PAGE;
+                let due = if self.own_epoch().is_ok() { as_leader } else { as_follower };
+                let writes_page = since_page >= due || self.claims.holds_lease() || self.problem().is_some();
+                if writes_page {
+                    since_page = 0;
+                }
+                self.node.probe_disk(writes_page).await;
                 sleep(PROBE_INTERVAL).await;
             }
         };

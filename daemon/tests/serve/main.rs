@@ -17,4 +17,5 @@ mod leases;
 mod links;
 mod schedules;
 mod situations;
+mod wear;
 mod writes;

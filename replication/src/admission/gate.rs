@@ -23,7 +23,7 @@ use crate::checkpoint::{Epoch, NodeId};
 use crate::config::Site;
 use crate::event::{AdmissionState, Observer, StoreEvent};
 use crate::refill::{Donor, Refill};
-use crate::storage::{Batch, Storage, StorageError};
+use crate::storage::{Batch, Storage, StorageError, WITNESSED};
 use crate::supervisor::Supervisor;
 use crate::transport::signer::Signer;
 use crate::transport::{Class, Frame, Handler, Lane, Refusal, Traffic, Transport, TransportError};
@@ -31,9 +31,6 @@ use crate::wire;
 
 /// Name of the database table whose only row is this node's [`Standing`]: empty, rolled back or a member.
 const STANDING: &str = "admission";
-/// Name of the database table that records, for each peer, the highest progress counter (`Mark`) seen in that
-/// peer's messages. A peer that later starts with a lower counter was rolled back.
-const WITNESSED: &str = "admission_witnessed";
 
 /// Identifies the sender's cluster and the progress of its store. A stamp precedes the head of every frame. A
 /// node that is not admitted yet sends `None` instead.

@@ -53,7 +53,7 @@ impl Recovered {
         let incarnation = storage.as_ref().map_or(Ok(0), Storage::incarnation)?;
         let Opened { archive, rows } = Archive::open(storage, blobs, local, &cluster).await?;
         let mut catalogue = Catalogue::new(config.retained);
-        for record in rows.into_iter().flat_map(|(_, records)| records) {
+        for record in rows.into_values().flatten() {
             let announced = Announcement::from(&record);
             catalogue.learn(announced, None);
             catalogue.describe(announced.id, record.metadata);
@@ -90,6 +90,6 @@ pub(super) fn keep_members(archive: &Archive, members: &Members) {
 pub(super) fn keep_slot(archive: &Archive, catalogue: &Catalogue, slot: Slot) {
     if archive.is_durable() {
         let records: VecDeque<_> = catalogue.held(slot).collect();
-        archive.keep(slot, Some(&records).filter(|records| !records.is_empty()));
+        archive.keep(slot, Some(&records));
     }
 }

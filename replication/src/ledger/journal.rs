@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   ledger            acknowledged checkpoints, by slot
-//!   ledger_position   height, epoch and members; the last snapshot
+//!   ledger_position   height, epoch and members; the last snapshot, compressed
 //!   ledger_blocks     blocks with their certificates, by height
 //!   ledger_log        votes and proposals for the next block
 //! ```
@@ -11,7 +11,8 @@
 //! before it sends a message, because it could otherwise contradict that message after a restart. On a node
 //! without a disk, nothing is persisted.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
 
 use bytes::Bytes;
 
@@ -20,7 +21,8 @@ use super::history::{History, Snapshot};
 use super::message::{Certified, Entry};
 use crate::acknowledged::Acknowledged;
 use crate::archive::{CHECKPOINTS, NODE_STATE};
-use crate::checkpoint::{Epoch, NodeId, Record, Slot};
+use crate::checkpoint::{Epoch, NodeId, Slot};
+use crate::records::RecordTable;
 use crate::storage::{Batch, Storage, StorageError};
 
 pub(super) const POSITION: &str = "ledger_position";
@@ -31,9 +33,12 @@ const SNAPSHOT_KEY: &[u8] = b"snapshot";
 /// Key of the epoch, which disaster recovery reads to seed a new cluster from one survivor.
 const EPOCH_KEY: &[u8] = b"epoch";
 
+/// Limit on a decompressed snapshot, whose row may come from a peer. It is above the size of any message.
+const MAX_SNAPSHOT_BYTES: u64 = 1 << 30;
+
 /// Reads and writes a member's persistent state. Does nothing if the member has no disk.
 #[derive(Debug, Clone)]
-pub(super) struct Journal(Option<Storage>);
+pub(super) struct Journal(Option<(Storage, RecordTable)>);
 
 /// The state that a member finds when it starts.
 pub(super) struct Opened {
@@ -47,6 +52,18 @@ pub(super) struct Opened {
 
 pub(super) fn key(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
+}
+
+/// A snapshot repeats all retained records, and those of one slot usually have similar metadata.
+fn compress(snapshot: &[u8]) -> Vec<u8> {
+    let Ok(row) = zstd::bulk::compress(snapshot, 1) else { unreachable!("any bytes can be compressed") };
+    row
+}
+
+fn decompress(row: &[u8]) -> io::Result<Vec<u8>> {
+    let mut snapshot = Vec::new();
+    zstd::Decoder::with_buffer(row)?.take(MAX_SNAPSHOT_BYTES).read_to_end(&mut snapshot)?;
+    Ok(snapshot)
 }
 
 impl Journal {
@@ -68,10 +85,7 @@ impl Journal {
         let names: Vec<String> = initial_members.iter().map(NodeId::to_string).collect();
         storage.claim(node, &format!("the ledger of nodes {}", names.join(", "))).await?;
 
-        let row = |(slot, records): (Bytes, Bytes)| {
-            Ok::<(Slot, VecDeque<Record>), StorageError>((storage.decode(&slot)?, storage.decode(&records)?))
-        };
-        let rows = storage.load(CHECKPOINTS)?.into_iter().map(row).collect::<Result<Vec<_>, _>>()?;
+        let (table, rows) = RecordTable::open(&storage, CHECKPOINTS)?;
         let acknowledged = Acknowledged::of_rows(retained, rows);
         let positions: BTreeMap<Bytes, Bytes> = storage.load(POSITION)?.into_iter().collect();
         let chain = match positions.get(POSITION_KEY) {
@@ -84,11 +98,14 @@ impl Journal {
         };
         let decode = |(_, block): (Bytes, Bytes)| storage.decode::<Certified>(&block);
         let blocks = storage.load(BLOCKS)?.into_iter().map(decode).collect::<Result<Vec<_>, _>>()?;
-        let snapshot = positions.get(SNAPSHOT_KEY).map(|snapshot| storage.decode(snapshot)).transpose()?;
+        let snapshot = positions.get(SNAPSHOT_KEY).map(|row| decompress(row)).transpose();
+        let snapshot =
+            snapshot.map_err(|error| storage.damaged(format!("the ledger's snapshot: {error}")))?;
+        let snapshot = snapshot.map(|snapshot| storage.decode(&snapshot)).transpose()?;
         let decode = |(_, entry): (Bytes, Bytes)| storage.decode::<Entry>(&entry);
         let log = storage.load(LOG)?.into_iter().map(decode).collect::<Result<Vec<_>, _>>()?;
         let history = History::of(blocks, snapshot);
-        Ok(Opened { journal: Self(Some(storage)), chain, history, log })
+        Ok(Opened { journal: Self(Some((storage, table))), chain, history, log })
     }
 
     pub(super) fn is_durable(&self) -> bool {
@@ -96,7 +113,7 @@ impl Journal {
     }
 
     pub(super) fn log(&self, number: u64, entry: &Entry) {
-        let Some(storage) = &self.0 else { return };
+        let Some((storage, _)) = &self.0 else { return };
         let mut batch = Batch::default();
         batch.put(LOG, key(number), Storage::encode(entry));
         storage.write(batch);
@@ -108,7 +125,7 @@ impl Journal {
     /// [`StorageError`]: the disk failed.
     pub(super) async fn flush(&self) -> Result<(), StorageError> {
         match &self.0 {
-            Some(storage) => storage.flush_retrying().await,
+            Some((storage, _)) => storage.flush_retrying().await,
             None => Ok(()),
         }
     }
@@ -125,17 +142,14 @@ impl Journal {
         snapshot: Option<&Snapshot>,
         logged: u64,
     ) {
-        let Some(storage) = &self.0 else { return };
+        let Some((storage, table)) = &self.0 else { return };
         let mut batch = Batch::default();
         for slot in slots {
-            match chain.acknowledged().row(slot) {
-                Some(records) => batch.put(CHECKPOINTS, Storage::encode(&slot), Storage::encode(records)),
-                None => batch.remove(CHECKPOINTS, Storage::encode(&slot)),
-            }
+            table.replace(&mut batch, slot, chain.acknowledged().row(slot));
         }
         batch.put(POSITION, POSITION_KEY, Storage::encode(&chain.position()));
         if let Some(snapshot) = snapshot {
-            batch.put(POSITION, SNAPSHOT_KEY, Storage::encode(snapshot));
+            batch.put(POSITION, SNAPSHOT_KEY, compress(&Storage::encode(snapshot)));
         }
         if let Some(block) = block {
             batch.put(BLOCKS, key(block.height()), Storage::encode(block));
@@ -152,7 +166,7 @@ impl Journal {
 
     /// Flushes the pending writes and closes the database file.
     pub(super) async fn close(&self) {
-        if let Some(storage) = &self.0 {
+        if let Some((storage, _)) = &self.0 {
             storage.close().await;
         }
     }

@@ -252,9 +252,12 @@ impl Node {
 
     /// Makes a small test write, so that [`disk_trouble`](Self::disk_trouble) is also current while the store
     /// is idle. Stays pending while the disk hangs. Do not cancel it, or run two at once.
-    pub async fn probe_disk(&self) {
+    ///
+    /// Unless `writes_page` is set, the write has zero bytes. That causes no wear and finds the faults of the
+    /// file system, but not those of the device.
+    pub async fn probe_disk(&self, writes_page: bool) {
         if let Some(storage) = &self.storage {
-            storage.disk().probe().await;
+            storage.disk().probe(writes_page).await;
         }
     }
 

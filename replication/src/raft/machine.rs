@@ -6,7 +6,7 @@
 //! after the restart. Until then, the node's promises keep their bytes: a promise ends only with a row that
 //! is written after the entry's changes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,9 +21,10 @@ use crate::blobs::Blobs;
 use crate::checkpoint::{Blob, CheckpointId, MAX_CHUNK_BYTES, Record, Slot};
 use crate::event::{Observer, StoreEvent};
 use crate::limit::Limit;
+use crate::records::RecordTable;
 use crate::storage::{Batch, Storage, StorageError};
 
-/// Database table of the acknowledged checkpoints, with one row per slot.
+/// Database table of the acknowledged checkpoints' [records](crate::records).
 pub(super) const CHECKPOINTS: &str = "raft_ledger";
 /// Database table with a single row, which holds the position of the last applied entry and the membership at
 /// that position.
@@ -66,7 +67,7 @@ pub(crate) struct Machine {
     /// Queue of acknowledged checkpoints whose bytes this node still has to fetch. The channel can be
     /// unbounded, because applying a log entry adds at most one message.
     missing: mpsc::UnboundedSender<Record>,
-    storage: Option<Storage>,
+    storage: Option<(Storage, RecordTable)>,
 }
 
 impl Machine {
@@ -91,8 +92,8 @@ impl Machine {
     /// # Errors
     /// The stored rows cannot be read or decoded.
     pub(crate) fn resume(mut self, storage: Storage, retained: usize) -> Result<Self, StorageError> {
-        self.load(&storage, retained)?;
-        self.storage = Some(storage);
+        let table = self.load(&storage, retained)?;
+        self.storage = Some((storage, table));
         Ok(self)
     }
 
@@ -100,11 +101,8 @@ impl Machine {
     ///
     /// # Errors
     /// The stored rows cannot be read or decoded.
-    pub(super) fn load(&self, storage: &Storage, retained: usize) -> Result<(), StorageError> {
-        let mut rows: Vec<(Slot, VecDeque<Record>)> = Vec::new();
-        for (slot, records) in storage.load(CHECKPOINTS)? {
-            rows.push((storage.decode(&slot)?, storage.decode(&records)?));
-        }
+    pub(super) fn load(&self, storage: &Storage, retained: usize) -> Result<RecordTable, StorageError> {
+        let (table, rows) = RecordTable::open(storage, CHECKPOINTS)?;
         let mut state = self.state();
         state.acknowledged = Acknowledged::of_rows(retained, rows);
         if let Some((_, applied)) = storage.load(APPLIED)?.into_iter().next() {
@@ -114,7 +112,7 @@ impl Machine {
             self.blobs.apply(record);
         }
         self.settle(&state, state.acknowledged.records().map(|record| record.id));
-        Ok(())
+        Ok(table)
     }
 
     /// Ends the promises for the saved checkpoints `applied`, and for the writes of earlier terms, which can
@@ -172,7 +170,7 @@ impl Machine {
     /// Writes the position of the last applied entry to disk, together with the checkpoint lists of the
     /// `changed` slots.
     fn save(&self, state: &State, changed: impl IntoIterator<Item = Slot>) {
-        let Some(storage) = &self.storage else { return };
+        let Some((storage, table)) = &self.storage else { return };
         let mut batch = Batch::default();
         batch.put(
             APPLIED,
@@ -180,10 +178,7 @@ impl Machine {
             Storage::encode(&(state.applied, &state.membership, state.inline)),
         );
         for slot in changed {
-            match state.acknowledged.row(slot) {
-                Some(records) => batch.put(CHECKPOINTS, Storage::encode(&slot), Storage::encode(records)),
-                None => batch.remove(CHECKPOINTS, Storage::encode(&slot)),
-            }
+            table.replace(&mut batch, slot, state.acknowledged.row(slot));
         }
         storage.write(batch);
     }
@@ -314,7 +309,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         }
         // Flush before returning, because the reply tells the leader that the snapshot is durable on this
         // node.
-        let flushed = self.storage.as_ref().map(Storage::flush_retrying);
+        let flushed = self.storage.as_ref().map(|(storage, _)| storage.flush_retrying());
         if let Some(flushed) = flushed {
             flushed.await?;
         }

@@ -22,6 +22,7 @@ use crate::archive::copy_blobs;
 use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{DEFAULT_RETAINED, Digest, HeldCheckpoint, NodeId, Record, Slot};
 use crate::event::Silent;
+use crate::records;
 use crate::refill::Salvaged;
 use crate::storage::{Batch, Storage, StorageError};
 
@@ -149,9 +150,7 @@ impl RaftSurvivor {
 
     fn rows(&self, node: NodeId, membership: &StoredMembership) -> Batch {
         let mut batch = Batch::default();
-        for (slot, records) in &self.slots {
-            batch.put(CHECKPOINTS, Storage::encode(slot), Storage::encode(records));
-        }
+        records::put(&mut batch, CHECKPOINTS, self.records());
         let applied = Storage::encode(&(Some(self.applied), membership, self.inline));
         batch.put(APPLIED, APPLIED.as_bytes(), applied);
         batch.put(STATE, PURGED, Storage::encode(&self.applied));

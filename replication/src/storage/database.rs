@@ -1,4 +1,5 @@
-//! One redb file: opening, integrity check, reads and commits. Translates redb's errors and panics into
+//! One database file, which holds a [write-ahead log](super::wal) and then the tables of redb: opening,
+//! integrity check, reads and commits. Translates redb's errors and panics into
 //! [`StorageError`].
 //!
 //! redb uses copy-on-write B-trees with one fsync per transaction, so it recovers from a power loss by
@@ -12,19 +13,22 @@ use std::fs;
 use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use redb::backends::FileBackend;
 use redb::{
-    DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError,
+    DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition, TableError,
 };
 
 use super::error::StorageError;
 use super::medium::SharedBackend;
 use super::overlay::Overlay;
+use super::wal::{LOG_BYTES, Logged, Space, Wal};
 
 /// Version of the table format.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// Size of redb's page cache. Rows are read only once, when a node starts, so the default of 1 GiB is not
 /// needed.
@@ -33,6 +37,11 @@ const CACHE_BYTES: usize = 8 * 1024 * 1024;
 /// Name of the table with facts about the file itself, such as its format version and its owner.
 pub(super) const META: &str = "meta";
 const FORMAT_KEY: &[u8] = b"format";
+/// The key under which redb stores the generation of the write-ahead log that continues its tables.
+const GENERATION_KEY: &[u8] = b"generation";
+
+/// The first bytes of redb's part of the file. Before format 3, the file had no other part.
+const REDB_MAGIC: [u8; 4] = *b"redb";
 
 /// Changes that are committed together, by table and key; `None` removes a row. Only the last change of a row
 /// is kept.
@@ -44,6 +53,22 @@ pub(crate) type Tables = BTreeMap<String, BTreeMap<Bytes, Bytes>>;
 pub(super) struct Database {
     redb: redb::Database,
     file: String,
+    /// Locked during a commit. `None` in a file of an earlier format.
+    wal: Mutex<Option<Wal>>,
+    /// The generation of the write-ahead log, and the changes in it. They have their own lock, so that a read
+    /// never waits for a commit.
+    logged: Mutex<(u64, Logged)>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn merge<N: AsRef<str>>(logged: &mut Logged, changes: &BTreeMap<N, BTreeMap<Bytes, Option<Bytes>>>) {
+    for (table, rows) in changes {
+        let rows = rows.iter().map(|(key, value)| (key.clone(), value.clone()));
+        logged.entry(table.as_ref().into()).or_default().extend(rows);
+    }
 }
 
 type Table = redb::ReadOnlyTable<&'static [u8], &'static [u8]>;
@@ -142,12 +167,28 @@ impl Database {
     pub(super) fn on(medium: SharedBackend, file: String) -> Result<Self, StorageError> {
         let name = file.clone();
         guarded(&name, || {
-            let opened = builder().create_with_backend(medium);
+            let io = |error| explain(&name, redb::Error::Io(error));
+            let (length, mut magic) = (medium.len().map_err(io)?, [0; 4]);
+            if length > 0 {
+                medium.read(0, &mut magic).map_err(io)?;
+            }
+            let has_wal = magic != REDB_MAGIC;
+            if has_wal && (1..=LOG_BYTES).contains(&length) {
+                return Err(StorageError::Damaged { file, reason: "it is too short".into() });
+            }
+            let opened = builder().create_with_backend(medium.after(if has_wal { LOG_BYTES } else { 0 }));
             let mut redb = opened.map_err(|error: DatabaseError| explain(&file, error))?;
             // A result of `false` is not an error: it means that redb rebuilt its allocator state, which
             // affects no row.
             redb.check_integrity().map_err(|error| explain(&file, error))?;
-            let database = Self { redb, file };
+            let database = Self { redb, file, wal: Mutex::default(), logged: Mutex::default() };
+            if has_wal {
+                let generation = database.generation(&database.begin_read()?)?;
+                let (wal, changes) = Wal::open(medium, generation).map_err(io)?;
+                let mut logged = Logged::new();
+                changes.iter().for_each(|changes| merge(&mut logged, changes));
+                (*locked(&database.wal), *locked(&database.logged)) = (Some(wal), (generation, logged));
+            }
             database.check_format()?;
             Ok(database)
         })
@@ -168,7 +209,7 @@ impl Database {
             None if meta.is_empty() && self.is_empty()? => {
                 let format = Some(Bytes::copy_from_slice(&FORMAT.to_le_bytes()));
                 let row = BTreeMap::from([(Bytes::from_static(FORMAT_KEY), format)]);
-                self.commit(&[&Changes::from([(META, row)])])
+                self.commit_to_tables(&mut locked(&self.wal), &[&Changes::from([(META, row)])])
             }
             None => Err(StorageError::Damaged {
                 file: self.file.clone(),
@@ -178,12 +219,36 @@ impl Database {
     }
 
     fn is_empty(&self) -> Result<bool, StorageError> {
-        let reading = self.redb.begin_read().map_err(|error| self.explain(error))?;
+        let reading = self.begin_read()?;
         Ok(reading.list_tables().map_err(|error| self.explain(error))?.next().is_none())
     }
 
     fn explain(&self, error: impl Into<redb::Error>) -> StorageError {
         explain(&self.file, error)
+    }
+
+    fn begin_read(&self) -> Result<ReadTransaction, StorageError> {
+        self.redb.begin_read().map_err(|error| self.explain(error))
+    }
+
+    fn generation(&self, reading: &ReadTransaction) -> Result<u64, StorageError> {
+        let stored = self.row(reading, META, GENERATION_KEY)?.and_then(|bytes| bytes[..].try_into().ok());
+        Ok(stored.map_or(0, u64::from_le_bytes))
+    }
+
+    /// Returns a snapshot of redb, and the changes of `tables` that the write-ahead log adds to it.
+    fn snapshot(&self, tables: &[&str]) -> Result<(ReadTransaction, Logged), StorageError> {
+        let (reading, generation, mut logged) = {
+            let (generation, logged) = &*locked(&self.logged);
+            let wanted = logged.iter().filter(|(table, _)| tables.contains(&table.as_str()));
+            let wanted: Logged = wanted.map(|(table, rows)| (table.clone(), rows.clone())).collect();
+            (self.begin_read()?, *generation, wanted)
+        };
+        // A commit may just have moved these changes to redb, together with newer ones.
+        if self.generation(&reading)? != generation {
+            logged.clear();
+        }
+        Ok((reading, logged))
     }
 
     /// Reads every row of a table, ordered by key.
@@ -194,7 +259,7 @@ impl Database {
     /// Reads `tables` in one transaction.
     pub(super) fn dump(&self, tables: &[&str]) -> Result<Tables, StorageError> {
         guarded(&self.file, || {
-            let reading = self.redb.begin_read().map_err(|error| self.explain(error))?;
+            let (reading, logged) = self.snapshot(tables)?;
             let mut dump = Tables::new();
             for name in tables {
                 let Some(table) = self.table(&reading, name)? else { continue };
@@ -204,6 +269,16 @@ impl Database {
                     rows.insert(Bytes::copy_from_slice(key.value()), Bytes::copy_from_slice(value.value()));
                 }
             }
+            for (table, changes) in logged {
+                let rows = dump.entry(table).or_default();
+                for (key, value) in changes {
+                    match value {
+                        Some(value) => rows.insert(key, value),
+                        None => rows.remove(&key),
+                    };
+                }
+            }
+            dump.retain(|_, rows| !rows.is_empty());
             Ok(dump)
         })
     }
@@ -211,11 +286,18 @@ impl Database {
     /// Reads one row.
     pub(super) fn get(&self, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         guarded(&self.file, || {
-            let reading = self.redb.begin_read().map_err(|error| self.explain(error))?;
-            let Some(table) = self.table(&reading, table)? else { return Ok(None) };
-            let value = table.get(key).map_err(|error| self.explain(error))?;
-            Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
+            let (reading, logged) = self.snapshot(&[table])?;
+            match logged.get(table).and_then(|rows| rows.get(key)) {
+                Some(value) => Ok(value.clone()),
+                None => self.row(&reading, table, key),
+            }
         })
+    }
+
+    fn row(&self, reading: &ReadTransaction, table: &str, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let Some(table) = self.table(reading, table)? else { return Ok(None) };
+        let value = table.get(key).map_err(|error| self.explain(error))?;
+        Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
     }
 
     fn table(&self, reading: &ReadTransaction, name: &str) -> Result<Option<Table>, StorageError> {
@@ -225,13 +307,36 @@ impl Database {
         }
     }
 
-    /// Commits all `changes` in one transaction, and blocks until they are on disk. A row must not appear in
-    /// more than one element of `changes`.
-    pub(super) fn commit(&self, changes: &[&Changes]) -> Result<(), StorageError> {
+    /// Commits all `changes` atomically, and blocks until they are on disk.
+    pub(super) fn commit(&self, changes: &[&Changes], space: Space) -> Result<(), StorageError> {
+        let mut wal = locked(&self.wal);
+        let appended = wal.as_mut().map_or(Ok(false), |wal| wal.append(changes, space));
+        if !appended.map_err(|error| self.explain(redb::Error::Io(error)))? {
+            return self.commit_to_tables(&mut wal, changes);
+        }
+        let (_, logged) = &mut *locked(&self.logged);
+        changes.iter().for_each(|changes| merge(logged, changes));
+        Ok(())
+    }
+
+    /// Moves the write-ahead log's commits to redb. Damage to the last of them could not be told from a power
+    /// failure, so a file should be closed with an empty log.
+    pub(super) fn empty_wal(&self) -> Result<(), StorageError> {
+        let mut wal = locked(&self.wal);
+        if wal.as_ref().is_none_or(Wal::is_empty) { Ok(()) } else { self.commit_to_tables(&mut wal, &[]) }
+    }
+
+    /// Commits the content of the write-ahead log and then `changes`, in one transaction of redb.
+    fn commit_to_tables(&self, wal: &mut Option<Wal>, changes: &[&Changes]) -> Result<(), StorageError> {
+        let (generation, mut all) = locked(&self.logged).clone();
+        let generation = generation.saturating_add(1);
+        changes.iter().for_each(|changes| merge(&mut all, changes));
+        let stored = Some(Bytes::copy_from_slice(&generation.to_le_bytes()));
+        all.entry(META.into()).or_default().insert(Bytes::from_static(GENERATION_KEY), stored);
         guarded(&self.file, || {
             let mut writing = self.redb.begin_write().map_err(|error| self.explain(error))?;
             writing.set_durability(Durability::Immediate).map_err(|error| self.explain(error))?;
-            for (table, changes) in changes.iter().copied().flatten() {
+            for (table, changes) in &all {
                 let mut table = writing.open_table(rows(table)).map_err(|error| self.explain(error))?;
                 for (key, value) in changes {
                     let done = match value {
@@ -242,7 +347,10 @@ impl Database {
                 }
             }
             writing.commit().map_err(|error| self.explain(error))
-        })
+        })?;
+        *locked(&self.logged) = (generation, Logged::new());
+        wal.iter_mut().for_each(|wal| wal.restart(generation));
+        Ok(())
     }
 }
 

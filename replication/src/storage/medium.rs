@@ -21,29 +21,37 @@ pub(super) struct SharedBackend {
     backend: Arc<dyn StorageBackend>,
     /// A second handle to the backend's file, used to preallocate disk space. `None` for other backends.
     file: Option<Arc<File>>,
+    /// The offset in the file at which this view of it starts.
+    start: u64,
 }
 
 impl SharedBackend {
     pub(super) fn of_file(file: File) -> Result<Self, DatabaseError> {
         let space = Arc::new(file.try_clone().map_err(redb::StorageError::from)?);
-        Ok(Self { backend: Arc::new(FileBackend::new(file)?), file: Some(space) })
+        Ok(Self { backend: Arc::new(FileBackend::new(file)?), file: Some(space), start: 0 })
     }
 
     pub(super) fn of(backend: Box<dyn StorageBackend>) -> Self {
-        Self { backend: backend.into(), file: None }
+        Self { backend: backend.into(), file: None, start: 0 }
+    }
+
+    /// Returns a view of the file without its first `bytes`.
+    pub(super) fn after(&self, bytes: u64) -> Self {
+        Self { start: bytes, ..self.clone() }
     }
 }
 
 impl StorageBackend for SharedBackend {
     fn len(&self) -> io::Result<u64> {
-        self.backend.len()
+        Ok(self.backend.len()?.saturating_sub(self.start))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.backend.read(offset, out)
+        self.backend.read(offset.saturating_add(self.start), out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
+        let len = len.saturating_add(self.start);
         let Some(file) = self.file.as_ref().filter(|_| self.backend.len().is_ok_and(|now| len > now)) else {
             return self.backend.set_len(len);
         };
@@ -64,7 +72,7 @@ impl StorageBackend for SharedBackend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.backend.write(offset, data)
+        self.backend.write(offset.saturating_add(self.start), data)
     }
 
     fn close(&self) -> io::Result<()> {

@@ -4,7 +4,8 @@
 //!   Storage     write: queues changes in order.  flush: waits until everything written before is on disk
 //!   chunks      the chunk file beside the database, for the bytes of large checkpoints
 //!   writer      group commit, on its own thread or inline for simulations
-//!   database    one redb file: integrity check on opening, translation of redb's errors
+//!   database    one file: integrity check on opening, translation of redb's errors
+//!   wal         the write-ahead log at the start of that file, for small commits
 //!   medium      the file itself, which allocates disk space when it grows
 //!   overlay     opens a file without changing it
 //!   probe       test writes and device statistics, for the watchdog
@@ -25,6 +26,7 @@ mod medium;
 mod overlay;
 mod probe;
 mod simulated;
+mod wal;
 mod writer;
 
 use std::future::Future;
@@ -55,6 +57,11 @@ use crate::wire;
 const OWNER_KEY: &[u8] = b"owner";
 const CLUSTER_KEY: &[u8] = b"cluster";
 const INCARNATION_KEY: &[u8] = b"incarnation";
+
+/// Name of the table that records, for each peer, the highest [number of commits](Storage::commits) seen in
+/// that peer's messages. A commit of only this table is not counted. Otherwise idle nodes would keep recording
+/// each other's commits for ever.
+pub(crate) const WITNESSED: &str = "admission_witnessed";
 
 /// Row changes that are committed atomically.
 #[derive(Debug, Clone, Default)]
@@ -145,9 +152,9 @@ impl Disk {
         self.0.failure()
     }
 
-    /// Makes a test write. Its outcome appears in the [backlog](Self::backlog).
-    pub(crate) async fn probe(&self) {
-        self.0.probe.run(self.file()).await;
+    /// Makes a test write of one page or of zero bytes. Its outcome appears in the [backlog](Self::backlog).
+    pub(crate) async fn probe(&self, writes_page: bool) {
+        self.0.probe.run(self.file(), writes_page).await;
     }
 
     /// Returns the free space as of the last probe.
@@ -185,7 +192,7 @@ impl Storage {
     /// untouched.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, StorageError> {
         let (path, chunks) = (path.as_ref(), Self::chunk_file(&path));
-        // A database without a chunk file may have the previous format. Check that read-only first, so that
+        // A database without a chunk file may have format 1. Check that read-only first, so that
         // an old store is refused without being changed.
         if path.exists() && !chunks.exists() {
             Database::inspect(path)?;

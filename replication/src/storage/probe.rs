@@ -3,6 +3,9 @@
 //!
 //! The probe writes to a file of its own. A failed write to the database or the chunk file stops the store,
 //! but a failed probe loses nothing, so the node can continue when the disk works again.
+//!
+//! A probe without a page writes zero bytes, and so causes no wear. It still finds a file system that is
+//! frozen, read-only, shut down or full, but not a device that has failed under a working file system.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -78,18 +81,21 @@ impl Probe {
         self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes and syncs one page, and records the outcome. Stays pending while the disk hangs. `file` names
-    /// the store in an error.
-    pub(super) async fn run(&self, file: &str) {
+    /// Writes and syncs one page or nothing, and records the outcome. Stays pending while the disk hangs.
+    /// `file` names the store in an error.
+    pub(super) async fn run(&self, file: &str, writes_page: bool) {
+        // Only a page shows that an error is over.
+        let bytes = if writes_page || self.findings().error.is_some() { PROBE_BYTES } else { 0 };
         self.findings().since = Some(Instant::now());
         let (written, free_bytes) = match &self.target {
             Target::File { path, .. } => {
                 let path = path.clone();
-                let probed = tokio::task::spawn_blocking(move || (write(&path), free_bytes(&path))).await;
+                let probed =
+                    tokio::task::spawn_blocking(move || (write(&path, bytes), free_bytes(&path))).await;
                 // The task fails only if the runtime is shutting down.
                 probed.unwrap_or((Ok(()), None))
             }
-            Target::Simulated(gate) => (gate.probe().await, None),
+            Target::Simulated(gate) => (gate.probe(bytes).await, None),
             Target::Nothing => (Ok(()), None),
         };
         let error = written.err().map(|error| match error.kind() {
@@ -117,10 +123,13 @@ impl Probe {
     }
 }
 
-fn write(path: &Path) -> io::Result<()> {
+fn write(path: &Path, bytes: usize) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-    file.write_all_at(&[1; PROBE_BYTES], 0)?;
-    file.sync_data()
+    // Unlike `write_all_at`, this makes the system call even for zero bytes.
+    if file.write_at(&[1; PROBE_BYTES][..bytes], 0)? < bytes {
+        return Err(ErrorKind::StorageFull.into());
+    }
+    if bytes > 0 { file.sync_data() } else { Ok(()) }
 }
 
 fn free_bytes(path: &Path) -> Option<u64> {

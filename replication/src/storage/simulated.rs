@@ -16,6 +16,8 @@ use crate::changes::Changes;
 /// The position of the chunk file among the [files of a device](Device::files).
 const CHUNK_FILE: usize = 1;
 
+const PAGE_BYTES: u64 = 4096;
+
 /// A fault of a [`SimulatedDisk`]. It lasts until it is repaired, also across power cuts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFault {
@@ -63,6 +65,12 @@ impl SimulatedDisk {
     #[must_use]
     pub fn fault(&self) -> Option<DiskFault> {
         self.state().fault
+    }
+
+    /// Returns how many bytes were written so far, with each write rounded up to pages of 4 KiB.
+    #[must_use]
+    pub fn written_bytes(&self) -> u64 {
+        self.state().written_bytes
     }
 
     /// Flips a bit wherever the chunk file contains `bytes`, as a worn-out card might.
@@ -139,9 +147,11 @@ impl Gate {
         matches!(state.fault, Some(DiskFault::Hung | DiskFault::Busy)) && state.power_cuts == self.power_cuts
     }
 
-    pub(super) async fn probe(&self) -> io::Result<()> {
+    pub(super) async fn probe(&self, bytes: usize) -> io::Result<()> {
         self.pass().await;
-        Handle { disk: self.disk.clone(), file: 0, power_cuts: self.power_cuts }.writable().map(drop)
+        let handle = Handle { disk: self.disk.clone(), file: 0, power_cuts: self.power_cuts };
+        handle.writable()?.written_bytes += bytes as u64;
+        Ok(())
     }
 
     pub(super) fn device_writes(&self) -> u64 {
@@ -169,6 +179,7 @@ struct State {
     fail_next_sync: bool,
     fault: Option<DiskFault>,
     device_writes: u64,
+    written_bytes: u64,
     max_chunk_file_bytes: Option<u64>,
     fails_chunk_reads: bool,
     /// The writer of the storage that was opened last.
@@ -293,7 +304,9 @@ impl StorageBackend for Handle {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let file = &mut self.writable()?.files[self.file];
+        let mut state = self.writable()?;
+        state.written_bytes += (data.len() as u64).next_multiple_of(PAGE_BYTES);
+        let file = &mut state.files[self.file];
         let range = file.range(offset, data.len())?;
         file.save(range.clone());
         file.content[range].copy_from_slice(data);

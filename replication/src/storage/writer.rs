@@ -17,13 +17,14 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::Backlog;
 use super::chunks::ChunkFile;
 use super::database::{Changes, Database, META};
 use super::error::StorageError;
 use super::medium::SharedBackend;
 use super::probe::Probe;
 use super::simulated::Gate;
+use super::wal::Space;
+use super::{Backlog, WITNESSED};
 use crate::limit::Limit;
 
 /// Backpressure limit: [`Writer::room`] waits while more than this many bytes are queued.
@@ -399,9 +400,10 @@ impl Writer {
             (priority, ordered, std::mem::take(&mut queue.waiters), queue.failed.clone())
         };
         let is_full = |result: &Result<(), StorageError>| matches!(result, Err(StorageError::Full { .. }));
-        let all = failed.map_or_else(|| self.apply(&[&priority, &ordered]), Err);
+        let all = failed.map_or_else(|| self.apply(&[&priority, &ordered], Space::Ordinary), Err);
         // This also succeeds without priority rows: an earlier commit may have taken those of a waiting flush.
-        let priority_only = if is_full(&all) { self.apply(&[&priority]) } else { all.clone() };
+        let priority_only =
+            if is_full(&all) { self.apply(&[&priority], Space::Reserved) } else { all.clone() };
         let mut finished = Vec::new();
         {
             let mut queue = self.queue();
@@ -446,14 +448,16 @@ impl Writer {
 
     /// Commits one transaction. Closes the database if the disk is full, because redb accepts nothing
     /// afterwards.
-    fn apply(&self, changes: &[&Changes]) -> Result<(), StorageError> {
+    fn apply(&self, changes: &[&Changes], space: Space) -> Result<(), StorageError> {
         if changes.iter().all(|changes| changes.is_empty()) {
             return Ok(());
         }
-        let commits = self.commits().saturating_add(1);
+        let counts = changes.iter().flat_map(|changes| changes.keys()).any(|table| *table != WITNESSED);
+        let commits = self.commits().saturating_add(counts.into());
         let row = (Bytes::from_static(COMMITS_KEY), Some(Bytes::copy_from_slice(&commits.to_le_bytes())));
         let counter = Changes::from([(META, BTreeMap::from([row]))]);
-        let written = self.database().and_then(|database| database.commit(&[changes, &[&counter]].concat()));
+        let written =
+            self.database().and_then(|database| database.commit(&[changes, &[&counter]].concat(), space));
         if written.is_ok() {
             self.commits.store(commits, Ordering::Release);
         }
@@ -465,6 +469,9 @@ impl Writer {
 
     fn release(&self) {
         self.chunks.close();
+        let database = self.open_database().clone().filter(|_| self.queue().failed.is_none());
+        // An error loses nothing, because the log is read again when the file is opened.
+        let _ = database.map(|database| database.empty_wal());
         // Drop the writer's handles. A read that is in progress has its own, and keeps the file open until it
         // finishes.
         drop(self.open_database().take());

@@ -11,6 +11,9 @@ use super::restart::{Member, bytes, put};
 
 const ROWS: &str = "rows";
 
+/// The size of the write-ahead log, which precedes redb's header in the file.
+const LOG_BYTES: usize = 1024 * 1024;
+
 fn rows() -> Vec<(Bytes, Bytes)> {
     (0..40_u64)
         .map(|row| (row.to_be_bytes().to_vec().into(), parameters(row, if row % 7 == 0 { 9000 } else { 60 })))
@@ -19,6 +22,12 @@ fn rows() -> Vec<(Bytes, Bytes)> {
 
 /// Returns the bytes of an undamaged database file that was closed properly.
 fn file() -> Vec<u8> {
+    let (disk, storage) = written();
+    drop(storage);
+    disk.content()
+}
+
+fn written() -> (Disk, Storage) {
     let disk = Disk::default();
     let storage = Storage::inline_on(disk.clone()).unwrap();
     for (key, value) in rows() {
@@ -27,8 +36,7 @@ fn file() -> Vec<u8> {
         storage.write(batch);
         storage.flush_then(|result| result.unwrap());
     }
-    drop(storage);
-    disk.content()
+    (disk, storage)
 }
 
 fn opens_right_or_not_at_all(content: Vec<u8>) -> Result<(), TestCaseError> {
@@ -56,7 +64,7 @@ proptest! {
     #[test]
     fn flipped_bits_of_the_header_are_found(at in 0_usize..512, bit in 0_u8..8) {
         let mut content = file();
-        content[at] ^= 1 << bit;
+        content[LOG_BYTES + at] ^= 1 << bit;
         opens_right_or_not_at_all(content)?;
     }
 
@@ -67,6 +75,24 @@ proptest! {
         // `Storage::open` recognises an empty file as damaged.
         content.truncate(1 + length.index(content.len() - 1));
         opens_right_or_not_at_all(content)?;
+    }
+}
+
+/// Only the last commit may be discarded, because a power failure may have interrupted it.
+#[test]
+fn damage_in_the_write_ahead_log_is_not_mistaken_for_its_end() {
+    let (disk, _storage) = written();
+    let content = disk.content();
+    let last = content[..LOG_BYTES].iter().rposition(|byte| *byte != 0).unwrap() / 4096;
+    assert!(last >= rows().len(), "all commits are in the log");
+    for page in 0..=last {
+        let mut content = content.clone();
+        content[page * 4096 + 1 + page % 60] ^= 1;
+        let found = Storage::inline_on(Disk::holding(content)).and_then(|storage| storage.load(ROWS));
+        match found {
+            Ok(found) => assert!(page == last && found == rows()[..rows().len() - 1], "page {page}"),
+            Err(error) => assert!(page < last && matches!(error, StorageError::Damaged { .. }), "{error}"),
+        }
     }
 }
 
@@ -91,7 +117,7 @@ fn another_format_version_is_reported() {
     storage.write(batch);
     drop(storage);
     let error = Storage::inline_on(disk).unwrap_err();
-    assert!(matches!(error, StorageError::OtherFormat { expected: 2, .. }), "{error}");
+    assert!(matches!(error, StorageError::OtherFormat { expected: 3, .. }), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

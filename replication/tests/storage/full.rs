@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::FutureExt;
 use replication::conformance::parameters;
 use replication::storage::Batch;
@@ -21,14 +22,19 @@ const ROWS: &str = "rows";
 const VOTES: &str = "votes";
 const STEPS: u64 = 8;
 
+/// Every third value is too large for the write-ahead log, so the log is also emptied on a full disk.
+fn value(number: u64) -> Bytes {
+    parameters(number, if number % 3 == 2 { 140_000 } else { 20_000 })
+}
+
 fn step(number: u64) -> Batch {
     let mut batch = Batch::default();
-    batch.put(ROWS, (number % 5).to_be_bytes().to_vec(), parameters(number, 20_000));
+    batch.put(ROWS, (number % 5).to_be_bytes().to_vec(), value(number));
     batch
 }
 
 fn rows(steps: u64) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let row = |number: u64| ((number % 5).to_be_bytes().to_vec(), parameters(number, 20_000).to_vec());
+    let row = |number: u64| ((number % 5).to_be_bytes().to_vec(), value(number).to_vec());
     (0..steps).map(row).collect()
 }
 
@@ -108,6 +114,28 @@ async fn priority_writes_overtake_writes_that_do_not_fit() {
     disk.make_room();
     waiting.await.unwrap();
     assert_eq!(storage.load(ROWS).unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn priority_writes_fit_when_the_write_ahead_log_cannot_be_emptied() {
+    let disk = Disk::default();
+    let storage = Storage::inline_on(disk.clone()).unwrap();
+    disk.fill();
+    for number in 0_u64.. {
+        assert!(number < 10_000, "it never fills up");
+        let mut batch = Batch::default();
+        batch.put(ROWS, number.to_be_bytes().to_vec(), parameters(number, 3000));
+        storage.write(batch);
+        if storage.flush().await.is_err() {
+            break;
+        }
+    }
+    let mut vote = Batch::default();
+    vote.put(VOTES, &b"vote"[..], vec![1]);
+    storage.write_priority(vote);
+    storage.flush_priority().await.unwrap();
+    assert!(storage.is_full());
+    assert_eq!(Storage::inline_on(disk.after_power_loss(0)).unwrap().load(VOTES).unwrap().len(), 1);
 }
 
 #[tokio::test]

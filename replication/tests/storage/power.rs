@@ -23,8 +23,13 @@ const SEEDS: u64 = 5;
 /// overwrite, add and remove rows.
 fn step(step: u64) -> Vec<(Bytes, Option<Bytes>)> {
     let key = |row: u64| Bytes::from(vec![row as u8; 8]);
-    let mut changes =
-        vec![(key(step % 5), Some(parameters(step, if step.is_multiple_of(3) { 20_000 } else { 50 })))];
+    let bytes = match step {
+        // Too large for the write-ahead log, so later steps overwrite the log's earlier commits.
+        7 => 140_000,
+        _ if step.is_multiple_of(3) => 20_000,
+        _ => 50,
+    };
+    let mut changes = vec![(key(step % 5), Some(parameters(step, bytes)))];
     if step % 4 == 3 {
         changes.push((key((step + 1) % 5), None));
     }

@@ -255,7 +255,7 @@ async fn another_version_in_the_greeting_is_reported() {
     send.write_all(&[&frame::MAGIC[..], &[99; 17]].concat()).await.unwrap();
     send.finish().unwrap();
     let reason = within("the connection to be closed", connection.closed()).await.to_string();
-    assert!(reason.contains("version 99") && reason.contains("speaks 6"), "{reason}");
+    assert!(reason.contains("version 99") && reason.contains("speaks 7"), "{reason}");
     refused(&mut transport.refusals(), "version 99").await;
     transport.close().await;
 }
@@ -282,7 +282,7 @@ async fn garbage_is_refused_and_the_connection_stays_open() {
         (b"", "early"),
         (&good[..HEADER_BYTES + 2], "8 bytes early"),
         (&[&good[..], b"!"].concat(), "after the end"),
-        (&other_version, "version 9, this node speaks 6"),
+        (&other_version, "version 9, this node speaks 7"),
         (&wrong_lane, "lane"),
         (&no_request, "not a request"),
         (&too_long, "exceeds the limit"),
