@@ -4,7 +4,7 @@ groups:
   - name: checkpoint-store
     rules:
       - alert: CheckpointStoreUnavailable
-        expr: max(checkpoint_store_available) == 0
+        expr: max(checkpoint_store_available) == 0 or absent(checkpoint_store_available)
         for: 1m
         annotations:
           summary: No host can store checkpoints. Run `checkpoint-store status`.
@@ -19,13 +19,13 @@ groups:
         annotations:
           summary: Job {{ $labels.name }} has failed, and has no standby. `checkpoint-store jobs` shows its last error.
       - alert: JobStoresNothing
-        # Use a few times the job's interval between checkpoints.
+        # Use a few times the job's interval between checkpoints. A job that has never stored one has no age.
         expr: >
-          max by (name) (checkpoint_store_job_checkpoint_age_seconds) > 3600
-          and max by (name) (checkpoint_store_job_state{state="running"}) == 1
+          max by (name) (checkpoint_store_job_state{state="running"}) == 1
+          unless max by (name) (checkpoint_store_job_checkpoint_age_seconds) < 1800
         for: 30m
         annotations:
-          summary: Job {{ $labels.name }} is running, but has stored no checkpoint for an hour.
+          summary: Job {{ $labels.name }} is running, but has stored no checkpoint for at least half an hour.
       - alert: JobKeepsRestarting
         expr: max by (name) (delta(checkpoint_store_job_restarts[30m])) > 5
         annotations:

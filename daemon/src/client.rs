@@ -20,7 +20,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::folder::{self, Checksummed, Exclude, OWN_FILES, PIECE_BYTES, Source};
 use crate::http::{CheckpointInfo, Code, Endpoint, JSON, Problem, TAR, archive};
@@ -30,9 +30,6 @@ use crate::jobs::{JobName, LeaseState, Terms};
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a daemon may take from its start until it listens.
 const DAEMON_START: Duration = Duration::from_secs(5);
-/// How long the client waits for a lease update before it considers the daemon hung. The daemon sends the
-/// lease's state every 5 s, so this allows three missed updates.
-const LEASE_SILENCE: Duration = Duration::from_secs(15);
 
 /// The daemon did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -236,16 +233,16 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Returns the next state that the daemon reports. If the daemon exits or hangs, the lease counts as
-    /// lost. Cancel-safe.
+    /// Returns the next state that the daemon reports. If the daemon exits, the lease counts as lost. Silence
+    /// does not count, because either process may only be suspended. Cancel-safe.
     pub(crate) async fn next(&mut self) -> LeaseState {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let state = serde_json::from_slice(&self.buffer.drain(..=end).collect::<Vec<u8>>());
                 return state.unwrap_or_else(|error| LeaseState::Lost { reason: error.to_string() });
             }
-            match timeout(LEASE_SILENCE, self.body.frame()).await {
-                Ok(Some(Ok(frame))) => self.buffer.extend(frame.into_data().unwrap_or_default()),
+            match self.body.frame().await {
+                Some(Ok(frame)) => self.buffer.extend(frame.into_data().unwrap_or_default()),
                 _ => return LeaseState::Lost { reason: "this host's daemon has stopped".into() },
             }
         }

@@ -199,6 +199,9 @@ impl PutArgs {
                 dir.display()
             )));
         }
+        // Under `run`, a signal that stops the command must not cut off its last checkpoint. `run` kills this
+        // process when the grace period ends.
+        let _ignored = put.lease.map(|_| stop_signal()).transpose()?;
         // With a lease, retry without a time limit: `run` stops this process if the lease is lost.
         let patience = if put.lease.is_some() { std::time::Duration::MAX } else { PATIENCE };
         let stored = client.put(job, &self.path, &exclude, put, patience, &bar).await;
@@ -237,7 +240,7 @@ impl RoundArgs {
         self.job
             .call::<Vec<CheckpointInfo>>(Method::POST, "/rollback", &json!({ "round": self.round }))
             .await?;
-        say(format_args!("job {} resumes from round {}", self.job.job, self.round));
+        say(format_args!("job {} is rolled back to round {}", self.job.job, self.round));
         Ok(())
     }
 

@@ -123,6 +123,7 @@ pub(super) async fn finish(args: JobArgs) -> anyhow::Result<()> {
             "only a command under `checkpoint-store run` can finish its job; use `stop` otherwise".into()
         ));
     };
+    super::run::wait_for_markers(token).await;
     let (client, path) = (args.connection.client(), format!("/v1/jobs/{}/finish?lease={token}", args.job));
     patiently(Duration::MAX, async || client.call(Method::POST, &path, &json!({})).await).await
 }

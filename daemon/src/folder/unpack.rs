@@ -11,8 +11,16 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
 
 use super::{Checksummed, Hashing, NANOS_PER_SECOND, PIECE_BYTES, tar};
 
+/// With more entries than this, syncing the whole file system once is faster than syncing each.
+const MAX_SYNCS: usize = 100;
+
 /// Writes `content` to the new file `path` and syncs it. Fails unless the content has `entry.bytes` bytes.
 pub(crate) fn write_file(path: &Path, entry: FileEntry, content: impl Read) -> io::Result<Checksummed> {
+    let (file, written) = write_unsynced(path, entry, content)?;
+    file.sync_all().map(|()| written)
+}
+
+fn write_unsynced(path: &Path, entry: FileEntry, content: impl Read) -> io::Result<(File, Checksummed)> {
     let mode = if entry.kind == FileKind::Executable { 0o777 } else { 0o666 };
     let file = File::options().write(true).create_new(true).mode(mode).open(path)?;
     let mut file = BufWriter::with_capacity(PIECE_BYTES, file);
@@ -22,14 +30,15 @@ pub(crate) fn write_file(path: &Path, entry: FileEntry, content: impl Read) -> i
     }
     let file = file.into_inner()?;
     set_time(path, &entry)?;
-    file.sync_all()?;
-    Ok(Checksummed { entry, blake3: hasher.finalize().to_string() })
+    Ok((file, Checksummed { entry, blake3: hasher.finalize().to_string() }))
 }
 
 /// Unpacks the tar stream `archive` into the new folder `root`, and syncs it. Fails if the archive is
 /// incomplete, or if a path or a link leaves the folder.
 pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksummed>> {
     fs::create_dir(root)?;
+    // `syncfs` reports the write errors that occur after the file was opened.
+    let file_system = File::open(root)?;
     let (mut paths, mut entries, mut folders) = (Paths::default(), Vec::new(), BTreeSet::new());
     for content in ::tar::Archive::new(Unending(archive)).entries()? {
         let mut content = content?;
@@ -41,10 +50,10 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
                 fs::create_dir_all(folder)?;
             }
         }
-        entries.push(if entry.kind.has_content() {
-            write_file(&root.join(&entry.path), entry, content)?
-        } else {
-            Checksummed { entry, blake3: String::new() }
+        entries.push(match entry.kind.has_content() {
+            true if entries.len() < MAX_SYNCS => write_file(&root.join(&entry.path), entry, content)?,
+            true => write_unsynced(&root.join(&entry.path), entry, content)?.1,
+            false => Checksummed { entry, blake3: String::new() },
         });
     }
     // Links come last, so that nothing is written through one even where the file system ignores case.
@@ -61,7 +70,11 @@ pub(crate) fn unpack(archive: impl Read, root: &Path) -> io::Result<Vec<Checksum
             set_time(&root.join(&entry.path), entry)?;
         }
     }
-    folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())?;
+    if entries.len() > MAX_SYNCS {
+        rustix::fs::syncfs(file_system)?;
+    } else {
+        folders.iter().try_for_each(|folder| File::open(folder)?.sync_all())?;
+    }
     Ok(entries)
 }
 

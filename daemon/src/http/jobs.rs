@@ -664,7 +664,7 @@ struct Writer {
     /// A score, such as the loss, by which the job's retention policy selects the best checkpoints.
     metric: Option<f64>,
     /// With `lease`: if the cluster is unavailable, keep the checkpoint on this host, answer 202, and store it
-    /// when the quorum returns. It is dropped if a newer one replaces it or the lease ends before that.
+    /// when the quorum returns. It is dropped if a newer one replaces it, a standby takes over, or the daemon exits.
     #[serde(default)]
     defer: bool,
 }
@@ -714,6 +714,9 @@ async fn upload(
         let (job, round, fence) = (&selected.job, selected.round("next")?, writer.fence()?);
         let stored = async {
             let mut activity = jobs.begin(job, fence)?;
+            if let Fence::Lease(token) = fence {
+                jobs.begin_upload(job, token)?;
+            }
             let blob =
                 receive(&jobs, &headers, &mut body.by_ref().inspect(|_| activity.moved_bytes())).await?;
             let stored = match fence {

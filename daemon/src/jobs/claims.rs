@@ -10,7 +10,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::JobName;
-use super::lease::{Claim, Claims, LeaseState, error_line};
+use super::lease::{Claim, Claims, LeaseState, Release, error_line};
 use crate::{Error, lock};
 
 /// Prefix of the reason given when a lease ends because of its progress timeout.
@@ -24,6 +24,8 @@ const CANNOT_STORE: &str = "this host cannot store checkpoints";
 
 /// Maximum number of ended leases that wait to be reported to the leader.
 const MAX_ENDED: usize = 16;
+/// The progress timeout of a lease whose holder has gone, so that its last checkpoint cannot block the standbys.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The conditions under which a training process holds a lease.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -45,19 +47,28 @@ pub(super) struct Upload {
     pub(super) metric: Option<f64>,
 }
 
-/// A lease holder's checkpoint that waits for a quorum. The lock is held during every commit under the lease, so
-/// that an older checkpoint never overtakes a newer one.
-pub(super) type Deferred = Arc<tokio::sync::Mutex<Option<Upload>>>;
-
 /// This host's state of a lease that one of its processes holds.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Held {
     pub(super) terms: Terms,
-    pub(super) deferred: Deferred,
+    /// Locked during every commit under the lease, so that an older checkpoint never overtakes a newer one.
+    pub(super) committing: Arc<tokio::sync::Mutex<()>>,
+    /// The newest checkpoint that this host has accepted, until it is committed.
+    pub(super) deferred: Option<Arc<Upload>>,
+    /// How the holder has asked to end the lease.
+    pub(super) release: Option<Release>,
+    /// Whether the holder has gone. The lease then lasts until the two fields above have been carried out.
+    pub(super) is_abandoned: bool,
+    /// Whether the last upload under `run` has not been accepted, because it was cut off or refused.
+    pub(super) is_unsaved: bool,
     /// Why the last save failed, unless a later one has succeeded.
     pub(super) error: Option<String>,
-    /// Whether the holder has asked to release the lease.
-    pub(super) is_released: bool,
+}
+
+impl Held {
+    fn has_pending_work(&self) -> bool {
+        self.deferred.is_some() || self.release.is_some()
+    }
 }
 
 #[derive(Debug)]
@@ -121,7 +132,7 @@ impl Entry {
             self.moved = now;
         }
         // A trainer that waits for a quorum is not hung, and no other trainer would do better.
-        if !circumstances.has_quorum && (self.active > 0 || self.is_failing) {
+        if !circumstances.has_quorum && (self.active > 0 || self.is_failing || self.held.has_pending_work()) {
             self.progressed = now;
         }
         let problem = circumstances.problem.as_ref().map(|problem| format!("{CANNOT_STORE}: {problem}"));
@@ -155,12 +166,14 @@ pub(super) struct LocalClaims {
     state: Mutex<State>,
     /// Notified when a claim is added, dropped or ended.
     pub(super) changed: Notify,
+    /// Notified when a lease becomes [pending](Self::pending).
+    pub(super) deferred: Notify,
 }
 
 impl LocalClaims {
     /// Creates an empty set of claims. `process` identifies this run of the daemon and must be random.
     pub(super) fn new(process: u64) -> Self {
-        Self { process, state: Mutex::default(), changed: Notify::new() }
+        Self { process, state: Mutex::default(), changed: Notify::new(), deferred: Notify::new() }
     }
 
     pub(super) fn add(self: &Arc<Self>, job: JobName, terms: Terms) -> LeaseClaim {
@@ -168,7 +181,7 @@ impl LocalClaims {
         let State { counter, entries, .. } = &mut *lock(&self.state);
         *counter += 1;
         let id = self.process.wrapping_add(*counter);
-        let held = Held { terms, deferred: Deferred::default(), error: None, is_released: false };
+        let held = Held { terms, ..Held::default() };
         entries.insert(
             id,
             Entry { job, state, held, progressed: now, active: 0, moved: now, is_failing: false },
@@ -194,16 +207,18 @@ impl LocalClaims {
         Ok(access(&mut lock(&self.state).holder(job, token)?.1.held))
     }
 
-    /// Returns the job and token of each lease that may have a deferred checkpoint.
-    pub(super) fn deferring(&self) -> Vec<(JobName, u64)> {
-        let is_deferring =
-            |entry: &&Entry| entry.held.deferred.try_lock().map_or(true, |upload| upload.is_some());
+    /// Returns the job and token of each lease that has a deferred checkpoint or is abandoned.
+    pub(super) fn pending(&self) -> Vec<(JobName, u64)> {
         let State { entries, .. } = &*lock(&self.state);
-        entries
-            .values()
-            .filter(is_deferring)
-            .filter_map(|entry| Some((entry.job.clone(), entry.token()?)))
-            .collect()
+        let pending =
+            entries.values().filter(|entry| entry.held.deferred.is_some() || entry.held.is_abandoned);
+        pending.filter_map(|entry| Some((entry.job.clone(), entry.token()?))).collect()
+    }
+
+    /// Ends an abandoned lease.
+    pub(super) fn remove(&self, job: &JobName, token: u64) {
+        lock(&self.state).entries.retain(|_, entry| entry.job != *job || entry.token() != Some(token));
+        self.changed.notify_one();
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -257,7 +272,9 @@ impl LocalClaims {
             };
             let state = match state {
                 // The leader's reason may be that a standby holds the lease by now.
-                LeaseState::Lost { .. } if entry.held.is_released => {
+                LeaseState::Lost { .. }
+                    if entry.held.release.as_ref().is_some_and(|release| *release != Release::Finished) =>
+                {
                     LeaseState::Lost { reason: RELEASED.into() }
                 }
                 LeaseState::Held { token, .. } if *is_draining => LeaseState::Held { token, stop: true },
@@ -272,7 +289,7 @@ impl LocalClaims {
 }
 
 /// A request for a job's lease, either waiting or granted. Dropping it withdraws the request or releases the
-/// lease.
+/// lease, once its deferred checkpoint is stored.
 #[derive(Debug)]
 pub struct LeaseClaim {
     claims: Arc<LocalClaims>,
@@ -283,8 +300,18 @@ pub struct LeaseClaim {
 
 impl Drop for LeaseClaim {
     fn drop(&mut self) {
-        lock(&self.claims.state).entries.remove(&self.id);
-        self.claims.changed.notify_one();
+        let State { entries, .. } = &mut *lock(&self.claims.state);
+        match entries.get_mut(&self.id) {
+            Some(entry) if entry.token().is_some() && entry.held.has_pending_work() => {
+                (entry.held.is_abandoned, entry.progressed) = (true, Instant::now());
+                entry.held.terms.progress_timeout = Some(ABANDONED_TIMEOUT);
+                self.claims.deferred.notify_one();
+            }
+            _ => {
+                entries.remove(&self.id);
+                self.claims.changed.notify_one();
+            }
+        }
     }
 }
 

@@ -2,64 +2,74 @@
 //! its lease.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use replication::PinnedBlob;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::claims::{Deferred, Upload};
+use super::claims::{Held, Upload};
 use super::lease::error_line;
-use super::{Fence, JobName, Jobs, LeaseState, Release, Request, Stored};
-use crate::Error;
+use super::{CLAIM_INTERVAL, Fence, JobName, Jobs, LeaseState, Release, Request, Stored};
+use crate::{Error, lock};
 
-/// Pause between two attempts to store a deferred checkpoint.
-const DEFERRED_INTERVAL: Duration = Duration::from_millis(500);
-
-impl Jobs {
-    /// Checks `upload` against the terms of the lease, and returns the lease's deferred checkpoint.
-    fn admit(&self, job: &JobName, token: u64, upload: &Upload) -> Result<Deferred, Error> {
-        let (terms, deferred) = self.claims.with(job, token, |held| (held.terms, held.deferred.clone()))?;
+impl Held {
+    /// Checks `upload` against the terms of the lease.
+    fn admit(&self, upload: &Upload) -> Result<(), Error> {
         match upload.blob.files() {
-            None if terms.folders_only => Err(Error::Invalid(
+            None if self.terms.folders_only => Err(Error::Invalid(
                 "under `checkpoint-store run`, a checkpoint is the folder named by --dir; save into that folder \
                  and store it, not a single file or bytes"
                     .into(),
             )),
-            Some(_) if terms.folders_only && upload.blob.size() == 0 => {
+            Some(_) if self.terms.folders_only && upload.blob.size() == 0 => {
                 Err(Error::Invalid("the folder has no data to resume from; save into it before storing it".into()))
             }
-            _ => Ok(deferred),
+            _ => Ok(()),
         }
     }
 
-    /// Commits `upload` in place of the `deferred` checkpoint, which is older.
-    async fn supersede(
-        &self,
-        job: &JobName,
-        token: u64,
-        upload: &Upload,
-        deferred: &mut Option<Upload>,
-    ) -> Result<Stored, Error> {
-        let stored = self.send(job, Fence::Lease(token), upload).await?;
-        *deferred = None;
-        // The checkpoint is stored even if the lease has ended since.
-        let _ = self.claims.with(job, token, |held| held.error = None);
-        Ok(stored)
+    /// Replaces the deferred checkpoint with `by` if it is still `upload`.
+    fn settle(&mut self, upload: &Arc<Upload>, by: Option<Arc<Upload>>) {
+        if self.deferred.as_ref().is_some_and(|deferred| Arc::ptr_eq(deferred, upload)) {
+            self.deferred = by;
+        }
+    }
+
+    fn saved(&mut self) {
+        (self.is_unsaved, self.error) = (false, None);
+    }
+}
+
+impl Jobs {
+    /// Records that the holder has begun to upload a checkpoint. If a command under `run` exits before the upload
+    /// is complete, its job must not finish without that checkpoint.
+    pub(crate) fn begin_upload(&self, job: &JobName, token: u64) -> Result<(), Error> {
+        self.claims.with(job, token, |held| held.is_unsaved = held.terms.folders_only)
     }
 
     pub(super) async fn commit_leased(
         &self,
         job: &JobName,
         token: u64,
-        upload: &Upload,
+        upload: Upload,
     ) -> Result<Stored, Error> {
-        let deferred = self.admit(job, token, upload)?;
-        self.supersede(job, token, upload, &mut *deferred.lock().await).await
+        let committing =
+            self.claims.with(job, token, |held| held.admit(&upload).map(|()| held.committing.clone()))??;
+        let _turn = committing.lock().await;
+        let older = self.claims.with(job, token, |held| held.deferred.clone())?;
+        let stored = self.send(job, Fence::Lease(token), &upload).await?;
+        // The checkpoint is stored even if the lease has ended since.
+        let _ = self.claims.with(job, token, |held| {
+            older.inspect(|older| held.settle(older, None));
+            held.saved();
+        });
+        Ok(stored)
     }
 
     /// Like [`commit`](Self::commit) under a lease. But if the cluster is unavailable, returns `None` and keeps
-    /// the checkpoint on this host, so that the trainer can continue. The checkpoint is stored when the quorum
-    /// returns, unless a newer one has replaced it or the lease has ended by then.
+    /// the checkpoint on this host, so that the trainer can continue or exit. The checkpoint is stored when the
+    /// quorum returns, unless a newer one has replaced it, a standby has taken over, or this daemon has exited.
     ///
     /// # Errors
     /// See [`Error`].
@@ -71,45 +81,86 @@ impl Jobs {
         blob: PinnedBlob,
         metric: Option<f64>,
     ) -> Result<Option<Stored>, Error> {
-        let upload = Upload { round, blob, metric };
-        let deferred = self.admit(job, token, &upload)?;
-        let mut deferred = deferred.lock().await;
-        // Only the first put of an outage waits for an election.
-        if deferred.is_none() || self.leader().is_some() {
-            match self.supersede(job, token, &upload, &mut deferred).await {
-                Err(Error::Unavailable(_)) => {}
-                outcome => return outcome.map(Some),
+        let upload = Arc::new(Upload { round, blob, metric });
+        // Defer it first, so that it is stored even if the trainer is killed while it waits.
+        let (committing, older) = self.claims.with(job, token, |held| {
+            held.admit(&upload).map(|()| (held.committing.clone(), held.deferred.replace(upload.clone())))
+        })??;
+        self.claims.deferred.notify_one();
+        let commit = async {
+            let _turn = committing.lock().await;
+            self.send(job, Fence::Lease(token), &upload).await
+        };
+        let outcome = match self.unless_outage(commit).await {
+            Err(Error::Unavailable(_)) => Ok(None),
+            outcome => outcome.map(Some),
+        };
+        let _ = self.claims.with(job, token, |held| match outcome {
+            Ok(None) => held.saved(),
+            Ok(Some(_)) => {
+                held.settle(&upload, None);
+                held.saved();
             }
+            Err(_) => held.settle(&upload, older),
+        });
+        outcome
+    }
+
+    /// Runs `request`, but gives up as soon as the cluster is known to have no quorum.
+    async fn unless_outage<T>(&self, request: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let outage = async {
+            while self.leader().is_some() || !lock(&self.outage).is_ongoing(Instant::now()) {
+                sleep(CLAIM_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = outage => Err(Error::Unavailable("there is no quorum; see `checkpoint-store status`".into())),
+            outcome = Box::pin(request) => outcome,
         }
-        *deferred = Some(upload);
-        self.claims.with(job, token, |held| held.error = None)?;
-        self.deferred.notify_one();
-        Ok(None)
     }
 
     /// Stores the lease's deferred checkpoint, if it has one. Fails if that is worth repeating. Any other
     /// failure drops the checkpoint, and counts as a failed save.
     async fn flush(&self, job: &JobName, token: u64) -> Result<(), Error> {
-        let Ok(deferred) = self.claims.with(job, token, |held| held.deferred.clone()) else { return Ok(()) };
-        let mut deferred = deferred.lock().await;
-        let Some(upload) = &*deferred else { return Ok(()) };
-        match self.send(job, Fence::Lease(token), upload).await {
+        let Ok(committing) = self.claims.with(job, token, |held| held.committing.clone()) else {
+            return Ok(());
+        };
+        let _turn = committing.lock().await;
+        let Ok(Some(upload)) = self.claims.with(job, token, |held| held.deferred.clone()) else {
+            return Ok(());
+        };
+        let mut activity = self.begin(job, Fence::Lease(token))?;
+        match self.unless_outage(self.send(job, Fence::Lease(token), &upload)).await {
             Err(error @ Error::Unavailable(_)) => return Err(error),
             Err(error) => drop(self.report_error(job, token, &error.to_string())),
-            Ok(_) => {}
+            Ok(_) => activity.succeeded(),
         }
-        *deferred = None;
+        let _ = self.claims.with(job, token, |held| held.settle(&upload, None));
         Ok(())
     }
 
-    /// Runs forever, and stores deferred checkpoints whenever there is a leader.
+    /// Runs forever. Stores deferred checkpoints, and ends abandoned leases as their holders had asked.
     pub(super) async fn store_deferred(&self) -> Infallible {
         loop {
-            self.deferred.notified().await;
-            sleep(DEFERRED_INTERVAL).await;
-            for (job, token) in self.claims.deferring() {
-                if self.leader().is_none() || self.flush(&job, token).await.is_err() {
-                    self.deferred.notify_one();
+            self.claims.deferred.notified().await;
+            sleep(CLAIM_INTERVAL).await;
+            for (job, token) in self.claims.pending() {
+                let state = |held: &mut Held| {
+                    (held.committing.try_lock().is_err(), held.is_abandoned, held.release.clone())
+                };
+                let Ok((is_busy, is_abandoned, release)) = self.claims.with(&job, token, state) else {
+                    continue;
+                };
+                let outcome = match release.filter(|_| is_abandoned) {
+                    _ if is_busy || self.leader().is_none() => None,
+                    Some(release) => Some(self.release(&job, token, release).await),
+                    None => Some(self.flush(&job, token).await),
+                };
+                match outcome {
+                    None | Some(Err(Error::Unavailable(_))) => self.claims.deferred.notify_one(),
+                    Some(_) if is_abandoned => self.claims.remove(&job, token),
+                    Some(_) => {}
                 }
             }
         }
@@ -144,21 +195,26 @@ impl Jobs {
         })
     }
 
-    /// Stores the deferred checkpoint, and ends the lease. Releasing a lease that has already ended does
-    /// nothing, but it cannot finish the job.
+    /// Stores the deferred checkpoint, and ends the lease. If the holder exits before the cluster is available,
+    /// this host does both later. Releasing a lease that has already ended does nothing, but it cannot finish the
+    /// job.
     ///
     /// # Errors
     /// [`Error::Unavailable`]. For [`Release::Finished`], also [`Error::LeaseLost`], and [`Error::Refused`] if
     /// the last save has failed.
     pub async fn release(&self, job: &JobName, token: u64, release: Release) -> Result<(), Error> {
+        let _ = self.claims.with(job, token, |held| held.release = Some(release.clone()));
         self.flush(job, token).await?;
-        let unsaved = self.claims.with(job, token, |held| held.error.clone()).ok().flatten();
-        if let Some(error) = unsaved.filter(|_| release == Release::Finished) {
+        let refusal = |held: &mut Held| {
+            let interrupted = held.is_unsaved.then(|| "the put did not complete".into());
+            let error = held.error.clone().or(interrupted).filter(|_| release == Release::Finished);
+            error.inspect(|_| held.release = None)
+        };
+        if let Ok(Some(error)) = self.claims.with(job, token, refusal) {
             return Err(Error::Refused(format!(
                 "the job is not finished, because its last checkpoint was not stored ({error}); store it first"
             )));
         }
-        let _ = self.claims.with(job, token, |held| held.is_released = release != Release::Finished);
         self.call(Request::Release { job: job.clone(), token, release }).await
     }
 }

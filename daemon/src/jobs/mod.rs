@@ -43,7 +43,7 @@ use replication::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::catalog::{Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, Retention, Stored};
@@ -209,8 +209,6 @@ pub struct Jobs {
     clock: Clock,
     observer: Observer,
     outage: Arc<Mutex<Outage>>,
-    /// Notified when a checkpoint is deferred.
-    deferred: Notify,
     claims: Arc<LocalClaims>,
     leader: Mutex<Option<Arc<Leader>>>,
     /// The most recent leader other than this node.
@@ -238,7 +236,6 @@ impl Jobs {
             clock,
             observer,
             outage: Arc::default(),
-            deferred: Notify::new(),
             claims: Arc::new(LocalClaims::new(nonce)),
             leader: Mutex::default(),
             followed: Mutex::default(),
@@ -488,7 +485,7 @@ impl Jobs {
     ) -> Result<Stored, Error> {
         let upload = Upload { round, blob: blob.clone(), metric };
         match fence {
-            Fence::Lease(token) => Box::pin(self.commit_leased(job, token, &upload)).await,
+            Fence::Lease(token) => Box::pin(self.commit_leased(job, token, upload)).await,
             _ => self.send(job, fence, &upload).await,
         }
     }

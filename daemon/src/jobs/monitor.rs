@@ -114,7 +114,7 @@ impl Jobs {
         let is_cut_off = fitness.problem() == Some(&Problem::NoReplication);
         let problem = fitness.problem().map(ToString::to_string);
         drop(fitness);
-        lock(&self.outage).observe(circumstances.has_quorum && self.leader().is_some(), now);
+        lock(&self.outage).observe(self.leader().is_some(), now);
         let is_new = self.problem.send_if_modified(|old| std::mem::replace(old, problem.clone()) != problem);
         if is_new && is_cut_off && leads {
             // A firewall usually blocks only incoming packets. The followers then still get this leader's

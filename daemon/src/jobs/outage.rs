@@ -7,24 +7,28 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A lack of quorum that is shorter than this is an ordinary election, which must not delay a failover.
+/// A shorter time without a leader is an ordinary election, which must not delay a failover.
 const MIN_OUTAGE: Duration = Duration::from_secs(5);
 /// How long lease holders have to report after an outage.
 const GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Outage {
-    no_quorum_since: Option<Instant>,
+    no_leader_since: Option<Instant>,
     last_seen: Option<Instant>,
 }
 
 impl Outage {
     /// Records this host's current view of the cluster.
-    pub(super) fn observe(&mut self, has_quorum: bool, now: Instant) {
-        self.no_quorum_since = (!has_quorum).then(|| self.no_quorum_since.unwrap_or(now));
-        if self.no_quorum_since.is_some_and(|since| now - since >= MIN_OUTAGE) {
+    pub(super) fn observe(&mut self, has_leader: bool, now: Instant) {
+        self.no_leader_since = (!has_leader).then(|| self.no_leader_since.unwrap_or(now));
+        if self.is_ongoing(now) {
             self.record(now);
         }
+    }
+
+    pub(super) fn is_ongoing(&self, now: Instant) -> bool {
+        self.no_leader_since.is_some_and(|since| now - since >= MIN_OUTAGE)
     }
 
     /// Records that there is certainly an outage.

@@ -262,6 +262,50 @@ fn a_trainer_continues_without_a_quorum_and_its_checkpoint_is_stored_later() {
 }
 
 #[test]
+fn a_checkpoint_that_is_saved_on_a_signal_during_an_outage_is_stored_after_run_has_exited() {
+    let mut hosts = Hosts::running("");
+    let mut run = start(&hosts, 1, "--grace 3", PREEMPTIBLE);
+    take_pid(&hosts, 1, "pid");
+    hosts.daemons.retain(|host, _| *host == 1);
+    run.signal(Signal::TERM);
+    assert_eq!(run.wait().code(), Some(143));
+    hosts.start(2, "");
+    shows(&hosts, &json!({ "state": "stopped", "round": 1, "last_error": null }));
+}
+
+#[test]
+fn a_job_does_not_finish_before_a_put_that_is_under_way() {
+    let hosts = single();
+    let background = "head -c 9000000 /dev/urandom > ckpt/model; checkpoint-store put ckpt &
+        until ls -l /proc/$!/fd | grep -q socket: || [ ! -e /proc/$!/exe ]; do :; done";
+    let marker = r#"echo 2 > ckpt/model; touch "$CHECKPOINT_STORE_MARKER"; checkpoint-store finish"#;
+    for (round, (options, script)) in (1..).zip([("", background), ("--explicit-finish", marker)]) {
+        finishes(&hosts, &format!("--max-failures 1 {options}"), script);
+        shows(&hosts, &json!({ "state": "finished", "round": round }));
+        hosts.ok(1, "checkpoint-store resume --job j");
+    }
+}
+
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_read_only_folder_is_moved_aside_and_a_mount_point_gets_a_remedy() {
+    let hosts = single();
+    let run = "checkpoint-store run --job j --dir ckpt --max-failures 2";
+    // Without capabilities, root is bound by the modes of its files like any other user.
+    let unprivileged = "unshare --map-root-user setpriv --bounding-set -all";
+    let script = "sh -c 'mkdir ckpt/a ckpt/b; date > ckpt/b/file; chmod 555 ckpt/b; exit 1'";
+    hosts.exits(1, &format!("{unprivileged} {run} -- {script}"), 1, "moved the files");
+    let mounted = |options| {
+        format!(
+            "unshare --map-root-user --mount sh -c 'mount -t tmpfs none ckpt/a && {run} {options} -- true'"
+        )
+    };
+    hosts.exits(1, &mounted(""), 1, "leave it out with --exclude");
+    assert_eq!(hosts.ok(1, "ls ckpt.aside; stat -c %a ckpt/b"), "1\n555\n");
+    hosts.ok(1, &mounted("--exclude a"));
+}
+
+#[test]
 fn an_operator_sees_stops_resumes_and_deletes_a_job() {
     let hosts = Hosts::running("");
     let first = start(&hosts, 2, "", PREEMPTIBLE);

@@ -40,9 +40,12 @@ pub(super) fn uses_one_host(
     let words: Vec<&str> =
         text.split([' ', '\n', '\t', '=', '"', '\'']).filter(|word| !word.is_empty()).collect();
     let launcher = words.iter().position(|word| LAUNCHERS.contains(&word.rsplit('/').next().unwrap_or(word)));
-    let mut options = words[launcher.unwrap_or(words.len())..].windows(2);
-    let option =
-        options.find(|pair| HOST_OPTIONS.contains(&&*pair[0].replace('_', "-")) && is_several(pair[1]));
+    // The words after the script are its own options, and there `--num-nodes` may be the size of a graph.
+    let launched = &words[launcher.unwrap_or(words.len())..];
+    let launched = launched.split(|word| word.ends_with(".py")).next().unwrap_or_default();
+    let of_launcher = launched.windows(2).filter(|pair| HOST_OPTIONS.contains(&&*pair[0].replace('_', "-")));
+    let of_lightning = words.windows(2).filter(|pair| pair[0] == "--trainer.num_nodes");
+    let option = of_launcher.chain(of_lightning).find(|pair| is_several(pair[1]));
     let set =
         |name: &str| variable(name).filter(|count| is_several(count)).map(|count| format!("{name}={count}"));
     if let Some(sign) = option.map(|pair| pair.join(" ")).or_else(|| launcher.and(set("PET_NNODES"))) {
@@ -69,6 +72,8 @@ mod tests {
         for (command, environment, is_accepted) in [
             ("torchrun --standalone --nnodes=1 --nproc-per-node 8 train.py", "", true),
             ("python graph.py --num-nodes 500", "PET_NNODES=2", true),
+            ("torchrun --standalone graph.py --num_nodes 500", "", true),
+            ("python train.py fit --trainer.num_nodes=2", "", false),
             ("python train.py", "WORLD_SIZE=1 RANK=0", true),
             ("env/bin/torchrun --nnodes 2 train.py", "", false),
             ("python -m torch.distributed.run --nnodes=1:4 train.py", "", false),

@@ -35,7 +35,7 @@ use crate::BadInput;
 use crate::client::{Claim, Client, NoAnswer, Put, RETRY_INTERVAL, code_of, patiently};
 use crate::folder::Exclude;
 use crate::http::{CheckpointInfo, ClusterInfo, Code, FileInfo, size};
-use crate::jobs::{JobName, JobStatus, LeaseState, Terms};
+use crate::jobs::{JobName, JobState, JobStatus, LeaseState, Terms};
 
 /// The user's command creates this file to signal that its folder holds a complete checkpoint. `run` stores the
 /// folder and then removes the file. The name may end with `-` and the fencing token.
@@ -44,8 +44,10 @@ const MARKER_INTERVAL: Duration = Duration::from_millis(50);
 /// How long `run` waits after a failure before it requests the lease again, so that a standby host can get
 /// the lease first.
 const STANDBY_HEAD_START: Duration = Duration::from_secs(1);
-/// How long `run` tries to release the lease after a signal. Exiting ends the lease too, but as a failure.
+/// How long `run` waits for the release of the lease after a signal. The daemon then goes on alone.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The least progress timeout during a restore, whose work on the local disk the daemon does not see.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_SECONDS: f64 = 1e9;
 
 const AFTER_HELP: &str = "\
@@ -111,6 +113,18 @@ fn log(line: impl std::fmt::Display) {
 /// Returns the exit code that a shell reports for a process that has died of `signal`.
 fn exit_code(signal: Signal) -> u8 {
     128 + signal.as_raw() as u8
+}
+
+fn markers(token: u64) -> [String; 2] {
+    [MARKER.to_owned(), format!("{MARKER}-{token}")]
+}
+
+/// Waits until `run` has answered the markers of the command that has started this process.
+pub(super) async fn wait_for_markers(token: u64) {
+    let Some(dir) = std::env::var_os(DIR_VARIABLE).map(PathBuf::from) else { return };
+    while markers(token).iter().any(|marker| dir.join(marker).exists()) {
+        sleep(MARKER_INTERVAL).await;
+    }
 }
 
 /// Runs `work`, unless a signal stops `run` first.
@@ -289,6 +303,7 @@ impl Runner {
     /// assumes that it is restarting and keeps trying.
     async fn acquire(&self, lock: &Lock) -> anyhow::Result<Option<(Claim, u64)>> {
         let RunArgs { progress_timeout, lease_timeout, .. } = self.args;
+        let progress_timeout = progress_timeout.map(|limit| limit.max(RESTORE_TIMEOUT));
         let attempt = async || {
             // The daemon may have been replaced by one of another cluster.
             let owner = self.check_owner().await?;
@@ -323,9 +338,15 @@ impl Runner {
         }
     }
 
+    /// Returns the job's status, if a leader answers.
+    async fn status(&self) -> Option<JobStatus> {
+        let statuses = self.client.get::<Vec<JobStatus>>("/v1/status/jobs").await.ok()?;
+        statuses.into_iter().find(|status| status.job == *self.job())
+    }
+
     async fn explain_wait(&self) -> std::convert::Infallible {
-        let (job, statuses) = (self.job(), self.client.get::<Vec<JobStatus>>("/v1/status/jobs").await);
-        match statuses.unwrap_or_default().into_iter().find(|status| status.job == *job) {
+        let job = self.job();
+        match self.status().await {
             Some(JobStatus { host: Some(host), .. }) => {
                 log(format_args!("waiting for the lease of job {job}, which runs on node {host}"));
             }
@@ -351,6 +372,11 @@ impl Runner {
                 Ok(restored) => restored?,
                 Err(signal) => return Ok(Outcome::Signalled(signal)),
             };
+            if let Some(limit) = self.args.progress_timeout {
+                let (path, body) =
+                    (format!("progress?lease={token}"), json!({ "progress_timeout_s": limit.as_secs_f64() }));
+                self.call::<()>(Method::POST, &path, body).await?;
+            }
             let process = Process::spawn(&self.args.command, &self.environment(token, *round), &lock.tag)?;
             match self.supervise(process, &mut claim, token, lock, signals).await? {
                 Outcome::Completed => match unless_stopped(signals, self.finish(token)).await {
@@ -381,7 +407,8 @@ impl Runner {
         let released = unless_stopped(signals, release).await;
         if !matches!(released, Ok(Ok(Ok(())))) {
             log(format_args!(
-                "warning: the cluster does not answer, so the last checkpoint may be only in {}",
+                "warning: the cluster does not answer, so the last checkpoint may be only on this host. Keep its \
+                 daemon running until it can replicate it, or keep {}",
                 self.args.dir.display()
             ));
         }
@@ -502,12 +529,21 @@ impl Runner {
         }
         process.kill(&lock.tag).await?;
         has_exited.set(true);
-        Ok(unless_stopped(signals, storing).await.map_or_else(Outcome::Signalled, |()| stopping.outcome()))
+        let conclude = async {
+            storing.await;
+            // The news that the command has finished the job may still be on its way.
+            if stopping.has_lease() && self.status().await.is_some_and(|job| job.state == JobState::Finished)
+            {
+                stopping.on_lease(LeaseState::Finished, Instant::now());
+            }
+            stopping.outcome()
+        };
+        Ok(unless_stopped(signals, conclude).await.unwrap_or_else(Outcome::Signalled))
     }
 
     /// Stores the folder whenever the command creates a marker, until the command `has_exited`.
     async fn store_on_request(&self, token: u64, has_exited: &Cell<bool>) {
-        let markers = [MARKER.to_owned(), format!("{MARKER}-{token}")];
+        let markers = markers(token);
         loop {
             let is_last = has_exited.get();
             if markers.iter().any(|marker| self.dir.path.join(marker).exists()) {
@@ -551,7 +587,7 @@ impl Runner {
     async fn finish(&self, token: u64) -> anyhow::Result<()> {
         let path = format!("finish?lease={token}");
         match self.call::<()>(Method::POST, &path, json!({})).await {
-            // The command's last put has failed. Its files no longer change, so this one may succeed.
+            // The command's last put has failed or was cut off. Its files no longer change, so this one may succeed.
             Err(error) if code_of(&error) == Some(Code::Refused) => {
                 let unsaved = |error| {
                     format!(

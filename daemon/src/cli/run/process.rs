@@ -137,7 +137,7 @@ impl Process {
         let (socket, theirs) = UnixStream::pair()?;
         // This path works even if the program's file was replaced by an upgrade.
         let mut keeper = Command::new("/proc/self/exe");
-        keeper.arg0(KEEPER_NAME.to_str()?).args([KEEPER_COMMAND, "--"]).args(command).process_group(0);
+        keeper.arg0(KEEPER_NAME.to_str()?).args([KEEPER_COMMAND, "--"]).args(command);
         keeper
             .envs(environment.iter().cloned())
             .env(TAG_VARIABLE, tag)
@@ -174,6 +174,8 @@ impl Process {
 
 /// Runs the keeper, whose standard input is its socket to `run`.
 pub(in crate::cli) async fn keep(command: Vec<OsString>) -> anyhow::Result<()> {
+    // Without a controlling terminal, a command that asks for a password fails instead of being suspended.
+    process::setsid()?;
     process::set_child_subreaper(Some(process::getpid()))?;
     rustix::thread::set_name(KEEPER_NAME)?;
     // Survive the signals that systemd and Slurm send to every process of a job.

@@ -11,6 +11,9 @@ use crate::jobs::{LeaseState, NO_PROGRESS, RELEASED};
 
 /// How long the processes that a command has left may take to exit, unless the command was told to stop.
 const LEFTOVER_GRACE: Duration = Duration::from_secs(5);
+/// An exit within this time after SIGHUP or SIGUSR1/2, or within the grace period, is a reaction to that signal.
+/// Schedulers send such a notice minutes before they stop a job.
+const NOTICE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Why this host no longer runs the command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,11 +98,11 @@ impl Stopping {
     /// shell script that has died of the signal.
     pub(super) fn on_exit(&mut self, status: ExitStatus, now: Instant) -> Option<Signal> {
         self.status = Some(status);
-        if let Some((signal, at)) =
-            self.notice.filter(|(_, at)| self.signal.is_none() && now < *at + self.grace)
+        if let Some((signal, _)) =
+            self.notice.filter(|(_, at)| self.signal.is_none() && now < *at + self.grace.max(NOTICE_PERIOD))
         {
             self.signal = Some(signal);
-            self.stop(signal, at);
+            self.stop(signal, now);
         }
         self.deadline.get_or_insert(now + self.grace.min(LEFTOVER_GRACE));
         Some(self.signal.unwrap_or(Signal::TERM))
@@ -137,9 +140,9 @@ mod tests {
     const GRACE: Duration = Duration::from_secs(30);
 
     #[test]
-    fn an_exit_counts_as_a_reaction_to_a_notice_only_within_the_grace_period() {
+    fn an_exit_counts_as_a_reaction_to_a_notice_only_for_a_while() {
         for (after, outcome) in
-            [(GRACE / 2, Outcome::Signalled(Signal::USR1)), (GRACE * 2, Outcome::Completed)]
+            [(GRACE * 4, Outcome::Signalled(Signal::USR1)), (NOTICE_PERIOD, Outcome::Completed)]
         {
             let (mut stopping, now) = (Stopping::new(GRACE, false), Instant::now());
             assert_eq!(

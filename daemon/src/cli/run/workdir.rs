@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
 use std::io::{self, BufRead as _, BufReader, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -16,6 +16,7 @@ use crate::jobs::JobName;
 const OWNER_FILE: &str = ".checkpoint-job";
 /// The folder inside the command's folder into which a checkpoint is downloaded.
 const STAGING: &str = ".checkpoint-restore";
+const OWNER_WRITE: u32 = 0o200;
 
 /// The job whose checkpoints a folder holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +56,8 @@ struct Swap<'a> {
     staged: &'a Path,
     aside: PathBuf,
     renames: Vec<(PathBuf, PathBuf)>,
+    /// The folders that their owner may not write to, and so cannot rename or change, with their modes.
+    read_only: Vec<(PathBuf, u32)>,
     /// The stored times of the folders that stay in place.
     times: Vec<(PathBuf, SystemTime)>,
 }
@@ -122,7 +125,14 @@ impl Workdir {
     pub(super) fn replace(&self, staged: &Path) -> io::Result<Option<PathBuf>> {
         let number = self.aside_folders().last().map_or(1, |(number, _)| number + 1);
         let aside = self.aside.join(number.to_string());
-        let mut swap = Swap { workdir: self, staged, aside, renames: Vec::new(), times: Vec::new() };
+        let mut swap = Swap {
+            workdir: self,
+            staged,
+            aside,
+            renames: Vec::new(),
+            read_only: Vec::new(),
+            times: Vec::new(),
+        };
         swap.plan(Path::new(""))?;
         swap.apply()?;
         Ok(swap.aside.exists().then_some(swap.aside))
@@ -166,7 +176,11 @@ impl Swap<'_> {
             };
             if exclude.matches(&path) {
                 staying.push(entry.file_name());
-            } else if old.is_dir() && new.as_ref().map_or_else(has_excluded, Metadata::is_dir) {
+                continue;
+            } else if old.is_dir() && old.mode() & OWNER_WRITE == 0 {
+                self.read_only.push((entry.path(), old.mode()));
+            }
+            if old.is_dir() && new.as_ref().map_or_else(has_excluded, Metadata::is_dir) {
                 self.times.extend(new.and_then(|new| new.modified().ok()).map(|time| (entry.path(), time)));
                 self.plan(&path)?;
                 staying.push(entry.file_name());
@@ -187,12 +201,26 @@ impl Swap<'_> {
     }
 
     fn apply(&self) -> io::Result<()> {
+        let set_modes = |extra| {
+            for (folder, mode) in &self.read_only {
+                // If this fails, so does the rename, with a better message.
+                let _ = fs::set_permissions(folder, fs::Permissions::from_mode(mode | extra));
+            }
+        };
+        set_modes(OWNER_WRITE);
         for (done, (from, to)) in self.renames.iter().enumerate() {
             let renamed = to.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::rename(from, to));
             if let Err(error) = renamed {
                 self.renames[..done].iter().rev().for_each(|(from, to)| _ = fs::rename(to, from));
+                set_modes(0);
+                // Remove the folders that were created for the renames, so that they do not count as moved aside.
+                let parents = self.renames[..=done].iter().flat_map(|(_, to)| to.ancestors().skip(1));
+                let mut created: Vec<_> =
+                    parents.filter(|parent| parent.starts_with(&self.workdir.aside)).collect();
+                created.sort();
+                created.into_iter().rev().for_each(|folder| _ = fs::remove_dir(folder));
                 return Err(io::Error::other(format!(
-                    "cannot move {} to {}: {error}",
+                    "cannot move {} to {} ({error}); move it yourself, or leave it out with --exclude",
                     from.display(),
                     to.display()
                 )));
