@@ -5,6 +5,7 @@ use std::fs;
 use std::io::Read as _;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
@@ -237,6 +238,27 @@ fn a_leader_with_a_frozen_file_system_gives_up_leadership_and_its_lease() {
     hosts.ok(1, "fsfreeze --unfreeze store");
     hosts.logs(1, "this host can store checkpoints again");
     hosts.ok(1, "checkpoint-store status --wait 60");
+}
+
+/// Such a host writes a test page only once a minute, so its test writes of zero bytes must find the fault.
+#[test]
+#[ignore = "needs root and a loop device"]
+fn an_idle_follower_reports_a_frozen_file_system_within_15_seconds() {
+    let hosts = Hosts::three("");
+    hosts.ok(1, "truncate -s 64M image && mkfs.ext4 -q image && mkdir store && mount -o loop image store");
+    let serve = |host| format!("checkpoint-store serve --listen $CHECKPOINT_STORE_URL --node {host}");
+    let _daemons = [1, 2, 3].map(|host| hosts.spawn(host, &serve(host), "serve.log"));
+    let _volume = Volume(&hosts, 1);
+    (1..=3).for_each(|host| hosts.logs(host, "healthy"));
+    hosts.lead(2);
+    // A pending write of the store would find the fault too. Those are flushed within 5 s.
+    let is_idle = || hosts.ok(1, "find store/node-1.redb -newermt '6 seconds ago'").is_empty();
+    wait_for("an idle store", || is_idle().then_some(()));
+
+    hosts.ok(1, "fsfreeze --freeze store");
+    let frozen = Instant::now();
+    hosts.logs(1, "the disk of store/node-1.redb does not respond");
+    assert!(frozen.elapsed() < Duration::from_secs(15), "{:?}", frozen.elapsed());
 }
 
 /// Returns a UDP port P such that both P and P + 1 are free, as a host needs.
