@@ -99,6 +99,15 @@ class LeaseTest(DaemonTest):
             self.assertGreater(again.token, lease.token)
             store.put(1, b"one")
 
+    def test_a_lease_outlasts_a_suspended_daemon(self) -> None:
+        cluster = self.enterContext(Cluster(1))
+        store, silence_s = cluster.store("plates"), 1.0
+        with patch("checkpoint_store.lease.SILENCE_S", silence_s), store.acquire():
+            cluster.process(1).send_signal(signal.SIGSTOP)
+            time.sleep(2 * silence_s)  # The length of the fault.
+            cluster.process(1).send_signal(signal.SIGCONT)
+            store.put(1, b"one")
+
     def test_a_lease_beyond_the_limit_of_its_host_is_refused(self) -> None:
         cluster = self.enterContext(Cluster(1))
         for _ in range(256):

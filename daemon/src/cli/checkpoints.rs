@@ -189,6 +189,14 @@ impl PutArgs {
         let (client, job, bar) = (self.job.connection.client(), &self.job.job, progress_bar());
         let put = Put { round: self.round, lease: self.job.lease(), metric: self.metric };
         let exclude = self.exclude.with_environment()?;
+        // torchrun sets this for its workers, so it is found even if `run` could not see it in a script.
+        if let Some(hosts) =
+            std::env::var("GROUP_WORLD_SIZE").ok().filter(|hosts| put.lease.is_some() && hosts != "1")
+        {
+            bail!(BadInput(format!(
+                "torchrun has {hosts} nodes (GROUP_WORLD_SIZE), which could resume from different steps after a failure; train on one host"
+            )));
+        }
         if let Some(dir) = std::env::var_os(DIR_VARIABLE).filter(|_| put.lease.is_some())
             && self.path.canonicalize().ok() != Path::new(&dir).canonicalize().ok()
         {

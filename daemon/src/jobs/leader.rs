@@ -372,7 +372,15 @@ impl Leader {
                 Some((id, state))
             }
         };
-        join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect()
+        let answers: BTreeMap<_, _> =
+            join_all(report.claims.into_iter().map(decide)).await.into_iter().flatten().collect();
+        // A new holder may release its lease before its host reports again, and must not look like a standby then.
+        for claim in lock(&self.hosts).get_mut(&from).into_iter().flat_map(|(report, _)| &mut report.claims) {
+            if let Some(LeaseState::Held { token, .. }) = answers.get(&claim.id) {
+                claim.token = Some(*token);
+            }
+        }
+        answers
     }
 
     fn known_answer(&self, from: NodeId, claim: &Claim) -> Option<LeaseState> {

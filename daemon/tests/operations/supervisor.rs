@@ -223,9 +223,9 @@ fn a_put_that_would_break_the_next_start_is_refused() {
     let script = "try() { checkpoint-store put $1; echo $? >> codes; }
         try ckpt; mkdir ckpt/checkpoint-500 other; date | tee other/a ckpt/checkpoint-500/a > ckpt/model.pt
         try ckpt/model.pt; try ckpt/checkpoint-500; try other
-        (unset CHECKPOINT_STORE_DIR; try ckpt/model.pt); try ./ckpt/";
+        (unset CHECKPOINT_STORE_DIR; try ckpt/model.pt); (export GROUP_WORLD_SIZE=2; try ckpt); try ./ckpt/";
     finishes(&hosts, "", script);
-    assert_eq!(hosts.read(1, "codes"), "2\n2\n2\n2\n2\n0\n");
+    assert_eq!(hosts.read(1, "codes"), "2\n2\n2\n2\n2\n2\n0\n");
     shows(&hosts, &json!({ "round": 1 }));
 }
 

@@ -10,6 +10,7 @@ import filecmp
 import json
 import logging
 import math
+import shutil
 import signal
 import tempfile
 import time
@@ -36,6 +37,8 @@ STATE_FILE = "trainer_state.json"
 OWN_FILE = "checkpoint_store.json"
 # The folder in `output_dir` for local checkpoints that the store does not have. `push_to_hub` ignores such a name.
 ASIDE_FOLDER = "_set-aside"
+# How many of the newest folders in it are kept. The largest is kept too, as by `checkpoint-store run`.
+KEPT_ASIDE = 3
 
 _log = logging.getLogger("checkpoint_store")
 
@@ -178,6 +181,7 @@ class _Uploader(TrainerCallback):
             for folder in folders:
                 folder.rename(aside / folder.name)
             _log.warning("moved %s to %s, because the store does not have them", ", ".join(sorted(folder.name for folder in folders)), aside)
+            _prune(aside.parent)
 
     @contextmanager
     def resuming_streams(self) -> Iterator[None]:
@@ -307,6 +311,15 @@ class _Uploader(TrainerCallback):
 
 def _state(folder: Path) -> Any:
     return json.loads((folder / STATE_FILE).read_text())
+
+
+def _prune(aside: Path) -> None:
+    folders = sorted(aside.glob("[0-9]*T*Z-*"), key=lambda folder: folder.stat().st_mtime_ns)
+    largest = max(folders, key=lambda folder: sum(path.lstat().st_size for path in folder.rglob("*")))
+    for folder in folders[:-KEPT_ASIDE]:
+        if folder != largest:
+            shutil.rmtree(folder, ignore_errors=True)
+            _log.warning("deleted %s; only the %s newest such folders and the largest are kept", folder, KEPT_ASIDE)
 
 
 def _missing_files(folder: Path) -> str:

@@ -98,6 +98,8 @@ class Lease:
                     for state in states:
                         deadline = Deadline(transport.timeout_s)
                         if state["state"] == "held":
+                            # A silent daemon may only be suspended, which is no reason to stop training.
+                            sock.settimeout(None)
                             lease = cls(job, transport, flush, state["token"], sock, interval_s)
                             lease.stop_requested = state.get("stop", False)
                             threading.Thread(target=lease._watch, args=(states,), name="checkpoint-store lease", daemon=True).start()

@@ -8,6 +8,7 @@ import logging
 import multiprocessing
 import os
 import runpy
+import shutil
 import signal
 import tempfile
 import time
@@ -534,6 +535,15 @@ class HuggingFaceTest(Adapter):
         [aside] = (output / "_set-aside").iterdir()
         self.assertIn(f"moved checkpoint-16 to {aside}", logs.output[0])
         self.assertEqual({name: (aside / name).read_bytes() for name in before}, before)
+        # Later failures leave only small folders, which must not push that one out.
+        for number in range(5):
+            (aside.parent / f"2000T00Z-{number}").mkdir()
+        (output / "checkpoint-99").mkdir()
+        with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(Killed):
+            self.train(self.store, kill_at(3), output_dir=str(output))
+        self.assertEqual((aside.exists(), len(list(aside.parent.iterdir()))), (True, 4))
+        for small in set(aside.parent.iterdir()) - {aside}:
+            shutil.rmtree(small)
         # A folder that the store has is not kept twice.
         with self.assertNoLogs("checkpoint_store", "WARNING"), self.assertRaises(Killed):
             self.train(self.store, kill_at(3), output_dir=str(output))
