@@ -150,6 +150,9 @@ pub struct Catalog {
     /// The time of the last put, in seconds since 1970, or 0 if it is unknown.
     #[serde(default, skip_serializing_if = "is_default")]
     pub put_unix_s: u64,
+    /// The time and version of the first put since the job was created or deleted.
+    #[serde(default)]
+    pub first_put: (u64, u64),
     /// The retained checkpoints, newest first.
     pub checkpoints: Vec<Stored>,
 }
@@ -205,7 +208,14 @@ impl Versioned for Catalog {
 
 impl Catalog {
     pub(super) fn empty(job: JobName) -> Self {
-        Self { job, version: 0, retention: Retention::default(), put_unix_s: 0, checkpoints: Vec::new() }
+        Self {
+            job,
+            version: 0,
+            retention: Retention::default(),
+            put_unix_s: 0,
+            first_put: (0, 0),
+            checkpoints: Vec::new(),
+        }
     }
 
     /// Returns the newest catalog of each job in `records`, sorted by job name. `records` must be ordered
@@ -282,6 +292,9 @@ impl Catalog {
                         Stored { round, epoch, content, metric, pinned: false, replicas: Vec::new() };
                     next.checkpoints.insert(0, stored);
                     next.put_unix_s = unix_s;
+                    if newest == 0 {
+                        next.first_put = (unix_s, self.version);
+                    }
                 }
                 next.version = self.version + (round - newest);
             }

@@ -109,6 +109,7 @@ impl Leader {
             let claimants = self.claimants(&name);
             JobStatus {
                 round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
+                lineage: catalog.map(|catalog| format!("{}-{}", catalog.first_put.0, catalog.first_put.1)),
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
                 ..lease.describe(name, self.is_held(&lease), &claimants, job.error_of(&lease))
             }

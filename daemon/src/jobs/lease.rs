@@ -72,12 +72,12 @@ impl JobState {
     /// All states.
     pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
 
-    /// Returns the state of `job` if no trainer runs, given the `records` of a store, oldest first.
+    /// Returns the [lasting](JobStatus::lasting_state) state of `job`, given the `records` of a store, oldest first.
     pub(crate) fn recorded(job: &JobName, records: &[&Record]) -> Self {
         let slot = job.lease_slot();
         let lease =
             records.iter().rfind(|record| record.id.slot == slot).and_then(|record| Lease::of(record));
-        lease.unwrap_or_default().describe(job.clone(), false, &[], None).state
+        lease.unwrap_or_default().describe(job.clone(), false, &[], None).lasting_state()
     }
 }
 
@@ -116,6 +116,19 @@ pub struct JobStatus {
     pub restarts: u64,
     /// The most recent failure of a trainer or of a save.
     pub last_error: Option<String>,
+    /// Identifies the job's first checkpoint, and so tells the job from a deleted one of the same name.
+    pub lineage: Option<String>,
+}
+
+impl JobStatus {
+    /// Returns the state that the job would keep in another cluster: whether a trainer may start.
+    pub(crate) fn lasting_state(&self) -> JobState {
+        match self.state {
+            JobState::Finished => JobState::Finished,
+            _ if self.needs_resume => JobState::Stopped,
+            _ => JobState::Waiting,
+        }
+    }
 }
 
 /// How a holder ends its lease.
@@ -341,6 +354,7 @@ impl Lease {
             host: self.holder().filter(|_| is_alive).map(|holder| holder.node),
             standbys,
             round: None,
+            lineage: None,
             checkpoint_age_s: None,
             restarts: self.starts.saturating_sub(1),
             last_error: self.last_error(is_alive, reported),

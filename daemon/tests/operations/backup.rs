@@ -147,6 +147,30 @@ fn a_backup_is_not_harmed_by_an_empty_or_restarted_cluster_and_harms_no_other_fo
 }
 
 #[test]
+fn a_job_that_was_deleted_and_has_started_anew_never_replaces_its_backup() {
+    let hosts = Hosts::single();
+    for rounds in ["1 2", "3 4 5"] {
+        put(&hosts, 1, rounds);
+        hosts.ok(1, BACKUP);
+    }
+    hosts.ok(1, "checkpoint-store rm --job a");
+    put(&hosts, 1, "1 9");
+    hosts.exits(1, BACKUP, 1, "cannot replace the backup's rounds 5, 4");
+}
+
+#[test]
+fn a_preempted_job_needs_no_resume_after_a_restore() {
+    let mut hosts = Hosts::single();
+    hosts.start_alone(2);
+    let script = "date > ckpt/model; checkpoint-store put ckpt";
+    let run = "checkpoint-store run --job a --dir ckpt --explicit-finish --max-failures 1";
+    hosts.exits(1, &format!("{run} -- sh -c '{script}'"), 1, "not finished");
+    hosts.ok(1, BACKUP);
+    hosts.ok(2, RESTORE);
+    assert_eq!([1, 2].map(|host| state(&hosts, host, "a")), ["stopped", "waiting"]);
+}
+
+#[test]
 fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     let mut hosts = Hosts::single();
     hosts.start_alone(2);

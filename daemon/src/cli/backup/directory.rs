@@ -40,8 +40,8 @@ pub(super) struct Manifest {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Job {
-    /// The id of the cluster from which the job was copied, unless it came from a stopped store.
-    pub(super) cluster: Option<String>,
+    /// Identifies the job's cluster and its first checkpoint there, unless it came from a stopped store.
+    pub(super) lineage: Option<String>,
     pub(super) state: JobState,
     pub(super) retention: Retention,
     /// Newest first.

@@ -43,13 +43,13 @@ pub(super) struct BackupArgs {
 }
 
 /// Returns whether `new` continues the training in `old`, so that it may replace `old` in a backup. A job that
-/// restarted in an empty cluster, or lost rounds in a recovery, does not.
+/// was deleted, restarted in an empty cluster, or lost rounds in a recovery, does not.
 fn continues(new: &Job, old: &Job) -> bool {
     let newest = |job: &Job| job.checkpoints.first().map(|checkpoint| checkpoint.round);
     let is_shared = |checkpoint: &Checkpoint| checkpoint.is_among(&new.checkpoints);
-    let is_same_cluster = new.cluster.is_some() && new.cluster == old.cluster;
+    let is_same_job = new.lineage.is_some() && new.lineage == old.lineage;
     old.checkpoints.first().is_none_or(is_shared)
-        || (newest(new) > newest(old) && (is_same_cluster || old.checkpoints.iter().any(is_shared)))
+        || (newest(new) > newest(old) && (is_same_job || old.checkpoints.iter().any(is_shared)))
 }
 
 fn rounds(checkpoints: &[Checkpoint]) -> String {

@@ -14,15 +14,14 @@ use crate::http::{CheckpointInfo, ClusterInfo, Code};
 use crate::jobs::{Catalog, JobName, JobState, JobStatus};
 
 pub(super) enum Origin {
-    Cluster { client: Client, id: String, states: BTreeMap<JobName, JobState> },
+    Cluster { client: Client, id: String, jobs: Vec<JobName> },
     Store { survivor: Box<Survivor>, catalogs: BTreeMap<JobName, Catalog> },
 }
 
-/// Returns the state of every job. Fails unless a leader with a quorum answers, so the
-/// result is not stale.
-pub(super) async fn job_states(client: &Client) -> anyhow::Result<BTreeMap<JobName, JobState>> {
+/// Returns the status of every job. Fails unless a leader with a quorum answers, so the result is not stale.
+pub(super) async fn statuses(client: &Client) -> anyhow::Result<BTreeMap<JobName, JobStatus>> {
     let statuses: Vec<JobStatus> = patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await?;
-    Ok(statuses.into_iter().map(|status| (status.job, status.state)).collect())
+    Ok(statuses.into_iter().map(|status| (status.job.clone(), status)).collect())
 }
 
 /// Returns the retained checkpoints of `job`, newest first.
@@ -34,13 +33,13 @@ pub(super) async fn checkpoints(client: &Client, job: &JobName) -> anyhow::Resul
 
 impl Origin {
     pub(super) async fn cluster(client: Client) -> anyhow::Result<Self> {
-        let states = job_states(&client).await.map_err(|error| match code_of(&error) {
+        let statuses = statuses(&client).await.map_err(|error| match code_of(&error) {
             Some(_) => error
                 .context("a backup needs a leader; to copy only what this host has, stop it and use --store"),
             None => error,
         })?;
         let id = client.get::<ClusterInfo>("/v1/cluster").await?.id;
-        Ok(Self::Cluster { client, id, states })
+        Ok(Self::Cluster { client, id, jobs: statuses.into_keys().collect() })
     }
 
     /// Reads the store in the folder `path`, or the one whose database is the file `path`, without changing it.
@@ -81,25 +80,21 @@ impl Origin {
 
     pub(super) fn jobs(&self) -> Vec<JobName> {
         match self {
-            Self::Cluster { states, .. } => states.keys().cloned().collect(),
+            Self::Cluster { jobs, .. } => jobs.clone(),
             Self::Store { catalogs, .. } => catalogs.keys().cloned().collect(),
         }
     }
 
     /// Describes `job` as it is now. A job that does not exist has no checkpoints.
     pub(super) async fn describe(&self, job: &JobName) -> anyhow::Result<Job> {
-        // Only these two states outlast the hosts.
-        let lasting = |state: Option<JobState>| {
-            state
-                .filter(|state| matches!(state, JobState::Stopped | JobState::Finished))
-                .unwrap_or(JobState::Waiting)
-        };
         Ok(match self {
-            Self::Cluster { client, id, states } => {
+            Self::Cluster { client, id, .. } => {
                 let path = format!("/v1/jobs/{job}/retention");
+                // The state is read first, so that a finished job has its last round.
+                let status = statuses(client).await?.remove(job);
                 Job {
-                    cluster: Some(id.clone()),
-                    state: lasting(states.get(job).copied()),
+                    state: status.as_ref().map_or(JobState::Waiting, JobStatus::lasting_state),
+                    lineage: status.and_then(|status| Some(format!("{id}-{}", status.lineage?))),
                     retention: patiently(PATIENCE, async || client.get(&path).await).await?,
                     checkpoints: checkpoints(client, job).await?,
                 }
@@ -107,8 +102,8 @@ impl Origin {
             Self::Store { survivor, catalogs } => {
                 let catalog = catalogs.get(job);
                 Job {
-                    cluster: None,
-                    state: lasting(Some(JobState::recorded(job, &survivor.records()))),
+                    lineage: None,
+                    state: JobState::recorded(job, &survivor.records()),
                     retention: catalog.map(|catalog| catalog.retention).unwrap_or_default(),
                     checkpoints: catalog
                         .into_iter()

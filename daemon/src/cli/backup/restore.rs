@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::directory::{Checkpoint, Directory, Job};
-use super::origin::{checkpoints, job_states};
+use super::origin::{checkpoints, statuses};
 use super::rounds;
 use crate::BadInput;
 use crate::cli::{Connection, PATIENCE, progress_bar, say};
@@ -41,14 +41,18 @@ impl RestoreArgs {
         jobs.retain(|name, _| self.jobs.is_empty() || self.jobs.contains(name));
         let client = self.connection.client();
         // Fail early if there is no cluster, because the verification reads the whole backup.
-        job_states(&client).await?;
+        statuses(&client).await?;
         for (name, job) in &mut jobs {
             for checkpoint in std::mem::take(&mut job.checkpoints) {
                 let round = checkpoint.round;
                 match directory.source(name, &checkpoint).and_then(|source| source.verify()) {
                     Ok(()) => job.checkpoints.push(checkpoint),
                     Err(error) if self.skip_damaged => {
-                        eprintln!("job {name}: skipping round {round}: {error:#}")
+                        eprintln!("job {name}: skipping round {round}: {error:#}");
+                        // An earlier round must not pass for the result of a finished job.
+                        if job.checkpoints.is_empty() && job.state == JobState::Finished {
+                            job.state = JobState::Stopped;
+                        }
                     }
                     Err(error) => bail!(BadInput(format!(
                         "round {round} of job {name} is damaged: {error:#}. Nothing was restored; copy the backup \
@@ -63,7 +67,7 @@ impl RestoreArgs {
             BadInput(format!("{shown} has no intact checkpoints; name another backup"))
         );
 
-        let (states, mut plan) = (job_states(&client).await?, Vec::new());
+        let (states, mut plan) = (statuses(&client).await?, Vec::new());
         for (name, job) in &jobs {
             let present = checkpoints(&client, name).await?;
             let remedy = "Nothing was restored; select other jobs with --job, or";
@@ -79,7 +83,7 @@ impl RestoreArgs {
             }
             let newest = present.first().map(|checkpoint| checkpoint.round);
             let is_complete = newest >= job.checkpoints.first().map(|checkpoint| checkpoint.round);
-            match states.get(name) {
+            match states.get(name).map(|status| &status.state) {
                 // An interrupted restore leaves the job stopped, so any other state is the job's own.
                 Some(state) if is_complete && *state != JobState::Stopped => {
                     say(format_args!("job {name}: already restored, and {state}"));
