@@ -14,7 +14,7 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -71,7 +71,7 @@ def train(
         trainer.add_callback(uploader)
         output: TrainOutput
         try:
-            with uploader.resuming_streams():
+            with uploader.resuming_streams(), _reporting_skipped_batches(trainer, turn.progress):
                 output = trainer.train(**kwargs)
         except _NothingLeft:
             if args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
@@ -101,6 +101,31 @@ def _remove_jit_checkpoints(trainer: Trainer) -> Any:
     return None
 
 
+@contextmanager
+def _reporting_skipped_batches(trainer: Any, progress: Callable[[], None]) -> Iterator[None]:
+    """Report progress while a resumed Trainer reads the batches of a stream that it has already trained. No callback runs then."""
+    resume = getattr(trainer, "get_resumed_dataloader", None)
+
+    def report(batch: Any) -> Any:
+        progress()
+        return batch
+
+    def resume_and_report(*args: Any, **kwargs: Any) -> Any:
+        assert resume is not None
+        loader = resume(*args, **kwargs)
+        # Accelerate's loader drops the skipped batches, so only the one inside it sees them.
+        if (inner := getattr(loader, "base_dataloader", None)) is not None:
+            kind = type(inner)
+            inner.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda self: map(report, kind.__iter__(self))})
+        return loader
+
+    trainer.get_resumed_dataloader = resume_and_report
+    try:
+        yield
+    finally:
+        del trainer.get_resumed_dataloader
+
+
 class _NothingLeft(Exception):
     """Raised to leave `Trainer.train()` after it has loaded the checkpoint, if nothing is left to train.
 
@@ -123,11 +148,14 @@ class _Uploader(TrainerCallback):
         self._is_stream = False
         self._between_epochs = False
         self._stop_reason = 0
+        # What the restored checkpoint has recorded of `Turn.early_stop()`.
+        self._early_stop: object = None
+        self._has_saved_end = False
 
     def restore(self, keep_local: bool) -> Path | None:
         """Download the newest checkpoint, and return its folder. With `keep_local`, a new job starts from local files."""
         self._turn.step, own = self._turn.ranks.first(lambda: self._restore(keep_local))
-        self._position = own.get("position")
+        self._position, self._early_stop = own.get("position"), own.get("early_stop")
         return self._folder(self._turn.step) if self._turn.step else None
 
     def _restore(self, keep_local: bool) -> tuple[int, dict[str, Any]]:
@@ -205,7 +233,7 @@ class _Uploader(TrainerCallback):
             del trainer._init_training_state
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        if not self._turn.training or state.global_step >= state.max_steps:
+        if not self._turn.training or state.global_step >= state.max_steps or self._turn.has_stopped_early(self._early_stop, state.max_steps):
             raise _NothingLeft
         self._is_stream = not has_length(kwargs["train_dataloader"])
         if self._is_stream and args.save_strategy == "epoch":
@@ -241,26 +269,39 @@ class _Uploader(TrainerCallback):
     def on_epoch_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._between_epochs = not control.should_training_stop
         self._stop_reason = self._turn.stop_reason()
-        # A job that is stopped early must also save its last step.
-        if control.should_training_stop and state.global_step > self._turn.step:
-            control.should_save = True
+        self._save_end(state, control)
         self._before_save(control)
+
+    def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._save_end(state, control)
+
+    def _save_end(self, state: TrainerState, control: TrainerControl) -> None:
+        """A job that is stopped early must also save its last step, and that decision."""
+        if control.should_training_stop and self._is_unsaved(state, control):
+            control.should_save = True
+
+    def _is_unsaved(self, state: TrainerState, control: TrainerControl) -> bool:
+        """The Trainer can save the last step of an epoch twice. That is only news if it has decided to stop in between."""
+        return bool(state.global_step > self._turn.step or (state.global_step and control.should_training_stop and not self._has_saved_end))
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         turn, step = self._turn, state.global_step
-        # Upload each step only once. The Trainer can save the last step of an epoch twice.
-        if step > turn.step:
+        if self._is_unsaved(state, control):
+            self._has_saved_end = control.should_training_stop
+            early_stop = turn.early_stop(state.max_steps)
             # Every process writes a part of the folder.
             turn.ranks.gather(None)
             previous_best = self._best_round
             if _step_of(state.best_model_checkpoint) == step:
                 self._best_round = turn.next_round(step)
             try:
-                turn.ranks.first(lambda: self._complete(args, state))
+                turn.ranks.first(lambda: self._complete(args, state, early_stop if control.should_training_stop else None))
             except (Refused, OSError) as error:
                 turn.skip(step, error)
             else:
-                turn.upload(step, self._folder(step), partial(self._pin, previous_best))
+                # Pin a new best round at once. After an outage, two newer rounds can arrive before a later attempt succeeds.
+                new_best = self._best_round if self._best_round != previous_best else None
+                turn.upload(step, self._folder(step), partial(self._pin, previous_best), partial(self._pin, new_best))
         if control.should_training_stop:
             # The Trainer may delete this folder when it ends. If the upload fails again, `finish()` reports that.
             with suppress(DiskFull, Unavailable, OSError):
@@ -268,14 +309,14 @@ class _Uploader(TrainerCallback):
         elif self._stop_reason:
             turn.stop(self._stop_reason)
 
-    def _complete(self, args: TrainingArguments, state: TrainerState) -> None:
+    def _complete(self, args: TrainingArguments, state: TrainerState, early_stop: object) -> None:
         """Check that the Trainer could resume from the folder that it has saved, and add this adapter's file."""
         folder = self._folder(state.global_step)
         if missing := _missing_files(folder):
             raise Refused(f"{folder} lacks {missing}: remove the adapter, and start the script with `checkpoint-store run`")
         for name in ("optimizer.pt", "scheduler.pt"):
             require_loadable(folder / name)
-        own: dict[str, Any] = {"best_round": self._best_round}
+        own: dict[str, Any] = {"best_round": self._best_round, "early_stop": early_stop}
         if self._is_stream:
             # Without a length, the Trainer counts an epoch as `max_steps` steps.
             epochs = state.epoch or 0.0
@@ -302,7 +343,10 @@ class _Uploader(TrainerCallback):
         with suppress(StoreError):
             self._pins.pin(best)
             previous, self._pinned = self._pinned, best
-            if previous is not None:
+            if previous is None:
+                # A round has only one pin, so an operator's cannot be told from this one.
+                _log.warning("the best round, now %s, is unpinned when a better one follows, even if you pin it too: keep it with `checkpoint-store get`", best)
+            else:
                 self._pins.unpin(previous)
 
     def _folder(self, step: int) -> Path:

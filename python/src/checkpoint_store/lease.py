@@ -88,7 +88,7 @@ class Lease:
         options = {"progress_timeout_s": progress_timeout_s, "lease_timeout_s": lease_timeout_s}
         body = {name: value for name, value in options.items() if value is not None}
         interval_s = math.inf if progress_timeout_s is None else _interval_s(progress_timeout_s)
-        deadline, announced = Deadline(transport.timeout_s), False
+        deadline, waits = Deadline(transport.timeout_s), 0
         while True:
             try:
                 sock = transport.connect(SILENCE_S)
@@ -109,9 +109,12 @@ class Lease:
                                 f"job {job!r} is finished: to train on, run `checkpoint-store resume --job {job}`; "
                                 "to start again, call forget() or use another job name"
                             )
-                        if not announced:
+                        waits += 1
+                        if waits == 1:
                             _log.info("waiting for the lease of job %s", job)
-                            announced = True
+                        # The daemon repeats its line after some seconds. Most waits are over by then, and need no explanation.
+                        elif waits == 2 and _needs_resume(transport, job):
+                            _log.warning("job %s is stopped; waiting for `checkpoint-store resume --job %s`", job, job)
                     raise Unavailable(f"{transport.url} ended the wait for the lease of job {job!r}")
                 except BaseException:
                     # Close the connection explicitly. A stored traceback, as after Ctrl-C in a notebook,
@@ -188,10 +191,12 @@ class Lease:
         try:
             if self.held:
                 body = {} if error is None else {"error": error[:MAX_ERROR_CHARACTERS]}
-                self._post("release", body, None if self._deferred else REPORT_TIMEOUT_S)
+                self._post("release", body, REPORT_TIMEOUT_S)
         except StoreError as failure:
-            # Closing the connection ends the lease too.
-            if self._deferred:
+            # Closing the connection ends the lease too, and the daemon needs no client to store a deferred checkpoint.
+            if self._deferred and type(failure) is Unavailable:
+                _log.warning("only this host has the last checkpoint of job %s: keep its daemon running until the quorum is back", self._job)
+            elif self._deferred:
                 _log.error("the last checkpoint of job %s may not have been saved: %s", self._job, failure)
         finally:
             self._close()
@@ -240,6 +245,12 @@ def is_failure(error: BaseException) -> bool:
 def describe(error: BaseException) -> str:
     """Return `error` as the last line of a traceback shows it."""
     return f"{type(error).__name__}: {error}".removesuffix(": ")
+
+
+def _needs_resume(transport: Transport, job: str) -> bool:
+    with suppress(StoreError):
+        return any(status["job"] == job and status["needs_resume"] for status in json.loads(transport.request("GET", "/v1/status/jobs", None, 0.0)))
+    return False
 
 
 def _interval_s(progress_timeout_s: float) -> float:

@@ -11,18 +11,21 @@ from __future__ import annotations
 
 import logging
 import signal
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import Checkpoint, ModelPruning, Timer
+from lightning.pytorch.callbacks import BatchSizeFinder, Checkpoint, LearningRateFinder, ModelCheckpoint, ModelPruning, StochasticWeightAveraging, Timer
 from lightning.pytorch.strategies import DDPStrategy
+from lightning.pytorch.tuner.lr_finder import _determine_lr_attr_name
 from lightning.pytorch.utilities.exceptions import SIGTERMException
+from lightning.pytorch.utilities.parsing import lightning_getattr, lightning_setattr
 from torch.nn.utils import prune
 
 from .errors import Refused
-from .state import Freezing, load, random_state, set_random_state
+from .state import Freezing, load, random_state, set_gradients, set_random_state
 from .store import SEVERAL_HOSTS, Store, require_one_host
 from .training import WHEN_SAVED, Turn
 
@@ -57,6 +60,12 @@ def fit(
     if every_n_steps is not None and every_n_steps < 1:
         raise Refused(f"every_n_steps={every_n_steps!r}: use 1 or more, or None to save after each epoch only")
     store = job if isinstance(job, Store) else Store(job)
+    if getattr(trainer, "fast_dev_run"):
+        if store._lease is not None and store._lease.inherited:
+            raise Refused(f"fast_dev_run would finish job {store.job!r} after one step: start the script without `checkpoint-store run`")
+        _log.warning("fast_dev_run is set, so job %s is neither loaded nor saved", store.job)
+        trainer.fit(model, *args, **kwargs)
+        return
     _start_processes(trainer)
     with Turn(store, progress_timeout_s, lease_timeout_s) as turn, turn.restored() as restored:
         # The other signals are caught later, because Lightning requeues a Slurm job only if its signal has no handler yet.
@@ -71,6 +80,7 @@ def fit(
         # Lightning would end the job as it does for early stopping.
         if trainer.max_steps != -1 or trainer.max_epochs not in (None, -1):
             saver.timers = {callback: callback._duration for callback in callbacks if isinstance(callback, Timer) and callback._duration is not None}
+        saver.limit = [trainer.max_epochs, trainer.max_steps, *(timer._duration for timer in _callbacks(trainer, Timer) if timer not in saver.timers)]
         limit = trainer.limit_train_batches
         if not turn.training:
             # The job is finished. With a limit of zero batches, Lightning restores the checkpoint but does
@@ -85,6 +95,7 @@ def fit(
             # The signal came before training started. Lightning's exception would end the process with exit code 0.
             turn.stop(signal.SIGTERM)
         finally:
+            saver.undo.close()
             trainer.limit_train_batches = limit
             for timer, duration in saver.timers.items():
                 timer._duration = duration
@@ -109,6 +120,18 @@ def _start_processes(trainer: Trainer) -> None:
         strategy.launcher.launch(strategy.setup_environment, trainer=trainer)
 
 
+def _callbacks(trainer: Trainer, *kinds: type) -> list[Any]:
+    return [callback for callback in getattr(trainer, "callbacks") if isinstance(callback, kinds)]
+
+
+def _tuned(trainer: Trainer) -> dict[str, Any]:
+    """Return the attributes that the finders of the batch size and the learning rate have set."""
+    model = trainer.lightning_module
+    names = [finder._batch_arg_name for finder in _callbacks(trainer, BatchSizeFinder)]
+    names += [_determine_lr_attr_name(model, finder._attr_name) for finder in _callbacks(trainer, LearningRateFinder) if finder._update_attr]
+    return {name: lightning_getattr(model, name) for name in names}
+
+
 class _Saver:
     """The state that the two callbacks share."""
 
@@ -119,6 +142,8 @@ class _Saver:
         self.is_resumed = False
         self.own_file: Path | None = None
         self.timers: dict[Any, float] = {}
+        self.limit: list[float | None] = []
+        self.undo = ExitStack()
         self.freezing: Freezing
         self.pruning: _Pruning
 
@@ -136,7 +161,14 @@ class _Saver:
         for timer in self.timers:
             checkpoint["callbacks"].pop(timer.state_key, None)
         checkpoint[KEY] = {"between_epochs": between_epochs, "freezing": self.freezing.changes(), "pruning": self.pruning.save(checkpoint["state_dict"])}
+        checkpoint[KEY]["tuned"] = _tuned(trainer)
+        # Every process has to take part, even if only some of them have decided to stop.
+        early_stop = self.turn.early_stop(self.limit)
+        checkpoint[KEY]["early_stop"] = early_stop if trainer.should_stop else None
         own: dict[str, Any] = {"random": random_state()}
+        # The extra epoch in which weight averaging updates BatchNorm ends by applying the previous step's gradients again.
+        if any(trainer.current_epoch == swa.swa_end + 1 and swa._model_contains_batch_norm for swa in _callbacks(trainer, StochasticWeightAveraging)):
+            own["gradients"] = [parameter.grad for parameter in trainer.lightning_module.parameters()]
         loop = checkpoint["loops"]["fit_loop"]
         # Move the data loaders' state to our own entry, and restore it ourselves. Lightning would give every process the
         # state of the first. It would also ignore the state of an exhausted loader, or run an empty epoch with it.
@@ -161,12 +193,22 @@ def _generators(loop: Any) -> list[Any]:
     return [owner.generator for owner in owners if isinstance(getattr(owner, "generator", None), torch.Generator)]
 
 
+def _warn_of_best_file(callback: ModelCheckpoint) -> None:
+    best = callback.best_model_path
+    is_lost = best and not callback._fs.exists(best)
+    _log.warning(
+        "the files of ModelCheckpoint(monitor=%r) are not replicated, so %s: put its dirpath on storage that all hosts share",
+        callback.monitor,
+        f"this host lacks the best model so far, {best}" if is_lost else "a failover can lose the best model",
+    )
+
+
 class _Pruning:
     """Saves and restores the masks of `ModelPruning`. Lightning drops them, so pruned weights would grow again."""
 
     def __init__(self, trainer: Trainer, model: LightningModule) -> None:
         self._model = model
-        self._callbacks: list[Any] = [callback for callback in getattr(trainer, "callbacks") if isinstance(callback, ModelPruning)]
+        self._callbacks = _callbacks(trainer, ModelPruning)
         self._pruned_before = set(self._pruned())
 
     def save(self, weights: dict[str, Any]) -> dict[str, Any]:
@@ -239,6 +281,10 @@ class _Last(Checkpoint):
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._saver.freezing = Freezing(pl_module)
         self._saver.pruning = _Pruning(trainer, pl_module)
+        # The checkpoint has the finders' results. A second search would also make Lightning forget the checkpoint.
+        for finder in _callbacks(trainer, BatchSizeFinder, LearningRateFinder) if self._saver.is_resumed else ():
+            finder.on_fit_start = lambda *_: None
+            self._saver.undo.callback(delattr, finder, "on_fit_start")
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
         saver = self._saver
@@ -253,6 +299,13 @@ class _Last(Checkpoint):
         if self._restored is not None and "pruning" in self._restored:
             self._saver.pruning.restore(self._restored["pruning"])
             self._saver.freezing.apply(self._restored["freezing"])
+        if self._restored is not None and self._saver.is_resumed:
+            for name, value in self._restored.get("tuned", {}).items():
+                lightning_setattr(pl_module, name, value)
+            trainer.should_stop = self._saver.turn.has_stopped_early(self._restored.get("early_stop"), self._saver.limit)
+        for callback in _callbacks(trainer, ModelCheckpoint) if trainer.is_global_zero else ():
+            if callback.monitor is not None and callback.save_top_k != 0:
+                _warn_of_best_file(callback)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         saver = self._saver
@@ -276,8 +329,19 @@ class _Last(Checkpoint):
                 )
         if self._restored is not None:
             self._restore_loaders(loop, self._restored, stateful)
+            self._restore_averaging(trainer)
+            set_gradients(pl_module.parameters(), self._restored.get("gradients", []))
             set_random_state(self._restored["random"])
             self._restored = None
+
+    def _restore_averaging(self, trainer: Trainer) -> None:
+        """Set up the schedule of weight averaging. Lightning would wait for the next epoch, and then change the rates."""
+        for swa in _callbacks(trainer, StochasticWeightAveraging):
+            if swa._scheduler_state is not None and trainer.current_epoch <= swa.swa_end:
+                rates = [(group, group["lr"]) for group in trainer.optimizers[0].param_groups]
+                swa.on_train_epoch_start(trainer, trainer.lightning_module)
+                for group, rate in rates:
+                    group["lr"] = rate
 
     def _restore_loaders(self, loop: Any, restored: dict[str, Any], stateful: bool) -> None:
         loaders, fetcher = loop._combined_loader, loop._data_fetcher
@@ -310,7 +374,7 @@ class _Last(Checkpoint):
         # epoch that was resumed halfway.
         loop._restarting = False
         reason, every = saver.stop_reason(), saver.every_n_steps
-        if trainer.is_last_batch or trainer.global_step == trainer.max_steps:
+        if trainer.is_last_batch or trainer.global_step == trainer.max_steps or (trainer.should_stop and loop._can_stop_early):
             # The next checkpoint comes before the next batch. Resuming from this step would skip an epoch.
             return
         if not self._saves_within_epochs:

@@ -13,7 +13,7 @@ import tarfile
 import tempfile
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import IO, Any
@@ -51,10 +51,12 @@ def require_loadable(path: Path) -> None:
         load(path, mmap=True)
     except pickle.UnpicklingError as error:
         found = re.search(r"GLOBAL (\S+)|but got <class '(.+?)'>", str(error))
-        raise Refused(
-            f"no host could load this checkpoint, because it holds {found[1] or found[2] if found else 'an unknown type'}: "
-            "replace that value by a number, string, list or tensor, or allow its type with torch.serialization.add_safe_globals()"
-        ) from error
+        kind = found[1] or found[2] if found else "an unknown type"
+        remedy = "replace that value by a number, string, list or tensor, or allow its type with torch.serialization.add_safe_globals()"
+        # PyTorch fills only the built-in containers, even if another type is allowed.
+        if kind in ("collections.deque", "collections.defaultdict") or re.search("Can only (append|extend|SETITEM)", str(error)):
+            remedy = "convert that value to a plain list or dict"
+        raise Refused(f"no host could load this checkpoint, because it holds {kind}: {remedy}") from error
 
 
 def stage(state: object, check: bool) -> IO[bytes]:
@@ -140,8 +142,13 @@ def set_random_state(state: dict[str, Any]) -> None:
         torch.cuda.set_rng_state(device_state.cpu(), device)
 
 
+def set_gradients(parameters: Iterable[Any], gradients: Iterable[Any]) -> None:
+    for parameter, gradient in zip(parameters, gradients):
+        parameter.grad = None if gradient is None else gradient.to(parameter.device)
+
+
 class Freezing:
-    """Tracks which parts of a model have been frozen or unfrozen since this object was created."""
+    """Tracks which parts of a model have been frozen, unfrozen or switched between `train()` and `eval()` since this object was created."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         self._model = model
@@ -158,5 +165,5 @@ class Freezing:
 
     def _parts(self) -> dict[tuple[str, str], Any]:
         parameters = {(name, "requires_grad"): parameter for name, parameter in self._model.named_parameters()}
-        flag = "track_running_stats"
-        return {**parameters, **{(name, flag): module for name, module in self._model.named_modules() if hasattr(module, flag)}}
+        flags = ("training", "track_running_stats")
+        return {**parameters, **{(name, flag): module for name, module in self._model.named_modules() for flag in flags if hasattr(module, flag)}}

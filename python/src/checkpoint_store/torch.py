@@ -7,13 +7,15 @@ Usage: `for epoch in resumable(range(100), "plates", model=model, optimizer=opti
 from __future__ import annotations
 
 import pickle
+import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any, TypeVar
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from .errors import Refused
-from .state import Freezing, load, random_state, set_random_state
+from .state import Freezing, load, random_state, set_gradients, set_random_state
 from .store import Store
 from .training import Turn
 
@@ -54,18 +56,21 @@ def resumable(
 
 
 def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iterator[_T]:
-    def save(step: int) -> None:
+    def save(step: int, early_stop: object = None) -> None:
         if step > turn.step:
-            turn.save(step, {"step": step, "random": random_state(), **objects.state(turn.ranks.rank)})
+            turn.save(step, {"step": step, "early_stop": early_stop, "random": random_state(), **objects.state(turn.ranks.rank)})
 
     def finish_early() -> None:
         if turn.training:
-            save(done + 1)
+            save(done + 1, turn.early_stop(len(steps)))
             turn.finish(early=True)
 
-    with turn:
+    with turn, register_optimizer_step_post_hook(torch.compiler.disable(objects.on_optimizer_step)):
         turn.catch_signals()
-        done = turn.step = _restore(turn, objects)
+        done, early_stop = _restore(turn, objects)
+        turn.step = done
+        if turn.has_stopped_early(early_stop, len(steps)):
+            turn.finish()
         turn.store._finish_instead = finish_early
         try:
             while turn.training and done < len(steps):
@@ -81,11 +86,11 @@ def _run(steps: Sequence[_T], turn: Turn, every: int, objects: _Objects) -> Iter
             turn.store._finish_instead = None
 
 
-def _restore(turn: Turn, objects: _Objects) -> int:
-    """Load the newest checkpoint, and return its step: 0 if there is none."""
+def _restore(turn: Turn, objects: _Objects) -> tuple[int, object]:
+    """Load the newest checkpoint. Returns its step, or 0 if there is none, and what it has recorded of `Turn.early_stop()`."""
     with turn.restored() as restored:
         if restored is None:
-            return 0
+            return 0, None
         round, first, own = restored
         about = f"round {round} of job {turn.store.job!r}"
         remedy = f'use another job name, or delete its checkpoints with Store("{turn.store.job}").forget()'
@@ -103,7 +108,11 @@ def _restore(turn: Turn, objects: _Objects) -> int:
         raise Refused(f"{about} has {names}, not {sorted(objects.by_name)}: pass the same objects, {remedy}")
     objects.load(state)
     set_random_state(state["random"])
-    return int(state.get("step", round))
+    return int(state.get("step", round)), state.get("early_stop")
+
+
+def _parameters_of(optimizer: Any) -> list[Any]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 class _Objects:
@@ -115,6 +124,21 @@ class _Objects:
         self._optimizers = {name: value for name, value in by_name.items() if isinstance(value, torch.optim.Optimizer)}
         self._freezing = {name: Freezing(model) for name, model in self._models.items()}
         self._initial_groups = {name: len(optimizer.param_groups) for name, optimizer in self._optimizers.items()}
+        # The gradient that an optimizer has last applied to each parameter, and its version. Most loops leave these in
+        # place until their next step, and saving them would make every checkpoint larger.
+        self._applied: dict[int, tuple[weakref.ref[Any], int]] = {}
+
+    def on_optimizer_step(self, optimizer: Any, *_: object) -> None:
+        for parameter in _parameters_of(optimizer):
+            if (gradient := parameter.grad) is not None:
+                self._applied[id(parameter)] = weakref.ref(gradient), gradient._version
+
+    def _accumulated(self, parameter: Any) -> Any:
+        """Return the gradient of `parameter`, if the optimizer has yet to apply it."""
+        gradient, applied = parameter.grad, self._applied.get(id(parameter))
+        if gradient is None or (applied and applied[1] == gradient._version and applied[0]() is gradient):
+            return None
+        return gradient if gradient.is_sparse or gradient.any() else None
 
     def state(self, rank: int) -> dict[str, Any]:
         own = {name: value for name, value in self.by_name.items() if rank == 0 or not self._is_replicated(value)}
@@ -122,6 +146,7 @@ class _Objects:
             "objects": {name: value.get_state() if isinstance(value, torch.Generator) else value.state_dict() for name, value in own.items()},
             "freezing": {name: freezing.changes() for name, freezing in self._freezing.items()},
             "added_groups": {name: self._added_groups(name) for name in self._optimizers},
+            "gradients": {name: list(map(self._accumulated, _parameters_of(optimizer))) for name, optimizer in self._optimizers.items()},
         }
 
     def load(self, state: dict[str, Any]) -> None:
@@ -137,6 +162,8 @@ class _Objects:
                 value.set_state(state["objects"][name])
             else:
                 value.load_state_dict(state["objects"][name])
+        for name, gradients in state.get("gradients", {}).items():
+            set_gradients(_parameters_of(self._optimizers[name]), gradients)
 
     def _parameters(self) -> dict[tuple[str, str], Any]:
         return {(name, path): parameter for name, model in self._models.items() for path, parameter in model.named_parameters()}

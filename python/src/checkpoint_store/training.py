@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn
 
-from . import state, transport
+from . import state, transport, workers
 from .errors import CheckpointLost, JobFinished, LeaseLost, OldRound, Refused, Stopped, StoreError, Unavailable
 from .files import Body
 from .lease import Lease, describe, is_failure
@@ -36,6 +36,9 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.
 WHEN_SAVED = -1
 
 _log = logging.getLogger("checkpoint_store")
+
+# This cannot wait for a turn, because a program may start its loader's workers before it calls the adapter.
+workers.shield_from(set(SIGNALS) - {signal.SIGINT})
 
 
 class Turn:
@@ -60,6 +63,8 @@ class Turn:
         # The last signal received, and the reason for which this process wants to stop.
         self._signal = 0
         self._stop = 0
+        # The last signal that the program also handles itself. Its handler may end training, which only looks like early stopping.
+        self._handled = 0
         self._has_saved = False
         # If the newest checkpoint is not stored: the reason, and a function that tries again.
         self._unsaved: tuple[Exception, Callable[[], object] | None] | None = None
@@ -75,7 +80,7 @@ class Turn:
         with self._cleanup:
             if self._lease is None or error is None:
                 return
-            # A signal often ends the program with another error, for example because it has killed a data loader's workers.
+            # A signal often ends the program with another error, for example because it has killed the workers of a pool.
             failed = is_failure(error) and not self._signal
             # A generator is not told why its loop was left.
             text = f"an exception or `break` ended the loop; its checkpoint is of step {self.step}"
@@ -159,6 +164,8 @@ class Turn:
         previous = self._handlers[number]
         if os.getpid() == self._pid:
             self._signal = number
+            if callable(previous) or signal.getsignal(number) != self._on_signal:
+                self._handled = number
             if number == signal.SIGTERM or not callable(previous):
                 self._stop = number
         elif not callable(previous):
@@ -201,12 +208,21 @@ class Turn:
         self.ranks.first(release)
         raise Stopped(number)
 
+    def early_stop(self, limit: object) -> object:
+        """Return what a checkpoint records when the program has decided to stop before `limit`. See `has_stopped_early()`."""
+        return None if self.ranks.strongest(self._handled) else limit
+
+    def has_stopped_early(self, recorded: object, limit: object) -> bool:
+        """Whether the decision to stop that a checkpoint has recorded still holds. Another limit overrules it."""
+        if self.training and recorded == limit and self._lease is not None:
+            _log.warning("job %s has already decided to stop early. To train on, resume it with a higher limit", self.store.job)
+        return recorded == limit
+
     def finish(self, early: bool = False) -> None:
         """Mark the job as finished, once its last checkpoint is stored. `early` says that it has not reached its limit."""
         if not self.training:
             return
-        # The program's own handler of a signal may have ended training, which then only looks like early stopping.
-        if early and (number := self.ranks.strongest(self._signal)):
+        if early and (number := self.ranks.strongest(self._handled)):
             self.stop(number)
         if not self.ranks.first(self._finish):
             self.stop(self.ranks.strongest(self._stop))
@@ -249,8 +265,8 @@ class Turn:
         """Return the round that `upload()` gives the checkpoint of `step`."""
         return max(step, self.round + 1)
 
-    def upload(self, step: int, data: Path | Body, before: Callable[[], None] = lambda: None) -> None:
-        """Store `data` as the checkpoint of `step` in the background, after calling `before` there."""
+    def upload(self, step: int, data: Path | Body, before: Callable[[], None] = lambda: None, after: Callable[[], None] = lambda: None) -> None:
+        """Store `data` as the checkpoint of `step` in the background, between calls of `before` and `after` there."""
         self.step, self.round = step, self.next_round(step)
         if self._lease is not None:
             put = self.store._prepare_put(self.round, data, None, defer=True)
@@ -260,6 +276,7 @@ class Turn:
                     before()
                     put()
                     self._unsaved = None
+                    after()
                 except (StoreError, OSError) as error:
                     self._failed(step, error, put, is_first)
 

@@ -125,10 +125,12 @@ def lightning(
     stream: Callable[[Any], Any] | None = None,
     hyperparameter: object = None,
     own_generator: bool = False,
+    averaged: bool = False,
     make_callbacks: Callable[[], list[Any]] = list,
     **options: Any,
 ) -> str:
     from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import BatchSizeFinder
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     from checkpoint_store.lightning import fit
@@ -139,6 +141,10 @@ def lightning(
             self.network = network
             self.backbone = network[0]
             self.hparams["value"] = hyperparameter
+            self.lr, self.batch_size = 0.05, 4
+
+        def train_dataloader(self) -> Any:
+            return DataLoader(data, batch_size=self.batch_size, shuffle=True)
 
         def training_step(self, batch: Any, index: int) -> torch.Tensor:
             on_step(self.global_step + 1)
@@ -150,7 +156,10 @@ def lightning(
             loss_of(self.network, *batch)
 
         def configure_optimizers(self) -> Any:
-            optimizer = torch.optim.Adam([parameter for parameter in self.parameters() if parameter.requires_grad], lr=0.05)
+            optimizer = torch.optim.Adam([parameter for parameter in self.parameters() if parameter.requires_grad], lr=self.lr)
+            # Weight averaging accepts only one schedule.
+            if averaged:
+                return optimizer
             schedules = [
                 {"scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9), "interval": "step"},
                 {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0), "monitor": "plateau"},
@@ -158,6 +167,8 @@ def lightning(
             return [optimizer], schedules
 
     network, data = begin()
+    if averaged:
+        network.insert(1, torch.nn.BatchNorm1d(8))
     model = Model()
     shuffling = {"shuffle": not stream, "generator": torch.Generator().manual_seed(1) if own_generator else None}
     loaders = [(StatefulDataLoader if stateful else DataLoader)(stream(list(data)) if stream else data, batch_size=4, num_workers=workers, **shuffling)]
@@ -165,6 +176,8 @@ def lightning(
     with tempfile.TemporaryDirectory() as folder:
         quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
         trainer = Trainer(**{"accelerator": "cpu", "default_root_dir": folder, "max_epochs": EPOCHS, "callbacks": make_callbacks(), **quiet, **options})
+        if any(isinstance(callback, BatchSizeFinder) for callback in trainer.callbacks):
+            loaders = []
         if store is None:
             trainer.fit(model, *loaders)
         else:

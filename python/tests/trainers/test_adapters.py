@@ -10,12 +10,15 @@ import os
 import runpy
 import shutil
 import signal
+import subprocess
 import tempfile
 import time
 import unittest
 import warnings
-from collections.abc import Callable
-from contextlib import redirect_stdout
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stderr, redirect_stdout, suppress
 from datetime import timedelta
 from fractions import Fraction
 from functools import partial
@@ -26,7 +29,16 @@ from unittest.mock import patch
 
 import torch
 import transformers
-from lightning.pytorch.callbacks import BackboneFinetuning, EarlyStopping, LambdaCallback, ModelPruning
+from lightning.pytorch.callbacks import (
+    BackboneFinetuning,
+    BatchSizeFinder,
+    EarlyStopping,
+    LambdaCallback,
+    LearningRateFinder,
+    ModelCheckpoint,
+    ModelPruning,
+    StochasticWeightAveraging,
+)
 from lightning.pytorch.plugins import AsyncCheckpointIO
 
 import jobs
@@ -50,6 +62,18 @@ def lose_next_round(cluster: Cluster, store: Store, folder: Path, finish: bool =
         file.seek(file.read().index(data[:64]))
         file.write(bytes(64))
     cluster.start(1)
+
+
+def signal_group_at(victim: int, number: int) -> jobs.OnStep:
+    """Have another process signal this one and its data loader workers, as a scheduler does."""
+
+    def on_step(step: int) -> None:
+        if step == victim:
+            workers = [child.pid for child in multiprocessing.active_children()]
+            assert workers
+            subprocess.run(["sh", "-c", f"kill -{int(number)} {' '.join(map(str, workers))} {os.getpid()}"], check=True)
+
+    return on_step
 
 
 class Adapter(DaemonTest):
@@ -117,16 +141,15 @@ class Adapter(DaemonTest):
         request, failures = self.store._transport.request, itertools.count()
 
         def fail_twice(method: str, *args: Any) -> bytes:
-            if method == "PUT" and next(failures) < 2:
-                raise DiskFull("no room")
+            if method == "PUT" and (failed := next(failures)) <= 2:
+                if failed < 2:
+                    raise DiskFull("no room")
+                # The save that follows clears the error.
+                wait_until(lambda: "no room" in (self.cluster.status(self.job)["last_error"] or ""), "the report of the failure")
             return request(method, *args)
 
-        def on_step(step: int) -> None:
-            if step == 10:
-                wait_until(lambda: "no room" in (self.cluster.status(self.job)["last_error"] or ""), "the report of the failure")
-
         with patch.object(self.store._transport, "request", fail_twice), self.assertLogs("checkpoint_store", "WARNING") as logs:
-            self.assertEqual(self.train(self.store, on_step), self.train(None, int))
+            self.assertEqual(self.train(self.store, int), self.train(None, int))
         self.assertEqual(sum("training goes on" in line for line in logs.output), 2)
         self.assertEqual(self.cluster.status(self.job)["state"], "finished")
 
@@ -168,6 +191,22 @@ class Adapter(DaemonTest):
         self.assertEqual(steps, [17, 18, 19, 20])
         with self.assertLogs("checkpoint_store", "WARNING"):
             self.assertEqual(self.steps_and_weights(self.store, **limit), ([], weights))
+
+    def check_early_stop(self, last: int, higher_limit: dict[str, Any], **options: Any) -> None:
+        """The decision to stop after step `last` survives a signal in that step and a kill before the job is finished."""
+        steps, weights = self.steps_and_weights(None, **options)
+        self.assertEqual(steps[-1], last)
+        self.store.forget()
+        self.assertEqual(self.train(self.store, signal_at(last), **options), weights)
+        self.assertEqual(self.cluster.status(self.job)["state"], "finished")
+        self.store.forget()
+        with patch("checkpoint_store.lease.Lease.finish", side_effect=Killed), self.assertRaises(Killed):
+            self.train(self.store, int, **options)
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.assertEqual(self.steps_and_weights(self.store, **options), ([], weights))
+        self.assertEqual(self.cluster.status(self.job)["state"], "finished")
+        self.cluster.control(self.job, "resume")
+        self.assertEqual(self.steps_and_weights(self.store, **options, **higher_limit)[0][0], last + 1)
 
     def check_fenced(self) -> None:
         """A trainer whose lease is revoked stops with an error, and stores nothing more."""
@@ -234,6 +273,115 @@ class TorchTest(Adapter):
         self.check_stops(signal_at(6, signal.SIGUSR1), 9, 128 + signal.SIGUSR1, every=3)
         self.check_stops(self.stop_at(6), 9, every=3)
         self.check_interrupt()
+
+    def test_a_signal_that_also_reaches_the_workers_stops_the_job_after_a_save(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGUSR1):
+            self.check_stops(signal_group_at(5, number), 9, 128 + number, workers=1, every=3)
+
+    def test_a_worker_that_hangs_ends_with_its_loader_or_its_trainer(self) -> None:
+        def hang(_: object) -> None:
+            os.write(writer, b"hangs")
+            time.sleep(60)
+
+        def start() -> Any:
+            return iter(torch.utils.data.DataLoader([0], num_workers=1, collate_fn=hang, multiprocessing_context="fork"))
+
+        for is_orphan in (False, True):
+            reader, writer = os.pipe()
+            if not is_orphan:
+                batches = start()
+            elif not (trainer := os.fork()):
+                try:
+                    batches = start()
+                    time.sleep(60)
+                finally:
+                    os._exit(1)
+            os.close(writer)
+            with open(reader, "rb") as pipe:
+                self.assertEqual(pipe.read(5), b"hangs")
+                started = time.monotonic()
+                if is_orphan:
+                    os.kill(trainer, signal.SIGTERM)
+                    os.waitpid(trainer, 0)
+                else:
+                    with patch("torch.utils.data._utils.MP_STATUS_CHECK_INTERVAL", 0.01):
+                        batches._shutdown_workers()
+                # The pipe ends when the worker has exited.
+                pipe.read()
+                self.assertLess(time.monotonic() - started, 30)
+
+    def test_the_decision_to_stop_early_is_kept(self) -> None:
+        def train(store: Store | None, on_step: jobs.OnStep, limit: int = 9) -> str:
+            model = torch.nn.Linear(1, 1)
+            for step in resumable(range(1, limit), store, every=3, model=model) if store else range(1, limit):
+                on_step(step)
+                model.load_state_dict({"weight": torch.ones(1, 1), "bias": torch.full([1], step)})
+                if step == 5:
+                    if store:
+                        store.finish()
+                    break
+            return jobs.digest(model)
+
+        self.train = train
+        self.check_early_stop(5, {"limit": 10})
+
+    def test_accumulated_gradients_and_the_mode_are_restored(self) -> None:
+        def train(store: Store | None, on_step: jobs.OnStep, keep_zeros: bool) -> str:
+            model, data = jobs.begin()
+            optimizer = torch.optim.Adam(model.parameters())
+            for step in resumable(range(1, 9), store, model=model, optimizer=optimizer) if store else range(1, 9):
+                on_step(step)
+                if step == 3:
+                    model.eval()
+                if step % 2:
+                    optimizer.zero_grad(set_to_none=not keep_zeros)
+                jobs.loss_of(model, *data.tensors).backward()
+                if step % 2 == 0:
+                    optimizer.step()
+            return jobs.digest(model)
+
+        self.train = train
+        self.check_stops(signal_at(5), 6, keep_zeros=False)
+        self.check_resumes({2: 2, 5: 5, 6: 6}, keep_zeros=True)
+        # Gradients that are already applied take no space.
+        self.store.download(self.folder / "last")
+        self.assertEqual(torch.load(self.folder / "last/checkpoint.pt")["gradients"], {"optimizer": [None] * 4})
+
+    def test_a_container_that_cannot_be_allowed_has_another_remedy(self) -> None:
+        for value, allowed in itertools.product((deque([1]), defaultdict(list, a=[1])), (False, True)):
+            optimizer = torch.optim.SGD([{"params": torch.nn.Linear(1, 1).parameters(), "value": value}])
+            with torch.serialization.safe_globals([type(value), list] * allowed), self.assertRaisesRegex(Refused, "holds collections.*plain list or dict$"):
+                list(resumable(range(1), self.store, optimizer=optimizer))
+
+    def test_waiting_for_a_stopped_job_names_the_remedy(self) -> None:
+        with self.assertLogs("checkpoint_store", "WARNING"), self.assertRaises(Stopped):
+            self.train(self.store, self.stop_at(6))
+        with ThreadPoolExecutor() as pool, self.assertLogs("checkpoint_store", "WARNING") as logs:
+            waiting = pool.submit(self.train, self.store, int)
+            with suppress(TimeoutError):
+                wait_until(lambda: logs.output, "the warning")
+            self.cluster.control(self.job, "resume")
+            waiting.result()
+        self.assertIn(f"`checkpoint-store resume --job {self.job}`", logs.output[0])
+
+    def test_a_signal_without_a_quorum_leaves_the_checkpoint_to_the_daemon(self) -> None:
+        cluster = self.enterContext(Cluster(3))
+
+        def on_step(step: int) -> None:
+            if step == 6:
+                store.wait()
+                cluster.kill(2)
+                cluster.kill(3)
+                signal.raise_signal(signal.SIGTERM)
+
+        store, started = cluster.store(self.job), time.monotonic()
+        store.timeout_s = 120
+        with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Stopped):
+            self.train(store, on_step)
+        self.assertLess(time.monotonic() - started, 60)
+        self.assertIn("keep its daemon running", logs.output[-1])
+        cluster.start(2)
+        self.assertEqual(self.steps_and_weights(cluster.store(self.job, 2)), (list(range(9, STEPS + 1)), self.train(None, int)))
 
     def test_a_forked_child_still_dies_of_sigterm(self) -> None:
         for _ in resumable(range(1), self.store, model=torch.nn.Linear(1, 1)):
@@ -390,6 +538,45 @@ class LightningTest(Adapter):
         self.check_stops(self.stop_at(6), 9)
         self.check_interrupt(SystemExit)
 
+    def test_a_signal_that_also_reaches_the_workers_stops_the_job_after_a_save(self) -> None:
+        self.check_stops(signal_group_at(5, signal.SIGTERM), 6, workers=1, stateful=True)
+
+    def test_the_decision_to_stop_early_is_kept(self) -> None:
+        def stopping() -> list[Any]:
+            return [EarlyStopping("plateau", patience=1)]
+
+        self.check_early_stop(8, {"max_epochs": 5}, make_callbacks=stopping)
+        self.check_early_stop(6, {"max_epochs": 5}, make_callbacks=stopping, validate=True, val_check_interval=2, min_steps=6)
+
+    def test_weight_averaging_resumes_in_every_epoch(self) -> None:
+        options: dict[str, Any] = {"averaged": True, "make_callbacks": lambda: [StochasticWeightAveraging(0.01, 2, annealing_epochs=5)]}
+        self.check_resumes({5: 5, 11: 9, 15: 13, 17: 17}, **options)
+        self.check_resumes({7: 7, 11: 11}, stateful=True, every_n_steps=1, **options)
+
+    def test_the_finders_do_not_search_again(self) -> None:
+        self.enterContext(redirect_stderr(StringIO()))
+        self.train = partial(jobs.lightning, limit_val_batches=0)
+        for finder in (partial(LearningRateFinder, num_training_steps=14, early_stop_threshold=None), partial(BatchSizeFinder, max_trials=1, steps_per_trial=1)):
+            with self.subTest(finder=finder.func):
+                kill = LambdaCallback(on_train_epoch_end=lambda trainer, _: kill_at(2)(trainer.current_epoch))
+                self.store.forget()
+                with self.assertRaises(Killed):
+                    self.train(self.store, int, callbacks=[finder(), kill])
+                saved = self.cluster.rounds(self.job)[0]
+                steps, weights = self.steps_and_weights(self.store, callbacks=[finder()])
+                self.assertEqual((steps, weights), (list(range(saved + 1, 2 * saved + 1)), self.train(None, int, callbacks=[finder()])))
+
+    def test_a_best_file_that_a_failover_loses_is_named(self) -> None:
+        with self.assertLogs("checkpoint_store", "WARNING") as logs:
+            self.check_resumes({11: 9}, make_callbacks=lambda: [ModelCheckpoint(monitor="plateau")])
+        self.assertRegex(logs.output[0], "ModelCheckpoint.*can lose the best model")
+        self.assertRegex(logs.output[1], "lacks the best model so far, .*epoch=0-step=4.ckpt")
+
+    def test_fast_dev_run_leaves_the_job_alone(self) -> None:
+        with self.assertLogs("checkpoint_store", "WARNING"):
+            self.assertEqual(self.steps_and_weights(self.store, fast_dev_run=True)[0], [1])
+        self.assertEqual(self.steps_and_weights(self.store), self.steps_and_weights(None))
+
     def test_a_slurm_job_is_requeued_and_stops_at_its_sigterm(self) -> None:
         def scontrol(command: list[str]) -> int:
             signal.raise_signal(signal.SIGTERM)
@@ -517,6 +704,38 @@ class HuggingFaceTest(Adapter):
         with self.assertLogs("checkpoint_store", "WARNING") as logs:
             self.check_resumes({11: 9}, save_strategy="epoch", eval_strategy="epoch", **options)
         self.assertIn("an endless one never", logs.output[0])
+
+    def test_a_signal_that_also_reaches_the_workers_stops_the_job_after_a_save(self) -> None:
+        self.check_stops(signal_group_at(5, signal.SIGTERM), 6, dataloader_num_workers=1, save_steps=100)
+
+    def test_skipping_the_trained_batches_of_a_stream_is_progress(self) -> None:
+        class Counted(Stream):
+            def __iter__(self) -> Iterator[Any]:
+                for item in super().__iter__():
+                    events.append("i")
+                    yield item
+
+        events: list[str] = []
+        options: dict[str, Any] = {"stream": partial(Counted, passes=None), "max_steps": 12}
+        with self.assertRaises(Killed):
+            self.train(self.store, kill_at(11), **options)
+        events.clear()
+        with patch.object(self.store, "progress", lambda: events.append(" ")):
+            self.train(self.store, int, **options)
+        # No more than a batch is read between two reports.
+        self.assertEqual(max(map(len, "".join(events).split())), 4)
+
+    def test_the_decision_to_stop_early_is_kept(self) -> None:
+        options: dict[str, Any] = {**self.BEST, "load_best_model_at_end": False, "make_callbacks": lambda: [transformers.EarlyStoppingCallback(1)]}
+        self.check_early_stop(6, {"num_train_epochs": 5}, **options)
+        # The evaluation comes after the step's save.
+        self.check_early_stop(8, {"num_train_epochs": 5}, **{**options, "eval_strategy": "epoch"})
+
+    def test_the_best_round_is_pinned_at_once_and_with_a_warning(self) -> None:
+        with self.assertLogs("checkpoint_store", "WARNING") as logs, self.assertRaises(Killed):
+            self.train(self.store, kill_at(5), **self.BEST)
+        self.assertIn("even if you pin it too", logs.output[0])
+        self.assertEqual([entry.round for entry in self.store.history() if entry.pinned], [4])
 
     def test_numpy_rates_are_restored(self) -> None:
         self.check_resumes({11: 11}, cosine=True)
