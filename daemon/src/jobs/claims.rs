@@ -35,7 +35,7 @@ pub struct Terms {
     /// A standby gets the lease if the holder's host is silent for this long. It cannot be shorter than the
     /// cluster's default.
     pub lease_timeout: Option<Duration>,
-    /// Whether to refuse checkpoints that are not folders with at least one file.
+    /// Whether to refuse checkpoints that are not folders, or that have no data.
     pub folders_only: bool,
 }
 

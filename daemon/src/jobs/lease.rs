@@ -336,7 +336,9 @@ impl Lease {
         claimants: &[Holder],
         reported: Option<String>,
     ) -> JobStatus {
-        let standbys = claimants.iter().filter(|claimant| Some(**claimant) != self.holder());
+        // Nobody waits for a finished job. Its claimants have been turned away, but may not have reported since.
+        let waits = |claimant: &&Holder| self.status != Status::Finished && Some(**claimant) != self.holder();
+        let standbys = claimants.iter().filter(waits);
         let standbys: Vec<NodeId> = standbys.map(|claimant| claimant.node).collect();
         let state = match self.status {
             Status::Finished => JobState::Finished,

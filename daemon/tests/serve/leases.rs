@@ -183,6 +183,9 @@ fn a_finished_job_runs_again_only_after_a_rollback_which_also_ends_a_lease() {
         }
         cluster.kill(leader);
         assert_eq!(Trainer::on(cluster, two).await.until(LeaseState::is_final).await, LeaseState::Finished);
+        let mut late = Trainer::on(cluster, two).await;
+        late.until(LeaseState::is_final).await;
+        assert_eq!(status(cluster, &late.jobs, JobState::Finished).await.standbys, []);
         for _ in 0..2 {
             cluster
                 .until("a rollback", async || {
