@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 
 use crate::checkpoint::{CheckpointId, Digest, Epoch, NodeId};
 
@@ -161,4 +162,50 @@ pub struct Silent;
 
 impl Observer for Silent {
     fn observe(&self, _event: StoreEvent) {}
+}
+
+/// Publishes `epoch` in `aggregator` if `replaces` holds for the published epoch.
+///
+/// The observer learns of the change before any subscriber does. Otherwise a new aggregator could record its
+/// first steps before its own election.
+pub(crate) fn publish_epoch(
+    aggregator: &watch::Sender<Option<Epoch>>,
+    observer: &dyn Observer,
+    epoch: Option<Epoch>,
+    replaces: impl FnOnce(Option<Epoch>) -> bool,
+) {
+    aggregator.send_if_modified(|known| {
+        let changes = *known != epoch && replaces(*known);
+        if changes {
+            observer.observe(StoreEvent::AggregatorChanged { epoch });
+            *known = epoch;
+        }
+        changes
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use super::*;
+
+    /// Records, for each event, whether the subscriber had been notified by then.
+    struct Witness(watch::Receiver<Option<Epoch>>, Mutex<Vec<bool>>);
+
+    impl Observer for Witness {
+        fn observe(&self, _event: StoreEvent) {
+            self.1.lock().unwrap().push(self.0.has_changed().unwrap());
+        }
+    }
+
+    #[test]
+    fn the_observer_learns_of_an_epoch_once_and_before_the_subscribers() {
+        let (aggregator, subscriber) = watch::channel(None);
+        let (witness, epoch) = (Witness(subscriber, Mutex::default()), Some(Epoch::default()));
+        publish_epoch(&aggregator, &witness, epoch, |_| true);
+        publish_epoch(&aggregator, &witness, epoch, |_| true);
+        publish_epoch(&aggregator, &witness, None, |_| false);
+        assert_eq!((witness.1.into_inner().unwrap(), *witness.0.borrow()), (vec![false], epoch));
+    }
 }

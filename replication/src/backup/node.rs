@@ -15,7 +15,7 @@ use crate::acknowledged::{Acknowledged, Admission, Query};
 use crate::archive::Archive;
 use crate::checkpoint::{Blob, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::error::StoreError;
-use crate::event::{Observer, StoreEvent};
+use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::handover::Handover;
 use crate::members::Members;
 use crate::timers::Timers;
@@ -129,8 +129,7 @@ impl Node {
     /// are announced in order.
     pub(super) fn publish(&self, state: &mut State, epoch: Epoch) {
         (state.transferring_leadership, state.leadership_transfer_requested) = (false, false);
-        self.aggregator.send_replace(Some(epoch));
-        self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(epoch) });
+        publish_epoch(&self.aggregator, &*self.observer, Some(epoch), |_| true);
         self.changed.notify_one();
     }
 

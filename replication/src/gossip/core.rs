@@ -26,7 +26,7 @@ use crate::archive::Archive;
 use crate::blobs::Blobs;
 use crate::changes::Changes;
 use crate::checkpoint::{CheckpointId, Digest, Epoch, Metadata, NodeId, Slot};
-use crate::event::{Observer, StoreEvent};
+use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::handover::Handover;
 use crate::members::{Members, Place};
 use crate::timers::Timers;
@@ -516,10 +516,9 @@ impl Core {
             let mine = previous.filter(|previous| previous.node == self.local && epoch.node != self.local);
             let yields =
                 mine.filter(|mine| state.transferring_leadership != Some(*mine) && !self.config.linear());
-            self.aggregator.send_replace(Some(epoch).filter(|_| !state.closed));
+            publish_epoch(&self.aggregator, &*self.observer, Some(epoch), |_| !state.closed);
             yields
         };
-        self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(epoch) });
         if let Some(yields) = yields {
             let rivals = Yield { stays: epoch, yields };
             self.report_rivals(rivals);

@@ -21,7 +21,7 @@ use crate::acknowledged::Admission;
 use crate::blobs::{Attempt, PinnedBlob};
 use crate::checkpoint::{Epoch, NodeId, Record};
 use crate::error::StoreError;
-use crate::event::{Observer, StoreEvent};
+use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::timers::Timers;
 use crate::transfer::{Distribution, Transfers, provision_timeout, stall_timeout};
 use crate::transport::signer::Signer;
@@ -243,9 +243,7 @@ impl Node {
     pub(super) fn publish(&self, state: &State) {
         // Publish no epoch if the chain names this node as aggregator but it has since restarted or resigned.
         let epoch = state.chain.epoch().filter(|epoch| epoch.node != self.local() || state.leads);
-        if self.aggregator.send_if_modified(|known| std::mem::replace(known, epoch) != epoch) {
-            self.observer.observe(StoreEvent::AggregatorChanged { epoch });
-        }
+        publish_epoch(&self.aggregator, &*self.observer, epoch, |_| true);
     }
 
     /// Tells the chunk store about the checkpoints that were loaded from disk, and fetches their missing

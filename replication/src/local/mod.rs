@@ -26,7 +26,7 @@ use crate::blobs::{Blobs, PinnedBlob};
 use crate::checkpoint::{Checkpoint, CheckpointId, Epoch, HeldCheckpoint, NodeId, Record, Slot};
 use crate::config::{ConfigError, Opening, Resolved, Site};
 use crate::error::StoreError;
-use crate::event::{Observer, StoreEvent};
+use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::forward;
 use crate::storage::StorageError;
 use crate::store::{Carrier, CheckpointStore, Guarantee, Guarantees, Receipt};
@@ -328,16 +328,7 @@ impl Node {
 
     /// Adopts the epoch that the aggregator announced, unless a later one is known.
     fn adopt(&self, epoch: Epoch) {
-        let new = self.aggregator.send_if_modified(|known| {
-            let new = Some(epoch) > *known;
-            if new {
-                *known = Some(epoch);
-            }
-            new
-        });
-        if new {
-            self.observer.observe(StoreEvent::AggregatorChanged { epoch: Some(epoch) });
-        }
+        publish_epoch(&self.aggregator, &*self.observer, Some(epoch), |known| Some(epoch) > known);
     }
 }
 

@@ -26,7 +26,7 @@ use crate::timers::Timers;
 
 use crate::checkpoint::{Epoch, NodeId};
 use crate::config::ElectionTimeout;
-use crate::event::{Observer, StoreEvent};
+use crate::event::{Observer, StoreEvent, publish_epoch};
 use crate::liveness::{self, ELECTION_ATTEMPTS, Follower};
 use crate::transport::Transport;
 
@@ -229,16 +229,7 @@ impl Voter {
 /// Publishes `epoch` if it has changed. An epoch older than the published one is ignored, because openraft's
 /// metrics can lag behind.
 fn publish(aggregator: &watch::Sender<Option<Epoch>>, epoch: Option<Epoch>, observer: &dyn Observer) {
-    let changed = aggregator.send_if_modified(|known| {
-        let changes = *known != epoch && (epoch.is_none() || epoch > *known);
-        if changes {
-            *known = epoch;
-        }
-        changes
-    });
-    if changed {
-        observer.observe(StoreEvent::AggregatorChanged { epoch });
-    }
+    publish_epoch(aggregator, observer, epoch, |known| epoch.is_none() || epoch > known);
 }
 
 #[cfg(test)]
