@@ -14,7 +14,7 @@ use crate::BadInput;
 use crate::client::patiently;
 use crate::cluster::{ClusterFile, TrainerFile, Trainers};
 use crate::daemon::Running;
-use crate::flower::{App, Loaded, Participants, Runtime};
+use crate::flower::{App, Loaded, Participants, Runtime, Settings};
 use crate::jobs::JobName;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -53,6 +53,8 @@ pub(super) struct FlowerArgs {
     #[arg(long, value_name = "FILE", requires = "flower", conflicts_with_all =
         ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "recover", "no_train", "run_config"])]
     pub(super) trainer: Option<PathBuf>,
+    #[command(flatten)]
+    settings: Settings,
 }
 
 impl FlowerArgs {
@@ -71,6 +73,7 @@ impl FlowerArgs {
             python: self.python.clone().or(beside.filter(in_environment)).unwrap_or_else(|| "python3".into()),
             job: self.job.clone(),
             run_config: self.run_config.clone(),
+            settings: self.settings,
             node_config: self.node_config.clone(),
             trains: !self.no_train,
             state_dir: state_dir.into(),

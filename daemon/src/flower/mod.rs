@@ -20,6 +20,7 @@ mod process;
 pub mod protocol;
 mod server;
 mod session;
+mod settings;
 pub(crate) mod trainer;
 mod worker;
 
@@ -34,6 +35,7 @@ use tokio::sync::watch;
 
 use self::process::{Process, Role};
 use self::server::Server;
+pub use self::settings::{Replay, Settings};
 use self::worker::Worker;
 use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{JobName, Jobs};
@@ -53,6 +55,8 @@ pub struct App {
     pub job: Option<JobName>,
     /// Overrides of the app's run config, in the format of `flwr run --run-config`.
     pub run_config: Vec<String>,
+    /// How the runtime runs the app.
+    pub settings: Settings,
     /// This host's node config, as `flower-supernode --node-config` takes it.
     pub node_config: Vec<String>,
     /// Whether this host runs the ClientApp.

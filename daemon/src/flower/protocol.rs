@@ -4,6 +4,7 @@
 use replication::{BlobRef, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::Settings;
 use crate::cluster::Directory;
 use crate::jobs::JobName;
 
@@ -119,7 +120,7 @@ pub(super) enum ToPython {
     ///
     /// `trainers` lists the nodes that run a ClientApp or are expected to. `ready` lists the subset that
     /// accepts messages now. `failures` counts how often the ServerApp has failed since that checkpoint.
-    Start { token: u64, failures: usize, trainers: Vec<NodeId>, ready: Vec<NodeId> },
+    Start { token: u64, settings: Settings, failures: usize, trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// Updates the `trainers` and `ready` lists that were sent with `Start`.
     Nodes { trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// The reply to the message `id`.

@@ -57,8 +57,17 @@ impl Server {
         observer: Observer,
     ) -> Arc<Self> {
         let sent = Mutex::default();
-        let host =
-            Arc::new(Host { jobs, courier, worker, participants, log, observer, trains: app.trains, sent });
+        let host = Arc::new(Host {
+            jobs,
+            courier,
+            worker,
+            participants,
+            log,
+            observer,
+            trains: app.trains,
+            settings: app.settings,
+            sent,
+        });
         Arc::new(Self { app, host, started: Instant::now(), failure: OnceLock::new() })
     }
 

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
 use super::worker::{Worker, fetch};
-use super::{Event, Observer, Participants, name_of};
+use super::{Event, Observer, Participants, Settings, name_of};
 use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{Fence, Jobs, Release};
 use crate::{Error, lock, rpc};
@@ -50,6 +50,7 @@ pub(super) struct Host {
     pub(super) log: Log,
     pub(super) observer: Observer,
     pub(super) trains: bool,
+    pub(super) settings: Settings,
     /// For each node, the digests of the arrays in its most recent messages, oldest first. A training-only
     /// machine may fetch only these.
     pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
@@ -348,7 +349,13 @@ impl Session {
         let mut nodes = self.nodes();
         let (trainers, ready) = nodes.clone();
         self.tell(
-            ToPython::Start { token: self.token, failures: failures.reasons.len(), trainers, ready },
+            ToPython::Start {
+                token: self.token,
+                settings: self.host.settings,
+                failures: failures.reasons.len(),
+                trainers,
+                ready,
+            },
             checkpoint.map(|(_, blob)| blob),
         )
         .await;

@@ -65,6 +65,7 @@ fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<App> {
         python,
         job: None,
         run_config,
+        settings: flower::Settings::default(),
         node_config: Vec::new(),
         trains: true,
         state_dir: home.into(),

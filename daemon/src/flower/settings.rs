@@ -1,0 +1,65 @@
+//! The options of a Flower run that belong to the runtime rather than to the app.
+
+use clap::{Args, ValueEnum};
+use serde::{Deserialize, Serialize};
+
+const DEFAULT_REPLAY_BUDGET: &str = "4GB";
+const DEFAULT_REPLAY_BUDGET_BYTES: u64 = 4_000_000_000;
+const DEFAULT_RECONNECT_TIMEOUT_S: u32 = 60;
+
+/// What the ServerApp sees of the stored rounds after a failover.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Replay {
+    /// Each round returns its own model and metrics, and is evaluated again.
+    #[default]
+    Faithful,
+    /// Each round returns its recorded metrics and the newest model, and is not evaluated again.
+    Fast,
+}
+
+/// The options of a Flower run that belong to the runtime. Those of the host that runs the ServerApp apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Args)]
+pub struct Settings {
+    /// What the ServerApp sees of the stored rounds after a failover.
+    #[arg(long, value_enum, value_name = "MODE", default_value_t)]
+    pub replay: Replay,
+    /// How much disk space each host may use for the models of earlier rounds, which a faithful replay needs.
+    #[arg(long = "replay-budget", value_name = "SIZE", default_value = DEFAULT_REPLAY_BUDGET, value_parser = parse_bytes)]
+    pub replay_budget_bytes: u64,
+    /// How long a round waits for a machine that has lost its connection.
+    #[arg(long = "reconnect-timeout", value_name = "SECONDS", default_value_t = DEFAULT_RECONNECT_TIMEOUT_S)]
+    pub reconnect_timeout_s: u32,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            replay: Replay::default(),
+            replay_budget_bytes: DEFAULT_REPLAY_BUDGET_BYTES,
+            reconnect_timeout_s: DEFAULT_RECONNECT_TIMEOUT_S,
+        }
+    }
+}
+
+/// Parses a size such as `500MB`. The units are powers of 1000.
+fn parse_bytes(text: &str) -> Result<u64, String> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let power = ["B", "kB", "MB", "GB", "TB"].iter().position(|known| unit.eq_ignore_ascii_case(known));
+    let factor = power.or(unit.is_empty().then_some(0)).map(|power| 1000u64.pow(power as u32));
+    let bytes =
+        number.parse::<u64>().ok().zip(factor).and_then(|(number, factor)| number.checked_mul(factor));
+    bytes.ok_or_else(|| "use a whole number with B, kB, MB, GB or TB, such as 500MB".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_decimal_units() {
+        assert_eq!(parse_bytes(DEFAULT_REPLAY_BUDGET), Ok(DEFAULT_REPLAY_BUDGET_BYTES));
+        assert_eq!(["0", "7B", "2kB"].map(parse_bytes), [Ok(0), Ok(7), Ok(2000)]);
+        assert!(["", "MB", "1.5GB", "1GiB", "99999999999TB"].iter().all(|text| parse_bytes(text).is_err()));
+    }
+}
