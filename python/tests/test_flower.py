@@ -46,8 +46,10 @@ class Killed(BaseException):
 class Mortal(Loopback):
     """A loopback that kills the server after each request whose number is in `kill_at`."""
 
-    def __init__(self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = ()) -> None:
-        super().__init__(app, nodes, run_config or {})
+    def __init__(
+        self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = (), folder: Path | None = None
+    ) -> None:
+        super().__init__(app, nodes, run_config or {}, folder)
         self.requests, self.kill_at, self.is_dead = 0, set(kill_at), False
 
     def send(self, message: Json, files: Files) -> None:
@@ -448,7 +450,7 @@ class RuntimeTest(FlowerTest):
 
             (hosts := Mortal(answer, 2)).finish(app)
             files = hosts.checkpoints[2 * calls]
-            return round(sum(map(len, files.values())) / size), load(files[MODEL])["weight"].dtype.name
+            return round(sum(map(len, files.values())) / size), load(bytes(files[MODEL]))["weight"].dtype.name
 
         self.assertEqual(sizes(FedAvg, 1), (1, "float32"))
         # With NumPy 2, FedAdam multiplies by a float64 scalar, and its moments follow the model.

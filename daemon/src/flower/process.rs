@@ -37,7 +37,7 @@ const BOOTSTRAP: &str = "\
 import sys
 sys.path[:] = filter(None, sys.path)
 from importlib.util import find_spec
-if not all(map(find_spec, ('checkpoint_store', 'flwr', 'safetensors'))): sys.exit(86)
+if not all(map(find_spec, ('checkpoint_store', 'flwr'))): sys.exit(86)
 from checkpoint_store.flower.main import main
 main()";
 
@@ -100,7 +100,7 @@ impl Process {
                     "Python exited while importing the app in {} ({status}); its output is above",
                     app.dir.display()
                 )),
-                _ => refuse(&"it lacks checkpoint_store, flwr or safetensors"),
+                _ => refuse(&"it lacks checkpoint_store or flwr"),
             }),
             _ => Err(refuse(&"its checkpoint_store version differs from that of this program")),
         }

@@ -11,11 +11,13 @@ import json
 import os
 import signal
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from queue import SimpleQueue
 from typing import TypeAlias
 
 from .packing import Files, Json
+from .spool import PART_BYTES, File, Stream, keep, parts_of
 
 PROTOCOL = 1
 
@@ -26,10 +28,12 @@ Port: TypeAlias = Callable[[Json, Files], None]
 class Channel:
     """The connection to the daemon, over the socket that the daemon passes as standard input.
 
-    When the daemon closes the socket, this process and its children are killed.
+    When the daemon closes the socket, this process and its children are killed. Large files that arrive are spooled
+    in `folder`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
         socket, nothing = os.dup(0), os.open(os.devnull, os.O_RDWR)
         os.dup2(nothing, 0)
         # Close the socket in forked children, such as data loaders. If a child kept it open, the daemon would
@@ -44,7 +48,8 @@ class Channel:
         """Send a frame. Any thread may call this."""
         line = json.dumps([message, [[name, len(data)] for name, data in files.items()]]).encode() + b"\n"
         with self._sending:
-            self._writer.writelines([line, *files.values()])
+            for file in (line, *files.values()):
+                self._writer.writelines(parts_of(file))
             self._writer.flush()
 
     def receive(self) -> tuple[Json, Files]:
@@ -55,6 +60,15 @@ class Channel:
         try:
             while line := self._reader.readline():
                 message, files = json.loads(line)
-                self._inbox.put((message, {name: self._reader.read(size) for name, size in files}))
+                self._inbox.put((message, {name: self._read_file(size) for name, size in files}))
         finally:
             os.killpg(0, signal.SIGKILL)
+
+    def _read_file(self, size: int) -> File:
+        def parts() -> Iterator[bytes]:
+            for done in range(0, size, PART_BYTES):
+                if len(part := self._reader.read(wanted := min(PART_BYTES, size - done))) < wanted:
+                    raise EOFError
+                yield part
+
+        return keep(Stream(size, parts), self._folder)

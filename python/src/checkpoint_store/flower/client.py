@@ -17,6 +17,7 @@ from flwr.app import Context, Message, RecordDict
 from . import compat
 from .packing import MODEL, Files, Json, Packer, Unpacker, about_of
 from .recorder import log
+from .spool import Collector, keep, parts_of
 
 # Number of replies to cache. After a failover, the new server repeats up to two messages: the evaluation of
 # the last stored round and the training of the next round.
@@ -69,7 +70,8 @@ class _Reply:
 class Client:
     """Runs the ClientApp `app` on the server's messages, and keeps the app's `Context.state`.
 
-    If `path` is given, the state is stored in that file and survives a restart.
+    If `path` is given, the state is stored in that file and survives a restart, and large replies are spooled in its
+    folder.
     """
 
     def __init__(self, app: Callable[[Message, Context], Message], node_config: dict[str, Any], path: Path | None) -> None:
@@ -77,14 +79,16 @@ class Client:
         self._state = self._read()
         self._replies: deque[_Reply] = deque(maxlen=_CACHED_REPLIES)
         self._last_error = ""
+        self._collector = Collector()
 
     def answer(self, text: str, files: Files) -> tuple[str, Files]:
         """Return the reply to the message with header `text`. If the app raises, reply with an error and keep the old state."""
         header = json.loads(text)
         state = self._state.before(header)
         key = hashlib.blake2b(json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode())
-        for data in (*files.values(), state.current):
-            key.update(data)
+        for file in (*files.values(), state.current):
+            for part in parts_of(file):
+                key.update(part)
         # If a new server repeats a message that was already answered for the old server, return the cached
         # reply instead of training again. Messages without arrays are always run again: they are cheap, and a
         # repeated round of secure aggregation must use new keys.
@@ -101,12 +105,13 @@ class Client:
                 log.error("The ClientApp failed:\n%s", format_traceback(error))
             self._last_error = reason
             return json.dumps({"error": [compat.CLIENT_APP_RAISED_EXCEPTION, reason]}), {}
+        self._collector.after(*files.values(), *reply.files.values(), reply.state)
         return reply.header, reply.files
 
     def _execute(self, header: Json, files: Files, state: bytes) -> tuple[str, Files, bytes]:
         run_id, node_id, task = header["run_id"], header["node_id"], header["task"]
         compat.set_identity(run_id, node_id)
-        content = Unpacker(*files.values()).unpack(task["content"])
+        content = Unpacker(*files.values(), is_lazy=True).unpack(task["content"])
         route = compat.SERVER_NODE_ID, node_id
         message = compat.make_message(content, run_id, route, (header["id"], ""), task["kind"], task["group_id"], header["ttl_s"])
         records = Unpacker(state).unpack(about_of(state)) if state else RecordDict()
@@ -115,12 +120,12 @@ class Client:
         if not isinstance(reply, Message):
             raise TypeError(f"the ClientApp returned {type(reply).__name__} instead of a Message")
         packer = Packer()
-        had_state, state = bool(state), packer.take_file(packer.pack(context.state, "")) if context.state else b""
+        had_state, state = bool(state), bytes(packer.take_file(packer.pack(context.state, ""))) if context.state else b""
         if reply.has_error():
             return json.dumps({"error": [reply.error.code, reply.error.reason]}), {}, state
-        packer = Packer()
+        packer = Packer(is_reply=True)
         text = json.dumps({"content": packer.pack(reply.content, ""), "has_state": [had_state, bool(state)]}, separators=(",", ":"))
-        return text, {MODEL: packer.take_file()} if packer.sources else {}, state
+        return text, {MODEL: keep(packer.take_file(), self._path and self._path.parent)} if packer.sources else {}, state
 
     def _read(self) -> _State:
         if self._path is None or not self._path.exists():
@@ -136,14 +141,15 @@ class Client:
         return _State()
 
     def _write(self, state: _State) -> None:
-        data = state.base + state.current
         # Write the file only if the state has changed and there is something to save or clear, so that a
         # stateless app never touches the disk.
-        if self._path is not None and state != self._state and (data or self._state.base or self._state.current):
-            line = json.dumps([state.run_id, state.token, state.round, len(state.base), hashlib.blake2b(data).hexdigest()])
+        if self._path is not None and state != self._state and (state.base or state.current or self._state.base or self._state.current):
+            digest = hashlib.blake2b(state.base)
+            digest.update(state.current)
+            line = json.dumps([state.run_id, state.token, state.round, len(state.base), digest.hexdigest()])
             unfinished = self._path.with_suffix(".new")
             with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-                file.writelines([line.encode(), b"\n", data])
+                file.writelines([line.encode(), b"\n", state.base, state.current])
                 file.flush()
                 os.fsync(file.fileno())
             unfinished.replace(self._path)

@@ -6,6 +6,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,15 +18,19 @@ from . import compat
 from .client import Client
 from .packing import Files, Json
 from .server import Server
+from .spool import keep
 
 
 class Loopback:
-    """Simulates the daemons of `nodes` hosts. `checkpoints` holds every stored checkpoint, by round."""
+    """Simulates the daemons of `nodes` hosts. `checkpoints` holds every stored checkpoint, by round.
 
-    def __init__(self, client_app: Callable[[Message, Context], Message], nodes: int, run_config: dict[str, Any]) -> None:
+    If `folder` is given, it has the clients' states and the spooled files.
+    """
+
+    def __init__(self, client_app: Callable[[Message, Context], Message], nodes: int, run_config: dict[str, Any], folder: Path | None = None) -> None:
         self.checkpoints: dict[int, Files] = {}
-        self.clients = {node: Client(client_app, {}, None) for node in range(1, nodes + 1)}
-        self._run_config = run_config
+        self.clients = {node: Client(client_app, {}, folder and folder / f"{node}.context") for node in range(1, nodes + 1)}
+        self._run_config, self._folder = run_config, folder
         self._tokens = itertools.count(1)
         self._arrays: Files = {}
         self._lock = threading.Lock()
@@ -39,6 +44,7 @@ class Loopback:
 
     def send(self, message: Json, files: Files) -> None:
         """Act as the daemon: store the server's checkpoint, or deliver its messages to the clients."""
+        files = {name: keep(file, self._folder) for name, file in files.items()}
         with self._lock:
             if message["type"] == "save":
                 self.checkpoints[message["round"]] = files

@@ -45,7 +45,7 @@ def main() -> None:
     given = parser.parse_args()
     # Hide these arguments from the app, which may parse the command line itself.
     del sys.argv[1:]
-    channel = Channel()
+    channel = Channel(given.state_dir)
     compat.color_only_terminals()
     try:
         if given.role == "server":

@@ -8,58 +8,129 @@ from __future__ import annotations
 import io
 import json
 from base64 import b64decode, b64encode
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from numpy.lib import format as npy
 from numpy.typing import NDArray
-from safetensors.numpy import load, save
+
+from .spool import File, Spooled, Stream, read
+from .spool import Files as Files
+from .tensors import DTYPES as DTYPES
+from .tensors import MAX_HEADER_BYTES, METADATA, Tensor, index, save
 
 Json: TypeAlias = Any
-Files: TypeAlias = dict[str, bytes]
 
 # The file name for both a message's arrays and a checkpoint's model. With the same name, the store can reuse
 # the chunks of one for the other.
 MODEL = "model.safetensors"
-# The dtypes that safetensors can save and load unchanged.
-DTYPES = frozenset("bool int8 int16 int32 int64 uint8 uint16 uint32 uint64 float16 float32 float64".split())
 
 # Byte strings of at least this size are stored as tensors. Shorter ones are embedded in the JSON as base64.
 _MIN_TENSOR_BYTES = 1024
+# Enough for about 100,000 arrays. Parsing a header takes many times its size in memory.
+_MAX_REPLY_HEADER_BYTES = 16 << 20
 _METADATA_KEY = "checkpoint_store"
 _RECORDS: dict[str, Any] = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
+
+
+@dataclass(frozen=True, eq=False)
+class _Data:
+    """A byte string that is stored as a tensor: either the tensor's raw bytes, or an .npy file of it."""
+
+    tensor: Tensor
+    kind: str
+    order: str
+
+    def numpy(self) -> NDArray[Any]:
+        array = self.tensor.numpy()
+        return np.asarray(array, order="F") if self.order == "F" else array
+
+    def read(self) -> bytes:
+        tensor, file = self.tensor, io.BytesIO()
+        if self.kind == "npy" and self.order == "F":
+            np.save(file, self.numpy(), allow_pickle=False)
+            return file.getvalue()
+        if self.kind == "npy":
+            npy.write_array_header_1_0(file, {"descr": tensor.dtype.str, "fortran_order": False, "shape": tensor.shape})
+        return read(tensor.file, tensor.offset, tensor.nbytes, file.getvalue())
+
+
+class _SpooledArray(Array):
+    """An `Array` that reads its `data` from a spooled file on each use, until the app assigns other data.
+
+    Flower's loop holds the replies of two rounds at once, but aggregates them one array at a time.
+    """
+
+    _stored: _Data
+
+    @classmethod
+    def of(cls, array: Array, stored: _Data) -> Array:
+        spooled = cls.__new__(cls)
+        vars(spooled).update(dtype=array.dtype, shape=array.shape, stype=array.stype, _stored=stored)
+        return spooled
+
+    def __getattr__(self, name: str) -> bytes:
+        if name != "data":
+            raise AttributeError(f"'Array' object has no attribute {name!r}")
+        return self._stored.read()
+
+    def numpy(self) -> NDArray[Any]:
+        if "data" in vars(self) or (self._stored.kind, self.stype) != ("npy", "numpy.ndarray"):
+            return super().numpy()
+        return self._stored.numpy()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Array) and all(getattr(self, name) == getattr(other, name) for name in ("dtype", "shape", "stype", "data"))
+
+    def __copy__(self) -> Array:
+        copied = type(self).__new__(type(self))
+        vars(copied).update(vars(self))
+        return copied
+
+    def __deepcopy__(self, _: object) -> Array:
+        return self.__copy__()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Array, (self.dtype, tuple(self.shape), self.stype, self.data)
+
+
+# Flower puts the name of the class into an object's serialized form, and thus into its `object_id`.
+_SpooledArray.__name__ = _SpooledArray.__qualname__ = "Array"
 
 
 class Packer:
     """Converts the values of a Flower message to JSON, and collects their tensors for a safetensors file.
 
     A value of a type that JSON lacks becomes an object whose only key names the type, such as `{"bytes": ...}`.
+
+    A value that occurs twice is stored once, except in a reply (see `Unpacker`).
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_reply: bool = False) -> None:
+        self._is_reply = is_reply
         # The tensors added since the last `take_file()`, by name, each with the object that it was made from.
-        self._tensors: dict[str, tuple[Any, NDArray[Any]]] = {}
+        self._tensors: dict[str, tuple[Any, NDArray[Any] | Tensor]] = {}
         self._references: dict[int, tuple[Any, Json]] = {}
-        self._names = {"__metadata__"}
+        self._names = {METADATA}
 
     @property
     def sources(self) -> dict[str, Any]:
         """Return, by tensor name, the objects from which the tensors of the next file were made.
 
-        For a message these objects are `bytes`, so comparing them shows whether two files would be equal.
+        For a message these objects are immutable, so if they are equal, two files would be equal.
         """
         return {name: source for name, (source, _) in self._tensors.items()}
 
-    def take_file(self, about: Json = None) -> bytes:
+    def take_file(self, about: Json = None) -> Stream:
         """Return the tensors added since the last call as a safetensors file, with `about` as metadata.
 
-        Values that are packed later may still refer to the tensors in this file.
+        The file refers to the tensors instead of copying them. Values that are packed later may still refer to them too.
         """
         tensors, self._tensors = self._tensors, {}
         metadata = None if about is None else {_METADATA_KEY: json.dumps(about, separators=(",", ":"))}
-        # Convert each tensor to C order, because safetensors copies raw memory and ignores strides.
-        return save({name: np.asarray(tensor, order="C") for name, (_, tensor) in tensors.items()}, metadata)
+        return save({name: tensor for name, (_, tensor) in tensors.items()}, metadata)
 
     def pack(self, value: Any, name: str) -> Json:
         """Pack `value`, prefixing its tensor names with `name`. Raises `TypeError` for an unsupported value."""
@@ -69,29 +140,32 @@ class Packer:
             if isinstance(value, scalar):
                 return scalar(value)
         if type(value) is list:
-            return [self.pack(item, join(name, index)) for index, item in enumerate(value)]
+            return [self.pack(item, join(name, at)) for at, item in enumerate(value)]
         if isinstance(value, bytes):
             return {"bytes": self.pack_bytes(value, name) if len(value) >= _MIN_TENSOR_BYTES else b64encode(value).decode()}
         if isinstance(value, Array):
-            return {"Array": [value.dtype, list(value.shape), value.stype, self.pack_bytes(value.data, name)]}
+            data = value._stored if isinstance(value, _SpooledArray) and "data" not in vars(value) else value.data
+            return {"Array": [value.dtype, list(value.shape), value.stype, self.pack_bytes(data, name)]}
         if isinstance(value, RecordDict):
-            model = next(iter(value.array_records), None)
+            model = next((key for key, item in value.items() if isinstance(item, ArrayRecord)), None)
             return {"RecordDict": {key: self.pack(item, name if key == model else join(name, key)) for key, item in value.items()}}
         for kind, record in _RECORDS.items():
             if isinstance(value, record):
                 return {kind: {key: self.pack(item, join(name, key)) for key, item in value.items()}}
         raise TypeError(f"a {type(value).__qualname__}")
 
-    def pack_bytes(self, data: bytes, name: str) -> Json:
+    def pack_bytes(self, data: bytes | _Data, name: str) -> Json:
         """Add `data` as a tensor. An .npy file is stored as the array that it encodes, so that other programs can read it."""
+        if isinstance(data, _Data):
+            return [data.kind, self.refer(data, data.tensor, name)[0], data.order]
         array = _view_npy(data)
         if array is None:
             return ["raw", *self.refer(data, np.frombuffer(data, np.uint8), name)]
         return ["npy", *self.refer(data, array, name)]
 
-    def refer(self, source: Any, tensor: NDArray[Any], name: str) -> Json:
+    def refer(self, source: Any, tensor: NDArray[Any] | Tensor, name: str) -> Json:
         """Add `tensor` unless `source` was already added. Returns the tensor's name and memory order."""
-        if id(source) not in self._references:
+        if self._is_reply or id(source) not in self._references:
             name = name or "0"
             while name in self._names:
                 name += "'"
@@ -99,15 +173,22 @@ class Packer:
             self._tensors[name] = source, tensor
             # Record the memory order so that it can be restored. It affects the rounding of sums, and thus
             # whether a resumed run gives identical results.
-            self._references[id(source)] = source, [name, "F" if np.isfortran(tensor) else "C"]
+            self._references[id(source)] = source, [name, "F" if isinstance(tensor, np.ndarray) and np.isfortran(tensor) else "C"]
         return self._references[id(source)][1]
 
 
 class Unpacker:
-    """The inverse of `Packer`. Malformed input raises an `Exception`."""
+    """The inverse of `Packer`. Malformed input raises an `Exception`. Tensors are read only when they are unpacked.
 
-    def __init__(self, *files: bytes) -> None:
-        self._tensors = {name: tensor for file in files for name, tensor in load(file).items()}
+    If `is_lazy`, an `Array` in a spooled file is not even read then, but whenever the app uses it.
+
+    A reply is untrusted. It may refer to each tensor only once, so that it cannot unpack to many times its size.
+    """
+
+    def __init__(self, *files: File, is_lazy: bool = False, is_reply: bool = False) -> None:
+        self._is_lazy, self._is_reply = is_lazy, is_reply
+        limit = _MAX_REPLY_HEADER_BYTES if is_reply else MAX_HEADER_BYTES
+        self._tensors = {name: tensor for file in files for name, tensor in index(file, limit)[0].items()}
 
     def unpack(self, packed: Json) -> Any:
         """Return the original value."""
@@ -119,23 +200,29 @@ class Unpacker:
         if kind == "bytes":
             return b64decode(content) if isinstance(content, str) else self.unpack_bytes(content)
         if kind == "Array":
-            dtype, shape, stype, data = content
-            return Array(dtype=dtype, shape=tuple(shape), stype=stype, data=self.unpack_bytes(data))
-        return _RECORDS[kind]({key: self.unpack(item) for key, item in content.items()})
+            dtype, shape, stype, reference = content
+            data = self._find(*reference)
+            is_lazy = self._is_lazy and isinstance(data.tensor.file, Spooled)
+            array = Array(dtype=dtype, shape=tuple(shape), stype=stype, data=b"" if is_lazy else data.read())
+            return _SpooledArray.of(array, data) if is_lazy else array
+        # Add the items one by one, because the constructor of `ArrayRecord` would read each array's data.
+        record = _RECORDS[kind]()
+        for key, item in content.items():
+            record[key] = self.unpack(item)
+        return record
 
     def unpack_bytes(self, reference: Json) -> bytes:
         """The inverse of `Packer.pack_bytes()`."""
-        tensor = self.tensor(reference[1:])
-        if reference[0] == "raw":
-            return tensor.tobytes()
-        file = io.BytesIO()
-        np.save(file, tensor, allow_pickle=False)
-        return file.getvalue()
+        return self._find(*reference).read()
 
     def tensor(self, reference: Json) -> NDArray[Any]:
-        """The inverse of `Packer.refer()`."""
-        name, order = reference
-        return np.asarray(self._tensors[name], order=order)
+        """The inverse of `Packer.refer()`. Returns a new array."""
+        return self._find("npy", *reference).numpy()
+
+    def _find(self, kind: str, name: str, order: str) -> _Data:
+        if kind not in ("raw", "npy") or order not in ("C", "F"):
+            raise ValueError("a reference to a tensor is malformed")
+        return _Data(self._tensors.pop(name) if self._is_reply else self._tensors[name], kind, order)
 
 
 def join(prefix: str, key: object) -> str:
@@ -143,10 +230,9 @@ def join(prefix: str, key: object) -> str:
     return f"{prefix}/{key}" if prefix else str(key)
 
 
-def about_of(file: bytes) -> Json:
+def about_of(file: File) -> Json:
     """Return the `about` metadata of a file from `Packer.take_file()`. Raises `ValueError` or `KeyError` for other files."""
-    header = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")])
-    return json.loads(header["__metadata__"][_METADATA_KEY])
+    return json.loads(index(file)[1][_METADATA_KEY])
 
 
 def _view_npy(data: bytes) -> NDArray[Any] | None:

@@ -37,6 +37,7 @@ from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
 from .packing import MODEL, Files, Json, about_of
+from .spool import File
 from .state import StatePacker, StateUnpacker, Tracker, pack_error, reseed, unpack_error
 
 _T = TypeVar("_T")
@@ -501,7 +502,7 @@ class Recorder:
             entry = [fit.index, server_round, name, packer.pack(result, "")]
         except TypeError as error:
             return self._warn(f"the results of {name} will not survive a failover: they hold {error}")
-        entry += [b64encode(packer.take_file()).decode()] if packer.sources else []
+        entry += [b64encode(bytes(packer.take_file())).decode()] if packer.sources else []
         if len(self._result_files[-1]) >= _RESULTS_FILE_BYTES:
             self._result_files.append(b"")
         self._result_files[-1] += json.dumps(entry, separators=(",", ":")).encode() + b"\n"
@@ -528,7 +529,7 @@ class Recorder:
         about = {"fits": fits, "last": [current.index, current.round], "origin": self._origin, "shared": self._shared.pack(packer, "shared")}
         self._store(self._round, packer, model, about)
 
-    def _store(self, server_round: int, packer: StatePacker, model: bytes, about: dict[str, Json]) -> None:
+    def _store(self, server_round: int, packer: StatePacker, model: File, about: dict[str, Json]) -> None:
         def pack() -> Files:
             state = packer.take_file({"format": FORMAT, "round": server_round, "notes": self.notes, **about})
             results = {f"results-{index}.jsonl": file for index, file in enumerate(self._result_files) if file}
@@ -548,7 +549,7 @@ class Recorder:
         if self._saved["format"] != FORMAT:
             raise self._other_job(f"it has format {self._saved['format']}, and this version reads {FORMAT}")
         self._unpacker = StateUnpacker(checkpoint[MODEL], checkpoint[STATE])
-        self._result_files = [checkpoint[f"results-{index}.jsonl"] for index in range(len(checkpoint) - 2)] or [b""]
+        self._result_files = [bytes(checkpoint[f"results-{index}.jsonl"]) for index in range(len(checkpoint) - 2)] or [b""]
         entries = (json.loads(line) for file in self._result_files for line in file.splitlines())
         self._results = {(index, server_round, name): result for index, server_round, name, *result in entries}
 

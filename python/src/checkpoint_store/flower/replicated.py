@@ -17,6 +17,7 @@ from ..store import Store
 from . import recorder
 from .packing import Files
 from .recorder import METHODS, OtherJob, Recorder, log
+from .spool import parts_of
 
 DISK_FULL_PAUSE_S = 10.0
 
@@ -103,7 +104,8 @@ def _read(store: Store) -> Files | None:
 def _write(store: Store, server_round: int, pack: Callable[[], Files]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         for name, data in pack().items():
-            Path(folder, name).write_bytes(data)
+            with Path(folder, name).open("wb") as file:
+                file.writelines(parts_of(data))
         is_logged = False
         while True:
             try:

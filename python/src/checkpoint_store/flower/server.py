@@ -20,6 +20,7 @@ from . import compat, recorder
 from .channel import Port
 from .packing import MODEL, Files, Json, Packer, Unpacker
 from .recorder import METHODS, Recorder, RoundFailed, log
+from .spool import Collector
 from .state import STRATEGIES
 
 # Flower reserves small node ids, so host N gets the Flower node id 1000 + N. Trainers (machines that only run
@@ -75,6 +76,7 @@ class Server(Grid):
         self._last_sources: dict[str, Any] = {}
         self._is_saved = False
         self._has_warned = False
+        self._collector = Collector()
         self._recorder = Recorder(job, files or None, self._write)
         # Metadata that is stored with every checkpoint. `lineage` has the last round that each recent server
         # stored. `partitions` has the node id that trains on each data partition. `stateful` lists the nodes
@@ -167,7 +169,7 @@ class Server(Grid):
             for packer, outgoing in batches:
                 sources = packer.sources
                 is_same = bool(sources) and sources == self._last_sources
-                files = {MODEL: packer.take_file()} if sources and not is_same else {}
+                files: Files = {MODEL: packer.take_file()} if sources and not is_same else {}
                 self._last_sources = sources or self._last_sources
                 self._send({"type": "send", "messages": outgoing, "same_arrays": is_same}, files)
         return ids
@@ -250,7 +252,7 @@ class Server(Grid):
             header = json.loads(message["header"])
             if "error" in header:
                 return Error(int(header["error"][0]), str(header["error"][1]))
-            content = Unpacker(*files.values()).unpack(header["content"])
+            content = Unpacker(*files.values(), is_lazy=True, is_reply=True).unpack(header["content"])
             self._follow_state(pending.node_id, *header["has_state"])
         except Exception:
             content = None
@@ -281,7 +283,8 @@ class Server(Grid):
         earlier = [entry for entry in self._notes["lineage"] if entry[0] != self._token]
         self._notes["lineage"] = [*earlier, [self._token, server_round]][-_LINEAGE:]
         self._is_saved = False
-        self._send({"type": "save", "round": server_round}, pack())
+        self._send({"type": "save", "round": server_round}, files := pack())
+        self._collector.after(*files.values())
         with self._changed:
             self._changed.wait_for(lambda: self._is_saved)
 

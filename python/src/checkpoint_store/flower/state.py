@@ -29,6 +29,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from .packing import DTYPES, Json, Packer, Unpacker, join
+from .spool import File
 
 STRATEGIES = (Strategy, LegacyStrategy)
 
@@ -102,7 +103,7 @@ class StateUnpacker(Unpacker):
     Use it only for checkpoints, never for client messages, because it can create an instance of any imported class.
     """
 
-    def __init__(self, *files: bytes) -> None:
+    def __init__(self, *files: File) -> None:
         super().__init__(*files)
         # The arrays unpacked so far, by name, so that two references to one array unpack to the same object.
         # Clear this to get new copies.
@@ -135,7 +136,7 @@ class StateUnpacker(Unpacker):
                     if current.flags.writeable:
                         current[...] = array
                         return self.arrays.setdefault(reference[0], current)
-                return self.arrays.setdefault(reference[0], array.copy(order="K"))
+                return self.arrays.setdefault(reference[0], array)
             case "defaultdict", [name, items]:
                 factory = _class_named(name) if name else getattr(current, "default_factory", None)
                 if factory is None:
