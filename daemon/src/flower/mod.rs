@@ -11,11 +11,13 @@
 //!   server    stands by, holds the lease, restarts the ServerApp      session   one run of the ServerApp
 //!   worker    gives the ClientApp one message at a time               trainer   a machine that only trains
 //!   process   a Python process and its socket                         protocol  the messages between them
+//!   delivery  repeats a message to a machine that was cut off
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
 //! interprets them.
 
+mod delivery;
 mod process;
 pub mod protocol;
 mod server;

@@ -45,7 +45,8 @@ pub enum Request {
         /// The worker's answer to the previous `Watch` request, if any.
         known: Option<Presence>,
     },
-    /// Delivers a message to the ClientApp. The response is the ClientApp's reply, as a [`Letter`].
+    /// Delivers a message to the ClientApp. The response is the ClientApp's reply, as a [`Letter`]. The
+    /// server may repeat its latest message, and gets the same reply without a second execution.
     Deliver {
         /// The server's fencing token.
         token: u64,
@@ -72,9 +73,10 @@ pub enum Presence {
 }
 
 /// A Flower message between two hosts.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Letter {
-    /// The serialized message without its arrays. Only Python interprets it.
+    /// The serialized message without its arrays. Only Python interprets it. It contains the ids of the run
+    /// and of the message, so no two messages of a server have the same header.
     pub header: String,
     /// A reference to the message's arrays, which the receiver fetches from the sender.
     pub arrays: Option<BlobRef>,

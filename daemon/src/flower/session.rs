@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::delivery::{Absence, Contacts};
 use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
 use super::worker::{Worker, fetch};
@@ -114,6 +115,7 @@ struct Session {
     run_config: String,
     predecessor: Option<NodeId>,
     presences: watch::Sender<Presences>,
+    contacts: Contacts,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
@@ -129,7 +131,10 @@ pub(super) async fn run(
     let Process { mut group, reader, writer, code, run_config } = process;
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
     let predecessor = *lock(&host.worker.last_server);
+    let reconnect_timeout = Duration::from_secs(host.settings.reconnect_timeout_s.into());
+    let contacts = Contacts::new(host.jobs.node().planes.learning.clone(), reconnect_timeout);
     let session = Arc::new(Session {
+        contacts,
         host,
         token,
         code,
@@ -189,6 +194,7 @@ impl Session {
         loop {
             let Participants { nodes, directory } = participants.borrow_and_update().clone();
             self.presences.send_modify(|presences| presences.retain(|node, _| nodes.contains(node)));
+            self.contacts.retain(&nodes);
             tokio::select! {
                 Ok(()) = participants.changed() => {}
                 _ = join_all(nodes.iter().map(|node| self.watch_node(*node, &directory))) => {}
@@ -214,10 +220,27 @@ impl Session {
             };
             let answer = self.ask(node, request).await.map_err(|error| error.to_string());
             known = answer.clone().ok();
-            self.record(node, answer);
-            if known.is_none() {
-                let _ = timeout_at(Instant::now() + ABSENT_INTERVAL, connected.changed()).await;
+            let (name, now) = (name_of(node), Instant::now());
+            let Err(reason) = &answer else {
+                if let Some(away) = self.contacts.answered(node, known == Some(Presence::Ready), now) {
+                    self.log(format!("{name} has reconnected after {} s", away.as_secs()));
+                }
+                self.record(node, answer);
+                continue;
+            };
+            // A node that is awaited stays ready, so that the strategy still samples it.
+            match self.contacts.unanswered(node, now) {
+                Absence::Begun(limit) => self.log(format!(
+                    "{name} is unreachable; waiting up to {} s for it to reconnect (--reconnect-timeout)",
+                    limit.as_secs()
+                )),
+                Absence::Awaited => {}
+                Absence::Overdue(limit) => {
+                    self.record(node, Err(format!("it did not reconnect within {} s", limit.as_secs())));
+                }
+                Absence::Gone => self.record(node, Err(reason.clone())),
             }
+            let _ = timeout_at(now + ABSENT_INTERVAL, connected.changed()).await;
         }
     }
 
@@ -233,8 +256,8 @@ impl Session {
             }
             (_, Ok(Presence::Broken(reason))) => self.log(format!("{name} cannot train: {reason}")),
             (Some(_), Ok(Presence::Ready)) => self.log(format!("{name} is ready to train")),
-            (Some(Ok(Presence::Ready)), Err(_)) => {
-                self.log(format!("{name} is unreachable and was excluded from training"))
+            (Some(Ok(Presence::Ready)), Err(reason)) => {
+                self.log(format!("{name} is unreachable and was excluded from training: {reason}"))
             }
             _ => {}
         }
@@ -418,12 +441,12 @@ impl Session {
             digests.drain(..digests.len().saturating_sub(KEPT_MESSAGES));
         }
         let letter = Letter { header, arrays: arrays.as_ref().map(BlobRef::from) };
-        let replied = async {
-            let request = Request::Deliver { token: self.token, code: self.code.clone(), trains, letter };
-            let reply: Letter = self.ask(node, request).await?;
+        let request = Request::Deliver { token: self.token, code: self.code.clone(), trains, letter };
+        let attempt = || async {
+            let reply: Letter = self.ask(node, request.clone()).await?;
             Ok((reply.header, fetch(&self.host.courier, node, reply.arrays, arrays.as_ref()).await?))
         };
-        match replied.await {
+        match self.contacts.persist(node, attempt).await {
             Ok((header, arrays)) => self.tell(ToPython::Reply { id, header }, arrays).await,
             Err(error) => {
                 let (is_crash, reason) = (matches!(error, Error::Refused(_)), error.to_string());

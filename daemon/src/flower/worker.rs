@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::bail;
+use futures_util::future::{FutureExt as _, Shared};
 use replication::{BlobRef, Courier, NodeId, PinnedBlob};
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -37,6 +38,18 @@ struct Task {
 
 type Queued = (Task, oneshot::Sender<Result<Letter, Error>>);
 
+/// The reply to a message, which every request that carries this message can await.
+type Replied = Shared<oneshot::Receiver<Result<Letter, Error>>>;
+
+/// What the worker has received last.
+#[derive(Default)]
+struct Received {
+    /// The next message often has the same arrays; otherwise these serve as the base for delta compression.
+    arrays: Option<PinnedBlob>,
+    /// The server repeats this message if its connection breaks before it has the whole reply.
+    message: Option<(Letter, Replied)>,
+}
+
 pub(super) struct Worker {
     app: App,
     code: Code,
@@ -53,9 +66,8 @@ pub(super) struct Worker {
     pub(super) last_server: Mutex<Option<NodeId>>,
     /// The last log line about which host runs the ServerApp, kept so that the line is not repeated.
     announced: Mutex<String>,
-    /// The most recently received arrays. The next message often has the same arrays; otherwise these serve
-    /// as the base for delta compression.
-    received: Mutex<Option<PinnedBlob>>,
+    /// Locked during a download, so that a repeated request does not download or queue its message twice.
+    received: tokio::sync::Mutex<Received>,
     tasks: mpsc::Sender<Queued>,
 }
 
@@ -128,12 +140,20 @@ impl Worker {
             Request::Deliver { token, code, trains, letter } => {
                 if code != self.code || *self.presence.borrow() != Presence::Ready {
                     return Err(Error::Unavailable("it is not accepting messages".into()));
-                } else if self.watchers.borrow().iter().any(|other| *other > token) {
-                    return Err(Error::LeaseLost);
                 }
-                reply(self.deliver(from, token, letter, trains).await?)
+                tokio::select! {
+                    biased;
+                    () = self.superseded(token) => Err(Error::LeaseLost),
+                    replied = self.deliver(from, token, letter, trains) => reply(replied?),
+                }
             }
         }
+    }
+
+    /// Returns once a server with a newer lease than `token` is watching. The old server's requests must end
+    /// then, because a stalled download from it would hold up those of the new server.
+    async fn superseded(&self, token: u64) {
+        let _ = self.watchers.subscribe().wait_for(|tokens| tokens.iter().any(|other| *other > token)).await;
     }
 
     fn difference(&self, code: &Code, run_config: &str) -> Option<&'static str> {
@@ -160,11 +180,19 @@ impl Worker {
     }
 
     async fn deliver(&self, from: NodeId, token: u64, letter: Letter, trains: bool) -> Result<Letter, Error> {
-        let base = lock(&self.received).clone();
-        let arrays = fetch(&self.courier, from, letter.arrays, base.as_ref()).await?;
-        *lock(&self.received) = arrays.clone().or(base);
-        let (reply, replied) = oneshot::channel();
-        let _ = self.tasks.send((Task { token, header: letter.header, arrays, trains }, reply)).await;
+        let mut received = self.received.lock().await;
+        let replied = match &received.message {
+            Some((latest, replied)) if *latest == letter => replied.clone(),
+            _ => {
+                let arrays = fetch(&self.courier, from, letter.arrays, received.arrays.as_ref()).await?;
+                received.arrays = arrays.clone().or(received.arrays.take());
+                let (reply, replied) = oneshot::channel();
+                let task = Task { token, header: letter.header.clone(), arrays, trains };
+                let _ = self.tasks.send((task, reply)).await;
+                received.message.insert((letter, replied.shared())).1.clone()
+            }
+        };
+        drop(received);
         replied.await.unwrap_or_else(|_| Err(Error::Unavailable("its ClientApp is not running".into())))
     }
 
@@ -179,14 +207,14 @@ impl Worker {
                 (None, Some(_)) => queue.recv().await,
                 (None, None) => timeout(RELOAD_INTERVAL, queue.recv()).await.ok().flatten(),
             };
-            // The server may have cancelled the message while it was queued.
+            // The server may have cancelled the message while it was queued, and sent another one.
             let Some((task, mut reply)) = queued.filter(|(_, reply)| !reply.is_closed()) else { continue };
             if task.trains {
                 (self.observer)(Event::Training);
             }
             // Let the ClientApp finish its task even if the request is cancelled, because after a failover
             // the new server may ask for the same result. Abort the task only if the same server sends two
-            // messages in a row, which shows that the server has stopped waiting for the first reply.
+            // different messages in a row, which shows that it has stopped waiting for the first reply.
             let overdue = async {
                 reply.closed().await;
                 let mut token = task.token;

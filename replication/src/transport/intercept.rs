@@ -75,6 +75,10 @@ impl Transport for Intercepted {
         self.inner.traffic()
     }
 
+    fn incarnation(&self, peer: NodeId) -> Option<u64> {
+        self.inner.incarnation(peer)
+    }
+
     fn disconnect(&self, peer: NodeId) {
         self.inner.disconnect(peer);
     }

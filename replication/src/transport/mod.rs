@@ -298,6 +298,13 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
 
     fn traffic(&self) -> Traffic;
 
+    /// Identifies the process of `peer` that is connected or was connected last. The number changes when the
+    /// peer restarts. `None` if no process is known, or if the last one has certainly exited. A process that
+    /// has only stopped answering keeps its number, because it may be cut off and return.
+    fn incarnation(&self, _peer: NodeId) -> Option<u64> {
+        None
+    }
+
     /// Gives up on the connection to `peer`, which has stopped answering, without waiting for its idle
     /// timeout. A new connection is made once the peer is reachable.
     fn disconnect(&self, _peer: NodeId) {}

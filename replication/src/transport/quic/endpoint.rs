@@ -52,7 +52,7 @@ impl Bound {
     }
 
     fn close(&self) {
-        self.endpoint.close(link::code::CLOSING, b"closed");
+        self.endpoint.close(link::code::CLOSING, link::ENDPOINT_CLOSED);
     }
 }
 

@@ -87,13 +87,16 @@ pub const RETIREMENT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent incoming handshakes. Further ones are refused, and their diallers retry.
 pub const MAX_HANDSHAKES: usize = 256;
 
-/// How often, and at which minimum interval, a node's connected process is pinged before it counts as dead
-/// and a process at another address may replace it.
-const FIRST_PROCESS_PINGS: u32 = 4;
-const FIRST_PROCESS_PING_INTERVAL: Duration = Duration::from_millis(100);
+/// How often, and at which minimum interval, a connected process is pinged to confirm another sign of its
+/// death.
+const PINGS: u32 = 4;
+const PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prefix of the reason with which a second process of a node is refused.
 const ALREADY_RUNNING: &str = "another process already runs as node";
+
+/// The reason with which an endpoint closes its connections when it shuts down.
+pub(super) const ENDPOINT_CLOSED: &[u8] = b"closed";
 
 /// The TLS alert for peers without a common protocol (RFC 7301, section 3.2).
 const NO_APPLICATION_PROTOCOL: u8 = 120;
@@ -451,19 +454,27 @@ async fn refuse_second_process(shared: &Shared, link: &Link) -> Result<(), Failu
     if here == there || Some(here) == configured {
         return Ok(());
     }
-    let received = || first.stats().udp_rx.datagrams;
-    let (before, pause) = (received(), first.rtt().max(FIRST_PROCESS_PING_INTERVAL));
-    for _ in 0..FIRST_PROCESS_PINGS {
+    if answers_pings(&first).await {
+        return Err(Failure::Refused(format!("{ALREADY_RUNNING} {} at {}", link.peer, there.ip())));
+    }
+    Ok(())
+}
+
+/// Pings the peer a few times, and returns whether anything arrives from it meanwhile.
+pub(super) async fn answers_pings(connection: &Connection) -> bool {
+    let received = || connection.stats().udp_rx.datagrams;
+    let (before, pause) = (received(), connection.rtt().max(PING_INTERVAL));
+    for _ in 0..PINGS {
         // The peer acknowledges a datagram. Sending fails once the connection is closed.
-        if first.send_datagram(Bytes::from_static(&[0])).is_err() {
+        if connection.send_datagram(Bytes::from_static(&[0])).is_err() {
             break;
         }
         sleep(pause).await;
-        if received() != before && first.close_reason().is_none() {
-            return Err(Failure::Refused(format!("{ALREADY_RUNNING} {} at {}", link.peer, there.ip())));
+        if received() != before && connection.close_reason().is_none() {
+            return true;
         }
     }
-    Ok(())
+    false
 }
 
 /// Identifies the peer by its certificate, and the lane by the application protocol.

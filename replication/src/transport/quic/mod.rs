@@ -587,6 +587,10 @@ impl Transport for QuicTransport {
         self.shared.pool.round_trips()
     }
 
+    fn incarnation(&self, peer: NodeId) -> Option<u64> {
+        self.shared.pool.process(peer).map(|process| process.incarnation)
+    }
+
     fn disconnect(&self, peer: NodeId) {
         // The pool then closes the bulk connection too.
         if let Some(connection) = self.shared.pool.live(peer, Lane::Control) {

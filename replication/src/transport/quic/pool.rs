@@ -15,11 +15,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quinn::Connection;
+use quinn::{Connection, ConnectionError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::link::code;
+use super::link::{ENDPOINT_CLOSED, code};
+use super::probe::Port;
 use super::silence::Requests;
 use crate::checkpoint::NodeId;
 use crate::transport::{DatagramCount, Lane};
@@ -81,6 +82,20 @@ impl Link {
     fn is_recent(&self) -> bool {
         self.established.elapsed() < MAX_CROSSING_TIME
     }
+
+    fn has_peer_shut_down(&self) -> bool {
+        matches!(
+            self.connection.close_reason(),
+            Some(ConnectionError::ApplicationClosed(close)) if close.reason == ENDPOINT_CLOSED
+        )
+    }
+}
+
+/// The process of a peer that is connected or was connected last, and is not known to have exited.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Process {
+    pub(super) incarnation: u64,
+    pub(super) port: Port,
 }
 
 /// An entry of the pool. When it is dropped, the connection is closed and removed.
@@ -110,6 +125,7 @@ pub(super) struct Duplicate(pub(super) PoolEntry);
 #[derive(Debug, Default)]
 struct State {
     links: BTreeMap<(NodeId, Lane), Link>,
+    processes: BTreeMap<NodeId, Process>,
     /// Connections whose datagrams quinn is still counting.
     counting: BTreeMap<u64, (Lane, Connection)>,
     next_serial: u64,
@@ -152,6 +168,26 @@ impl Pool {
         (current.origin.peer_incarnation != link.origin.peer_incarnation).then(|| current.connection.clone())
     }
 
+    pub(super) fn process(&self, peer: NodeId) -> Option<Process> {
+        let state = lock(&self.state);
+        // Requests fail before the closed connection is removed, and their callers may ask at once.
+        let has_shut_down = state.links.get(&(peer, Lane::Control)).is_some_and(Link::has_peer_shut_down);
+        state.processes.get(&peer).copied().filter(|_| !has_shut_down)
+    }
+
+    /// Records what a probe has shown about the port of `process`. `None` means that the process has exited.
+    pub(super) fn probed(&self, peer: NodeId, process: Process, port: Option<Port>) {
+        let processes = &mut lock(&self.state).processes;
+        let Some(current) = processes.get_mut(&peer).filter(|it| it.incarnation == process.incarnation)
+        else {
+            return;
+        };
+        match port {
+            Some(port) => current.port = current.port.max(port),
+            None => drop(processes.remove(&peer)),
+        }
+    }
+
     /// Returns the tracker of the open requests to `peer`, or `None` if the peer is not connected.
     pub(super) fn requests(&self, peer: NodeId) -> Option<Arc<Requests>> {
         lock(&self.state).links.get(&(peer, Lane::Control)).map(|link| link.requests.clone())
@@ -190,6 +226,10 @@ impl Pool {
                 return Err(Duplicate(PoolEntry { pool: self.clone(), link, _counting: counting }));
             }
             state.links.insert((link.peer, link.lane), link.clone());
+            let incarnation = link.origin.peer_incarnation;
+            if state.processes.get(&link.peer).is_none_or(|process| process.incarnation != incarnation) {
+                state.processes.insert(link.peer, Process { incarnation, port: Port::Unknown });
+            }
             // A new control connection can show that the peer has restarted or abandoned its old connections.
             // Close the old bulk connection now in that case, because it would time out much later.
             let earlier = state.live(link.peer, Lane::Bulk).filter(|bulk| {
@@ -214,6 +254,10 @@ impl Pool {
             let key = (link.peer, link.lane);
             let same = |current: &Link| current.connection.stable_id() == link.connection.stable_id();
             let removed = state.links.get(&key).is_some_and(same) && state.links.remove(&key).is_some();
+            let process = state.processes.get(&link.peer).map(|process| process.incarnation);
+            if link.has_peer_shut_down() && process == Some(link.origin.peer_incarnation) {
+                state.processes.remove(&link.peer);
+            }
             let bulk = state.live(link.peer, Lane::Bulk).filter(|bulk| {
                 removed
                     && link.lane == Lane::Control
@@ -233,6 +277,7 @@ impl Pool {
             let (kept, removed) =
                 std::mem::take(&mut state.links).into_iter().partition(|((id, _), _)| keep(*id));
             state.links = kept;
+            state.processes.retain(|id, _| keep(*id));
             let removed: BTreeMap<_, _> = removed;
             removed.into_values().collect()
         };

@@ -6,6 +6,10 @@
 //!
 //! A live process ignores the probe. A host that is down, partitioned or behind a firewall does not respond
 //! either; in that case the idle timeout detects the failure.
+//!
+//! A peer without a configured address, such as a trainer, may be behind a NAT or a firewall that passes only
+//! the packets of its connection and rejects the probe. Such a peer counts as dead only if an earlier probe
+//! was not rejected, and if it has also stopped answering pings. If it does answer, it is not probed again.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -24,6 +28,16 @@ pub(super) const MAX_PROBES: usize = 32;
 
 /// How long a probe waits for the host's "port unreachable" response, in addition to the round-trip time.
 const GRACE: Duration = Duration::from_millis(20);
+
+/// What probes have shown about the port of a running process. A later variant overrides an earlier one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Port {
+    Unknown,
+    /// A probe was not rejected.
+    Open,
+    /// A probe was rejected although the process was running.
+    Shielded,
+}
 
 /// Awaits `request` to `peer`, or fails as soon as the peer's process has exited.
 pub(super) async fn unless_ended<T>(
@@ -51,11 +65,25 @@ async fn process_ended(shared: &Shared, peer: NodeId) {
         let connections: Vec<Connection> =
             lanes.into_iter().filter_map(|lane| shared.pool.live(peer, lane)).collect();
         let Some(connection) = connections.first() else { continue };
+        let Some(process) = shared.pool.process(peer).filter(|process| process.port != Port::Shielded) else {
+            continue;
+        };
         let closed =
             port_is_closed(shared.config.bind.ip(), connection.remote_address(), connection.rtt() + GRACE);
         match closed.await {
-            Ok(false) => {}
+            Ok(false) => shared.pool.probed(peer, process, Some(Port::Open)),
             Ok(true) => {
+                if shared.route_to(peer, Lane::Control).is_some_and(|(addr, _)| addr.port() == 0) {
+                    // The last packets of a dead process must not count as its answer.
+                    sleep(connection.rtt() + GRACE).await;
+                    if link::answers_pings(connection).await {
+                        shared.pool.probed(peer, process, Some(Port::Shielded));
+                    }
+                    if shared.pool.process(peer).is_some_and(|process| process.port != Port::Open) {
+                        continue;
+                    }
+                }
+                shared.pool.probed(peer, process, None);
                 tracing::debug!(%peer, "the process has ended");
                 connections.iter().for_each(|connection| connection.close(link::code::CLOSING, b""));
                 return;
