@@ -25,6 +25,7 @@ pub mod control;
 pub mod data;
 pub mod disk;
 pub mod doctor;
+pub mod flower_memory;
 pub mod host_info;
 pub mod http;
 pub mod identity;

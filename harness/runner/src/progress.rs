@@ -334,6 +334,16 @@ fn summary_text(summary: &Summary) -> String {
     ] {
         text += &line(name, value);
     }
+    let flower = summary.flower.unwrap_or_default();
+    for (name, peak_bytes) in [
+        ("memory (ServerApp)", flower.server_app_peak_bytes),
+        ("memory (ClientApp)", flower.client_app_peak_bytes),
+        ("memory (SuperLink)", flower.superlink_peak_bytes),
+        ("memory (SuperNode)", flower.supernode_peak_bytes),
+        ("memory (SuperExec)", flower.superexec_peak_bytes),
+    ] {
+        text.extend(peak_bytes.map(|bytes| line(name, show_bytes(bytes))));
+    }
     for (name, changes, median) in [
         ("leadership transfers", summary.leadership_transfers, summary.leadership_transfer_ns_median),
         ("failovers after crash", summary.crash_failovers, summary.crash_failover_ns_median),

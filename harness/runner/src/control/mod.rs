@@ -21,6 +21,7 @@ use workloads::federated;
 
 use crate::board::Board;
 use crate::capture::Interval;
+use crate::flower_memory::FlowerMemory;
 use crate::identity::Identity;
 use crate::meter;
 
@@ -219,6 +220,8 @@ pub struct Status {
     /// The current epoch and its aggregator, as far as this node knows.
     pub epoch: Option<Epoch>,
     pub usage: meter::Usage,
+    #[serde(default)]
+    pub flower_memory: FlowerMemory,
     pub learning: Traffic,
     pub replication: Traffic,
     #[serde(default)]

@@ -10,7 +10,7 @@ use std::net::SocketAddrV4;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -29,6 +29,7 @@ use self::simulated::Simulation;
 use crate::capture::{Capture, Settings};
 use crate::control::node_end::{Command, Outbox};
 use crate::control::{Captured, Counted, Entry, Lifecycle, NodeEvent, Start, Status, UNASKED};
+use crate::flower_memory::FlowerMemory;
 use crate::meter;
 use crate::metrics::{self, Observed};
 use crate::resources;
@@ -76,6 +77,8 @@ pub(crate) struct Node {
     work_before: WorkTime,
     /// The latencies and event counts that `/metrics` serves. `None` if metrics are disabled.
     pub(crate) observed: Option<Arc<Observed>>,
+    /// The peak memory of a Flower app's processes on this node.
+    pub(crate) flower_memory: Arc<Mutex<FlowerMemory>>,
 }
 
 impl Deref for Node {
@@ -215,7 +218,15 @@ impl Node {
         if let Some(simulation) = simulation {
             simulation.keeps(start.node, inner.store.clone());
         }
-        Ok(Some(Self { inner, links, model: start.model.clone(), score, work_before, observed }))
+        Ok(Some(Self {
+            inner,
+            links,
+            model: start.model.clone(),
+            score,
+            work_before,
+            observed,
+            flower_memory: Arc::default(),
+        }))
     }
 
     /// Executes the controller's commands until `job` ends, or the node is asked to finish or has left. Then
@@ -342,6 +353,7 @@ impl Node {
             latest: self.held(),
             epoch: *self.store.aggregator().borrow(),
             usage: meter::usage(self.work_before),
+            flower_memory: *self.flower_memory.lock().unwrap_or_else(PoisonError::into_inner),
             learning: self.planes.learning.traffic(),
             replication: self.planes.replication.traffic(),
             liveness: self.planes.liveness_count(),

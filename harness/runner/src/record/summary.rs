@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::Cost;
 
 use super::{FailoverSummary, Outcome, TrafficSummary};
+use crate::flower_memory::FlowerMemory;
 use replication::Payload;
 
 /// The newest acknowledged global checkpoint of a run.
@@ -207,6 +208,9 @@ pub struct Summary {
     /// The traffic of the job, split into idle traffic, traffic per checkpoint and traffic per fault.
     #[serde(default)]
     pub cost: Cost,
+    /// The peak memory of a Flower app's processes, over all nodes. `None` for other workloads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flower: Option<FlowerMemory>,
 }
 
 impl AsMut<RunSummary> for Summary {

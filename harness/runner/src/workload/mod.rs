@@ -23,12 +23,13 @@ use tokio::sync::mpsc;
 
 use crate::control::Start;
 use crate::control::node_end::{self, Command, Outbox};
+use crate::flower_memory::FlowerMemory;
 use crate::launch::prepare;
 use crate::node;
 use crate::place::process::Processes;
 use crate::place::simulated::Tasks;
 use crate::progress::Progress;
-use crate::record::AnySummary;
+use crate::record::{AnySummary, Summary};
 use crate::run::{Controller, Setup, Stop};
 
 /// Runs a trial and writes its results. For a key-value store, writes the connection details for external
@@ -116,7 +117,10 @@ async fn take_part(start: Start, outbox: Outbox, commands: mpsc::Receiver<Comman
 #[must_use]
 pub fn full_summary(workload: &WorkloadPlan) -> Box<dyn AnySummary> {
     match workload {
-        WorkloadPlan::Federated(_) | WorkloadPlan::Flower(_) => Box::new(federated::full_summary()),
+        WorkloadPlan::Federated(_) => Box::new(federated::full_summary()),
+        WorkloadPlan::Flower(_) => {
+            Box::new(Summary { flower: Some(FlowerMemory::default()), ..federated::full_summary() })
+        }
         WorkloadPlan::Service(_) => Box::new(kv::record::Summary::full()),
         WorkloadPlan::Elections(_) => Box::new(elections::Summary::default()),
     }

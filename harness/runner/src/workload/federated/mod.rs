@@ -10,6 +10,7 @@ use std::time::Duration;
 use replication::settings::{Replicas, Shortfall};
 use replication::{AdmissionState, CheckpointId, Digest, NodeId, Phase, StoreEvent};
 use schema::fault::Kind;
+use schema::plan::WorkloadPlan;
 use schema::rows::STAGES;
 use schema::stats::median;
 use schema::units::{nanoseconds, show_ns};
@@ -21,6 +22,7 @@ use self::history::History;
 use super::nodes_of;
 use crate::cluster::{AcknowledgedPut, is_same, list};
 use crate::control::{Lifecycle, NodeEvent};
+use crate::flower_memory::FlowerMemory;
 use crate::meter::Usage;
 use crate::progress::Progress;
 use crate::record::cost::Totals;
@@ -162,6 +164,10 @@ impl Workload for Federated {
         summary.hash_ns_per_checkpoint = per_checkpoint(|usage| usage.work.hash_ns);
         summary.encode_ns_per_checkpoint = per_checkpoint(|usage| usage.work.encode_ns);
         summary.decode_ns_per_checkpoint = per_checkpoint(|usage| usage.work.decode_ns);
+        if matches!(run.trial.plan.workload, WorkloadPlan::Flower(_)) {
+            let statuses = lives.iter().filter_map(|(_, view)| view.status.as_ref());
+            summary.flower = statuses.map(|status| status.flower_memory).reduce(FlowerMemory::max);
+        }
         Ok(())
     }
 }

@@ -24,6 +24,7 @@ use super::course::Course;
 use super::stock;
 use crate::control::Start;
 use crate::control::node_end::{Command, Outbox};
+use crate::flower_memory;
 use crate::node::Node;
 
 macro_rules! example {
@@ -109,6 +110,7 @@ pub(crate) async fn run(
     let course = Arc::new(Course::new(node.clone(), outbox.clone(), flower.job.rounds, plan.members.len()));
     let (observer, mut tasks) = (course.clone(), JoinSet::new());
     let jobs = jobs_on(&node, &plan.backend, Arc::new(move |used| observer.used(used)))?;
+    tasks.spawn(flower_memory::sample(node.flower_memory.clone()));
     let leases = jobs.clone();
     tasks.spawn(async move { match leases.maintain_leases().await {} });
     outbox.federated(Event::Ready {
