@@ -199,15 +199,18 @@ impl Client {
         }
     }
 
-    /// Starts downloading the checkpoint of `round`, or the newest one.
+    /// Starts downloading the checkpoint of `round`, or the newest one. `with_replay` includes the models of
+    /// earlier rounds that a Flower job keeps.
     pub(crate) async fn open(
         &self,
         job: &JobName,
         round: Option<u64>,
         lease: Option<u64>,
+        with_replay: bool,
     ) -> anyhow::Result<Download> {
         let round = round.map_or("latest".into(), |round| round.to_string());
-        let query = lease.map(|token| format!("?lease={token}")).unwrap_or_default();
+        let lease = lease.map(|token| format!("&lease={token}")).unwrap_or_default();
+        let query = format!("?without_replay={}{lease}", !with_replay);
         let response = self
             .send(Method::GET, &format!("/v1/jobs/{job}/checkpoints/{round}{query}"), JSON, Body::empty())
             .await?;
@@ -297,7 +300,7 @@ impl Download {
     pub(crate) fn of_blob(round: u64, blob: &PinnedBlob) -> Self {
         let is_folder = blob.files().is_some();
         let (bytes, body) = if is_folder {
-            let (bytes, tar) = archive::write(blob);
+            let (bytes, tar) = archive::write(blob, true);
             (bytes, tar.boxed())
         } else {
             (blob.size(), blob.read(0..blob.size()).boxed())

@@ -65,7 +65,7 @@ impl From<UploadError> for Error {
             UploadError::TooLarge { limit } => Self::TooLarge { limit },
             UploadError::TooManyParts | UploadError::InvalidPath(_) => Self::Invalid(reason),
             UploadError::Storage(StorageError::Full { .. }) => Self::DiskFull(reason),
-            UploadError::Storage(_) => Self::Unavailable(reason),
+            UploadError::Storage(_) | UploadError::DamagedSource => Self::Unavailable(reason),
         }
     }
 }

@@ -29,6 +29,7 @@ from safetensors.numpy import load
 
 from checkpoint_store import LeaseLost, NoDaemon, Refused
 from checkpoint_store.flower import OtherJob, Replicated, RoundFailed, compat, main, replicated, state
+from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.client import Client
 from checkpoint_store.flower.loopback import Loopback
 from checkpoint_store.flower.packing import MODEL, Files, Json
@@ -44,7 +45,7 @@ class Killed(BaseException):
 
 
 class Mortal(Loopback):
-    """A loopback that kills the server after each request whose number is in `kill_at`."""
+    """A loopback that kills the server after each request whose number is in `kill_at`. Reads are not counted."""
 
     def __init__(
         self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = (), folder: Path | None = None
@@ -56,8 +57,8 @@ class Mortal(Loopback):
         # The legacy server's threads turn any exception into a failed client, and continue.
         if not self.is_dead:
             super().send(message, files)
-            self.requests += 1
-            self.is_dead = self.requests in self.kill_at
+            self.requests += message["type"] != "load"
+            self.is_dead = self.requests in self.kill_at and message["type"] != "load"
         if self.is_dead:
             raise Killed
 
@@ -420,7 +421,7 @@ class RuntimeTest(FlowerTest):
 
     def test_objects_of_libraries_outside_this_environment_are_not_treated_as_app_objects(self) -> None:
         files = ["/home/pi/.local/lib/python3.11/site-packages/torch/_tensor.py", "/opt/torch/_C.so", "/home/pi/app/strategy.py"]
-        self.assertEqual(list(map(state._is_of_app, files)), [False, False, True])
+        self.assertEqual(list(map(state.is_of_app, files)), [False, False, True])
 
     def test_a_fit_that_stopped_early_stops_there_again(self) -> None:
         class Impatient(FedAvg):
@@ -449,13 +450,13 @@ class RuntimeTest(FlowerTest):
                     arrays = make().start(grid, arrays, 2).arrays
 
             (hosts := Mortal(answer, 2)).finish(app)
-            files = hosts.checkpoints[2 * calls]
+            files = {path: file for path, file in hosts.checkpoints[2 * calls].items() if not path.startswith(KEPT)}
             return round(sum(map(len, files.values())) / size), load(bytes(files[MODEL]))["weight"].dtype.name
 
         self.assertEqual(sizes(FedAvg, 1), (1, "float32"))
         # With NumPy 2, FedAdam multiplies by a float64 scalar, and its moments follow the model.
         self.assertEqual(sizes(strategy.FedAdam, 1), (6, "float64"))
-        self.assertEqual(sizes(FedAvg, 12), (9, "float32"))
+        self.assertEqual(sizes(FedAvg, 12), (1, "float32"))
 
     def test_another_job_is_refused_before_anything_is_trained(self) -> None:
         hosts = Mortal(answer)

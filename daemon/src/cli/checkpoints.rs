@@ -148,7 +148,7 @@ impl GetArgs {
             bail!(BadInput(format!("{} is not a folder; create it first", parent.display())));
         }
         let download =
-            patiently(PATIENCE, async || client.open(job, self.round, self.job.lease()).await).await?;
+            patiently(PATIENCE, async || client.open(job, self.round, self.job.lease(), false).await).await?;
         if is_empty_folder && !download.is_folder {
             bail!(BadInput(format!("the checkpoint is a file, and {shown} is a folder; name a new file")));
         }

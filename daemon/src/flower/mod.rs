@@ -17,6 +17,7 @@
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
 //! interprets them.
 
+mod archive;
 mod delivery;
 mod process;
 pub mod protocol;

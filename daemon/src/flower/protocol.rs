@@ -1,6 +1,8 @@
 //! The messages of the Flower runtime: between the server's host and the workers, and between each daemon and
 //! its Python processes. Messages are JSON. Model arrays are transferred separately, as blobs.
 
+use std::collections::BTreeMap;
+
 use replication::{BlobRef, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +15,7 @@ use crate::jobs::JobName;
 pub const REQUEST_TAG: u8 = 0x72;
 
 /// The version of the protocol between the daemon and Python. It must equal `PROTOCOL` in `channel.py`.
-pub(super) const VERSION: u32 = 1;
+pub(super) const VERSION: u32 = 2;
 
 /// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
@@ -108,8 +110,11 @@ pub(super) enum FromPython {
     Send { messages: Vec<Outgoing>, same_arrays: bool },
     /// The ServerApp has stopped waiting for the replies to these messages.
     Cancel { ids: Vec<u64> },
-    /// Asks the daemon to store the files that follow as the checkpoint of `round`.
-    Save { round: u64 },
+    /// Asks the daemon to store the files that follow as the checkpoint of `round`. `keep` maps files of the
+    /// previous checkpoint to the paths under which they are kept from now on, until they are named in `forget`.
+    Save { round: u64, keep: BTreeMap<String, String>, forget: Vec<String> },
+    /// Asks for these files of the newest checkpoint.
+    Load { paths: Vec<String> },
     /// The ClientApp's reply.
     Reply { header: String },
 }
@@ -118,19 +123,30 @@ pub(super) enum FromPython {
 #[derive(Debug, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum ToPython {
-    /// Starts the ServerApp. If files follow, they are the checkpoint to resume from.
+    /// Starts the ServerApp. `stored` has the size in bytes of each file of the checkpoint to resume from. The
+    /// files that follow are those of them that hold no tensors.
     ///
     /// `trainers` lists the nodes that run a ClientApp or are expected to. `ready` lists the subset that
     /// accepts messages now. `failures` counts how often the ServerApp has failed since that checkpoint.
-    Start { token: u64, settings: Settings, failures: usize, trainers: Vec<NodeId>, ready: Vec<NodeId> },
+    Start {
+        token: u64,
+        stored: BTreeMap<String, u64>,
+        settings: Settings,
+        failures: usize,
+        trainers: Vec<NodeId>,
+        ready: Vec<NodeId>,
+    },
     /// Updates the `trainers` and `ready` lists that were sent with `Start`.
     Nodes { trainers: Vec<NodeId>, ready: Vec<NodeId> },
     /// The reply to the message `id`.
     Reply { id: u64, header: String },
     /// No reply to the message `id` will arrive. `is_crash` is true if the cause is a crash of the ClientApp.
     NoReply { id: u64, reason: String, is_crash: bool },
-    /// The store has committed the checkpoint of the last `Save`.
-    Saved,
+    /// The store has committed the checkpoint of the last `Save`. The hosts' disks have room for `room_bytes` of
+    /// kept files.
+    Saved { room_bytes: u64 },
+    /// The files that follow are those of the last `Load`.
+    Loaded,
     /// Runs the ClientApp on this message.
     Execute { header: String },
 }

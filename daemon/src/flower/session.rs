@@ -15,6 +15,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::archive::Archive;
 use super::delivery::{Absence, Contacts};
 use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
@@ -33,6 +34,8 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
 /// Pause before a node that did not answer is polled again. The pause ends early if a connection opens or
 /// closes.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the hosts are asked for the free space on their disks.
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Pause before a request to the store is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of ClientApp replies that are queued for the ServerApp. Their arrays stay in the chunk
@@ -114,6 +117,8 @@ struct Session {
     code: Code,
     run_config: String,
     predecessor: Option<NodeId>,
+    /// The free space on the fullest disk of the hosts.
+    free_bytes: Mutex<Option<u64>>,
     presences: watch::Sender<Presences>,
     contacts: Contacts,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
@@ -135,6 +140,7 @@ pub(super) async fn run(
     let contacts = Contacts::new(host.jobs.node().planes.learning.clone(), reconnect_timeout);
     let session = Arc::new(Session {
         contacts,
+        free_bytes: Mutex::new(host.jobs.node().free_disk_bytes()),
         host,
         token,
         code,
@@ -368,18 +374,26 @@ impl Session {
             return Err(Error::Refused(reason).into());
         }
         failures.reached(checkpoint.as_ref().map(|(stored, _)| stored.round));
+        let archive = match checkpoint {
+            Some((stored, newest)) => self.open_archive(stored.round, &newest).await?,
+            None => Archive::default(),
+        };
+        let stored = archive.sizes();
+        let small: Vec<String> = stored.keys().filter(|path| path.contains(".json")).cloned().collect();
+        let small = archive.select(self.host.courier.blobs(), &small).await?;
         let mut presences = self.presences.subscribe();
         let mut nodes = self.nodes();
         let (trainers, ready) = nodes.clone();
         self.tell(
             ToPython::Start {
+                stored,
                 token: self.token,
                 settings: self.host.settings,
                 failures: failures.reasons.len(),
                 trainers,
                 ready,
             },
-            checkpoint.map(|(_, blob)| blob),
+            Some(small),
         )
         .await;
         let updates = async {
@@ -392,15 +406,42 @@ impl Session {
             std::future::pending().await
         };
         tokio::select! {
-            ended = self.obey(reader, failures) => ended,
+            ended = self.obey(reader, archive, failures) => ended,
+            never = self.watch_disks() => match never {},
             never = updates => never,
+        }
+    }
+
+    /// Returns the files of the checkpoint `newest`, which is that of `round`, and of its base.
+    async fn open_archive(&self, round: u64, newest: &PinnedBlob) -> Result<Archive, Error> {
+        let (jobs, job, token) = (&self.host.jobs, &self.code.job, Some(self.token));
+        let Some(base) = self.patiently(|| jobs.catalog(job, token)).await?.base_of(round) else {
+            return Ok(Archive::new(newest, None));
+        };
+        match self.patiently(|| jobs.open(job, Some(base), token)).await {
+            // The job can resume without the base. Python reports the rounds that the replay lacks.
+            Err(Error::Lost(_)) => Ok(Archive::new(newest, None)),
+            opened => Ok(Archive::new(newest, Some(&opened?.1))),
+        }
+    }
+
+    async fn watch_disks(&self) -> Infallible {
+        loop {
+            let free_bytes = self.host.jobs.least_free_bytes().await;
+            *lock(&self.free_bytes) = free_bytes;
+            sleep(FREE_SPACE_INTERVAL).await;
         }
     }
 
     /// Reads and executes the requests of the ServerApp's Python process, such as sending messages and saving
     /// checkpoints, until the session ends.
-    async fn obey(self: &Arc<Self>, mut reader: Reader, failures: &mut Failures) -> anyhow::Result<Ending> {
-        let (jobs, job) = (&self.host.jobs, &self.code.job);
+    async fn obey(
+        self: &Arc<Self>,
+        mut reader: Reader,
+        mut archive: Archive,
+        failures: &mut Failures,
+    ) -> anyhow::Result<Ending> {
+        let (jobs, job, blobs) = (&self.host.jobs, &self.code.job, self.host.courier.blobs());
         let mut outbox = Outbox::default();
         loop {
             match reader.read(self.host.courier.blobs()).await? {
@@ -413,11 +454,17 @@ impl Session {
                         .filter_map(|id| outbox.pending.remove(id))
                         .for_each(|delivery| delivery.abort());
                 }
-                (FromPython::Save { round }, Some(folder)) => {
+                (FromPython::Load { paths }, _) => {
+                    self.tell(ToPython::Loaded, Some(archive.select(blobs, &paths).await?)).await;
+                }
+                (FromPython::Save { round, keep, forget }, Some(new)) => {
+                    let folder;
+                    (folder, archive) = archive.extend(blobs, &new, &keep, &forget).await?;
                     self.patiently(|| jobs.commit(job, Some(round), Fence::Lease(self.token), &folder, None))
                         .await?;
                     failures.reached(Some(round));
-                    self.tell(ToPython::Saved, None).await;
+                    let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
+                    self.tell(ToPython::Saved { room_bytes }, None).await;
                 }
                 (FromPython::Finished, _) => {
                     self.patiently(|| jobs.release(job, self.token, Release::Finished)).await?;

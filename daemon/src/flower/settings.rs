@@ -14,7 +14,7 @@ pub enum Replay {
     /// Each round returns its own model and metrics, and is evaluated again.
     #[default]
     Faithful,
-    /// Each round returns its recorded metrics and the newest model, and is not evaluated again.
+    /// Each round returns its own model and metrics, but is not evaluated again.
     Fast,
 }
 

@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use crate::Error;
 use crate::folder::PIECE_BYTES;
 use crate::folder::tar::{END, describe, header, padding};
+use crate::jobs::REPLAY_FOLDER;
 
 /// Maximum size of the headers of one archive entry. The limit is needed because the tar crate reads the
 /// headers into memory.
@@ -98,17 +99,25 @@ fn unpack(queue: mpsc::Receiver<Bytes>, mut upload: Upload) -> Result<Upload, Er
     Ok(upload)
 }
 
-/// Returns the length in bytes and the content of a tar archive of `folder`.
-pub(crate) fn write(folder: &PinnedBlob) -> (u64, impl Stream<Item = Result<Bytes, StoreError>> + use<>) {
-    let files = folder.files().unwrap_or_default().to_vec();
+/// Returns the length in bytes and the content of a tar archive of `folder`, with its [`REPLAY_FOLDER`] only if
+/// `with_replay`.
+pub(crate) fn write(
+    folder: &PinnedBlob,
+    with_replay: bool,
+) -> (u64, impl Stream<Item = Result<Bytes, StoreError>> + use<>) {
+    let mut end = 0;
+    let files = folder.files().unwrap_or_default().iter().map(|file| {
+        end += file.bytes;
+        (file.clone(), end - file.bytes..end)
+    });
+    let files: Vec<_> =
+        files.filter(|(file, _)| with_replay || !file.path.starts_with(REPLAY_FOLDER)).collect();
     let length: u64 =
-        files.iter().map(|file| (header(file).len() + padding(file).len()) as u64 + file.bytes).sum();
-    let (folder, mut offset) = (folder.clone(), 0);
+        files.iter().map(|(file, _)| (header(file).len() + padding(file).len()) as u64 + file.bytes).sum();
+    let folder = folder.clone();
     let once = |bytes: Bytes| stream::iter([Ok(bytes)]);
-    let entries = stream::iter(files).flat_map(move |file| {
-        offset += file.bytes;
-        let content = folder.read(offset - file.bytes..offset);
-        once(header(&file).into()).chain(content).chain(once(padding(&file).into()))
+    let entries = stream::iter(files).flat_map(move |(file, range)| {
+        once(header(&file).into()).chain(folder.read(range)).chain(once(padding(&file).into()))
     });
     (length + END.len() as u64, entries.chain(once(END.into())))
 }

@@ -547,8 +547,20 @@ async fn files(
     Ok(Json(files.iter().filter_map(info).collect()))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Downloader {
+    /// The fencing token of the job's lease. Without a token, the answer may be stale if this node cannot
+    /// reach the leader.
+    lease: Option<u64>,
+    /// Leave out the folder `.replay`, in which a Flower job keeps the models of earlier rounds.
+    #[serde(default)]
+    without_replay: bool,
+}
+
 /// Download a checkpoint. A folder is sent as a tar archive. For a file, the `Range` header is supported.
-#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Reader), responses(
+#[utoipa::path(get, path = "/v1/jobs/{job}/checkpoints/{round}", params(OfRound, Downloader), responses(
     (status = 200, content(("application/octet-stream"), ("application/x-tar")),
         headers(("checkpoint-round" = u64), ("checkpoint-epoch" = String), ("checkpoint-digest" = String))),
     (status = 206, content(("application/octet-stream"))),
@@ -556,12 +568,12 @@ async fn files(
 async fn download(
     Ready(jobs): Ready,
     Path(selected): Path<OfRound>,
-    Query(Reader { lease }): Query<Reader>,
+    Query(Downloader { lease, without_replay }): Query<Downloader>,
     request: HeaderMap,
 ) -> Result<Response, Problem> {
     let opened = selected.open(&jobs, lease).await?;
     let content = if opened.blob.files().is_some() {
-        let (length, tar) = archive::write(&opened.blob);
+        let (length, tar) = archive::write(&opened.blob, !without_replay);
         ([("content-type", TAR.to_owned()), ("content-length", length.to_string())], Body::from_stream(tar))
             .into_response()
     } else {

@@ -29,6 +29,14 @@ const CHECKPOINTS_KEY: &str = "checkpoints";
 /// list of all retained checkpoints must fit into the metadata of one record.
 pub const MAX_RETAINED: usize = 50;
 
+/// The folder, inside a checkpoint, with the files of earlier rounds that the Flower runtime keeps for a replay.
+pub const REPLAY_FOLDER: &str = ".replay/";
+/// An empty file that makes a checkpoint a *base*: the later checkpoints, up to the next base, rely on its
+/// [`REPLAY_FOLDER`]. The mark is part of the data, so that it survives a backup.
+pub const BASE_FILE: &str = ".replay/base";
+/// Maximum number of bases that are retained only for the sake of other checkpoints.
+const MAX_EXTRA_BASES: usize = 4;
+
 /// The highest allowed round. It is 2^53, because some JSON parsers round larger integers.
 pub const MAX_ROUND: u64 = 1 << 53;
 
@@ -116,6 +124,9 @@ pub enum Change {
         /// The time of the put, in seconds since 1970.
         #[serde(default)]
         unix_s: u64,
+        /// Whether the data has the [`BASE_FILE`].
+        #[serde(default)]
+        is_base: bool,
     },
     /// Pins or unpins a checkpoint. The retention policy never deletes a pinned checkpoint.
     Pin {
@@ -153,6 +164,9 @@ pub struct Catalog {
     /// The time and version of the first put since the job was created or deleted.
     #[serde(default)]
     pub first_put: (u64, u64),
+    /// The rounds of the retained checkpoints that have the [`BASE_FILE`], newest first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub bases: Vec<u64>,
     /// The retained checkpoints, newest first.
     pub checkpoints: Vec<Stored>,
 }
@@ -214,6 +228,7 @@ impl Catalog {
             retention: Retention::default(),
             put_unix_s: 0,
             first_put: (0, 0),
+            bases: Vec::new(),
             checkpoints: Vec::new(),
         }
     }
@@ -237,6 +252,12 @@ impl Catalog {
     /// Returns the checkpoint of `round`, or the newest one if `round` is `None`.
     pub(super) fn find(&self, round: Option<u64>) -> Option<&Stored> {
         self.checkpoints.iter().find(|stored| round.is_none_or(|round| stored.round == round))
+    }
+
+    /// Returns the round of the newest base that is not newer than `round`.
+    #[must_use]
+    pub fn base_of(&self, round: u64) -> Option<u64> {
+        self.bases.iter().copied().find(|base| *base <= round)
     }
 
     /// Returns the id under which the leader of `epoch` writes this version of the catalog to the store.
@@ -270,7 +291,7 @@ impl Catalog {
     pub(super) fn apply(&self, change: Change, epoch: Epoch) -> Result<Self, Error> {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         match change {
-            Change::Put { round, content, metric, unix_s } => {
+            Change::Put { round, content, metric, unix_s, is_base } => {
                 let newest = self.newest().map_or(0, |newest| newest.round);
                 let has_same_bytes = self.newest().is_some_and(|newest| newest.content == content);
                 let is_repeat = has_same_bytes && (metric.is_none() || metric == self.checkpoints[0].metric);
@@ -291,6 +312,9 @@ impl Catalog {
                     let stored =
                         Stored { round, epoch, content, metric, pinned: false, replicas: Vec::new() };
                     next.checkpoints.insert(0, stored);
+                    if is_base {
+                        next.bases.insert(0, round);
+                    }
                     next.put_unix_s = unix_s;
                     if newest == 0 {
                         next.first_put = (unix_s, self.version);
@@ -336,11 +360,17 @@ impl Catalog {
         // The sort is stable, so of two checkpoints with equal metrics the newer is kept.
         ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
         ranked.truncate(best);
-        let mut age = 0;
-        self.checkpoints.retain(|stored| {
-            age += 1;
-            age <= last || stored.pinned || ranked.iter().any(|(_, round)| *round == stored.round)
-        });
+        let is_selected = |(age, stored): &(usize, &Stored)| {
+            *age < last || stored.pinned || ranked.iter().any(|(_, round)| *round == stored.round)
+        };
+        let selected = self.checkpoints.iter().enumerate().filter(is_selected);
+        let mut kept: Vec<u64> = selected.map(|(_, stored)| stored.round).collect();
+        let mut bases: Vec<u64> = kept.iter().filter_map(|round| self.base_of(*round)).collect();
+        bases.dedup();
+        bases.retain(|base| !kept.contains(base));
+        kept.extend(bases.into_iter().take(MAX_EXTRA_BASES));
+        self.checkpoints.retain(|stored| kept.contains(&stored.round));
+        self.bases.retain(|base| kept.contains(base));
     }
 }
 
@@ -350,7 +380,24 @@ mod tests {
 
     fn put(round: u64, metric: f64) -> Change {
         let content = Content { digest: Digest::of(&round.to_le_bytes()), bytes: u64::MAX, is_folder: true };
-        Change::Put { round: Some(round), content, metric: Some(metric), unix_s: u64::MAX }
+        Change::Put { round: Some(round), content, metric: Some(metric), unix_s: u64::MAX, is_base: true }
+    }
+
+    #[test]
+    fn a_base_is_retained_while_a_retained_checkpoint_relies_on_it() {
+        let up_to = |last: u64| {
+            (1..=last).map(|round| match put(round, 0.0) {
+                Change::Put { round: at, content, metric, unix_s, .. } => {
+                    Change::Put { round: at, content, metric, unix_s, is_base: round % 5 == 1 }
+                }
+                other => other,
+            })
+        };
+        assert_eq!(rounds(up_to(6)), [6, 5, 1]);
+        assert_eq!(rounds(up_to(7)), [7, 6]);
+        let rolled_back = after(up_to(6).chain([Change::Rollback { round: 5 }])).unwrap();
+        assert_eq!((rolled_back.checkpoints.len(), rolled_back.bases), (2, vec![1]));
+        assert!(after(up_to(9).chain([Change::Delete])).unwrap().bases.is_empty());
     }
 
     fn after(changes: impl IntoIterator<Item = Change>) -> Result<Catalog, Error> {

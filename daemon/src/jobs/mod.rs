@@ -46,7 +46,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-pub use self::catalog::{Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, Retention, Stored};
+pub use self::catalog::{
+    BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, REPLAY_FOLDER, Retention, Stored,
+};
 pub use self::claims::{Activity, LeaseClaim, Terms};
 use self::claims::{LocalClaims, Upload};
 pub(crate) use self::claims::{NO_PROGRESS, RELEASED};
@@ -116,13 +118,15 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition` and `Holds`.
+/// A request to the leader, except for `Condition`, `FreeBytes` and `Holds`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
     Lead,
     /// Asks any host whether it can store checkpoints.
     Condition,
+    /// Asks any host for the free space on its disk.
+    FreeBytes,
     List,
     Copies,
     Catalog {
@@ -329,6 +333,7 @@ impl Jobs {
         let leader = || self.as_leader().map_err(|_| Error::NotLeader { current: self.leader() });
         match request {
             Request::Condition => reply(self.condition()),
+            Request::FreeBytes => reply(self.node.free_disk_bytes()),
             Request::Lead => {
                 leader()?;
                 reply(self.step_down(Some(from)).await?)
@@ -495,7 +500,8 @@ impl Jobs {
         let Upload { round, ref blob, metric } = *upload;
         let content =
             Content { digest: blob.digest(), bytes: blob.size(), is_folder: blob.files().is_some() };
-        let change = Change::Put { round, content, metric, unix_s: (self.clock)() };
+        let is_base = blob.range_of(BASE_FILE).is_some();
+        let change = Change::Put { round, content, metric, unix_s: (self.clock)(), is_base };
         let catalog = match fence {
             Fence::Epoch(epoch) => {
                 Box::pin(self.as_leader_of(epoch)?.change(epoch.node, job, None, change)).await?
@@ -624,6 +630,17 @@ impl Jobs {
     pub async fn copies(&self) -> Option<Vec<Copies>> {
         let timers = Timers::new(self.node.planes.learning.clone());
         timers.reply(3 * copies::REPLY_TIMEOUT, self.try_call(Request::Copies)).await.ok()??.ok()
+    }
+
+    /// Returns the least free space, in bytes, on the disks of this host and of the hosts that answer in time.
+    pub async fn least_free_bytes(&self) -> Option<u64> {
+        let (transport, peers) = (&*self.node.planes.learning, self.connected().borrow().clone());
+        let ask = async |peer| {
+            let answer = rpc::send(transport, peer, rpc::encode(REQUEST_TAG, &Request::FreeBytes));
+            rpc::typed::<Option<u64>>(timeout(copies::REPLY_TIMEOUT, answer).await.ok()?.ok()?).ok()?
+        };
+        let others = futures_util::future::join_all(peers.into_iter().map(ask)).await;
+        others.into_iter().chain([self.node.free_disk_bytes()]).flatten().min()
     }
 
     /// Asks the leader to transfer leadership to this node, and waits until it has. Returns this node's

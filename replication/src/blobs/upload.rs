@@ -1,7 +1,11 @@
 //! Streams a file or a folder into a chunk store.
 
 use std::fmt;
+use std::ops::Range;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures_util::TryStreamExt as _;
 
 use super::chunker::Chunker;
 use super::{Blobs, PinnedBlob, offload};
@@ -37,6 +41,9 @@ pub enum UploadError {
     /// A file of a folder has a path that is not allowed.
     #[error(transparent)]
     InvalidPath(#[from] InvalidPath),
+    /// The source of [`Upload::copy_file`] is damaged, and no peer has an intact copy.
+    #[error("a stored file is damaged, and no other node has it")]
+    DamagedSource,
     /// The disk is full or has failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
@@ -126,7 +133,7 @@ impl Upload {
             _ => 0,
         };
         if !locked(&self.0).pack_small_file() {
-            self.blocking(|state| state.cut(true)).await?;
+            self.end_chunk().await?;
         }
         let mut state = locked(&self.0);
         let Some(files) = &mut state.files else { panic!("next_file requires a folder upload") };
@@ -149,6 +156,38 @@ impl Upload {
             }
         }
         Ok(())
+    }
+
+    /// Adds the bytes `range` of `source` as the complete file `path`.
+    ///
+    /// If they are whole chunks on this store's disk, nothing is read or written. Otherwise they are copied into
+    /// chunks that no other file shares, so that the next copy is free.
+    ///
+    /// # Errors
+    /// See [`UploadError`].
+    ///
+    /// # Panics
+    /// If this is the upload of a single file.
+    pub async fn copy_file(
+        &mut self,
+        path: &str,
+        source: &PinnedBlob,
+        range: Range<u64>,
+    ) -> Result<(), UploadError> {
+        self.next_file(path).await?;
+        self.end_chunk().await?;
+        if !locked(&self.0).reuse(source, &range)? {
+            let mut parts = pin!(source.read(range));
+            while let Some(bytes) = parts.try_next().await.map_err(|_| UploadError::DamagedSource)? {
+                self.write(&bytes).await?;
+            }
+        }
+        self.end_chunk().await
+    }
+
+    async fn end_chunk(&self) -> Result<(), UploadError> {
+        let is_cut = |state: &State| state.buffer.len() == state.cut;
+        if is_cut(&locked(&self.0)) { Ok(()) } else { self.blocking(|state| state.cut(true)).await }
     }
 
     /// Completes the upload and returns its blob. The blob is kept while the returned handle exists or a
@@ -183,18 +222,44 @@ impl State {
 
     /// Adds `bytes` to the buffer. Returns how many buffered bytes are not part of a chunk yet.
     fn append(&mut self, bytes: &[u8]) -> Result<usize, UploadError> {
+        self.grow(bytes.len() as u64)?;
+        self.buffer.extend_from_slice(bytes);
+        Ok(self.buffer.len() - self.cut)
+    }
+
+    /// Appends `range` of `source` by referring to its chunks. Returns false if that is not possible.
+    fn reuse(&mut self, source: &PinnedBlob, range: &Range<u64>) -> Result<bool, UploadError> {
+        let is_usable = self.blobs.is_on_disk() && !range.is_empty() && range.end <= source.size();
+        let Some(manifest) = source.manifest().filter(|_| is_usable) else { return Ok(false) };
+        let (first, last) = (manifest.index_at(range.start), manifest.index_at(range.end - 1));
+        let chunks = &manifest.chunks()[first as usize..=last as usize];
+        {
+            let mut index = self.blobs.index();
+            if (manifest.range(first).start..manifest.range(last).end) != *range
+                || chunks.iter().any(|chunk| index.offset_of(chunk).is_none())
+            {
+                return Ok(false);
+            }
+            index.retain_chunks(chunks);
+        }
+        self.chunks.extend(chunks);
+        chunks.iter().try_for_each(|_| self.count_in_manifest(0))?;
+        self.grow(range.end - range.start).map(|()| true)
+    }
+
+    /// Adds `bytes` to the sizes of the upload and of its current file.
+    fn grow(&mut self, bytes: u64) -> Result<(), UploadError> {
         let limit = if self.blobs.is_on_disk() { MAX_CHECKPOINT_BYTES } else { MAX_PARAMETER_BYTES };
-        self.size += bytes.len() as u64;
+        self.size += bytes;
         if self.size > limit {
             return Err(UploadError::TooLarge { limit });
         }
         if let Some(files) = &mut self.files {
             let file = files.last_mut().filter(|file| file.kind.has_content());
             let Some(file) = file else { panic!("call next_file before writing to a folder") };
-            file.bytes += bytes.len() as u64;
+            file.bytes += bytes;
         }
-        self.buffer.extend_from_slice(bytes);
-        Ok(self.buffer.len() - self.cut)
+        Ok(())
     }
 
     fn count_in_manifest(&mut self, bytes: usize) -> Result<(), UploadError> {

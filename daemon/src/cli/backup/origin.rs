@@ -123,7 +123,8 @@ impl Origin {
     ) -> anyhow::Result<Option<Download>> {
         match self {
             Self::Cluster { client, .. } => {
-                match patiently(PATIENCE, async || client.open(job, Some(checkpoint.round), None).await).await
+                match patiently(PATIENCE, async || client.open(job, Some(checkpoint.round), None, true).await)
+                    .await
                 {
                     Err(error) if code_of(&error) == Some(Code::NoCheckpoint) => Ok(None),
                     opened => Ok(Some(opened?).filter(|download| download.digest == checkpoint.digest)),

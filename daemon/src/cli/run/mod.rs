@@ -473,7 +473,9 @@ impl Runner {
         parent: &Path,
     ) -> anyhow::Result<(tempfile::TempDir, PathBuf)> {
         let open = || {
-            patiently(Duration::MAX, async || self.client.open(self.job(), Some(round), Some(token)).await)
+            patiently(Duration::MAX, async || {
+                self.client.open(self.job(), Some(round), Some(token), true).await
+            })
         };
         match open().await?.stage_in(parent, &progress_bar()).await {
             // The daemon aborts a download when it finds a damaged chunk. The next request then either gets the

@@ -10,6 +10,9 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
     main       the processes that the daemon starts                    channel   their socket to the daemon
     tensors    the safetensors format, one tensor at a time            spool     keeps large files out of memory
     loopback   runs an app in one process, to check an untested flwr version
+
+The recorder uses `checkpoints` (their files, and the kept rounds), `effects` (what skipped calls do), `fidelity` (the
+warnings about a replay) and `legacy` (replayed rounds of Flower's legacy server).
 """
 
 from .recorder import OtherJob, RoundFailed, restore, save

@@ -13,8 +13,8 @@ from typing import Any
 
 import flwr
 from flwr.app import Error, Message, Metadata, RecordDict
-from flwr.common import config
-from flwr.server.history import History
+from flwr.common import Parameters, config
+from flwr.server import LegacyContext
 
 NEWEST_TESTED = (1, 42)
 VERSION = tuple(map(int, flwr.__version__.split(".")[:2]))
@@ -82,18 +82,21 @@ def set_message_id(message: Message, message_id: str) -> None:
     vars(message.metadata)["_message_id"] = message_id
 
 
-def on_new_history(callback: Callable[[History], None]) -> None:
-    """Call `callback` with every `History` object that is created from now on.
+def on_new_workflow(callback: Callable[[LegacyContext], None]) -> None:
+    """Call `callback` with every `LegacyContext`, the state of a legacy workflow, that is created from now on."""
+    initialize = LegacyContext.__init__
 
-    Flower's legacy server keeps its `History` in a local variable, which cannot be reached otherwise.
-    """
-    initialize = History.__init__
+    def observed(context: LegacyContext, *args: Any, **kwargs: Any) -> None:
+        initialize(context, *args, **kwargs)
+        callback(context)
 
-    def observed(history: History) -> None:
-        initialize(history)
-        callback(history)
+    LegacyContext.__init__ = observed  # type: ignore[method-assign, assignment]
 
-    History.__init__ = observed  # type: ignore[method-assign, assignment]
+
+def set_workflow_model(context: LegacyContext, model: Parameters) -> None:
+    """Replace the global model of a legacy workflow."""
+    workflows = importlib.import_module("flwr.server.workflow.default_workflows")
+    context.state.array_records[workflows.MAIN_PARAMS_RECORD] = workflows.compat.parameters_to_arrayrecord(model, True)
 
 
 def color_only_terminals() -> None:

@@ -15,6 +15,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg
 
 from . import compat
+from .checkpoints import KEPT
 from .client import Client
 from .packing import Files, Json
 from .server import Server
@@ -31,15 +32,18 @@ class Loopback:
         self.checkpoints: dict[int, Files] = {}
         self.clients = {node: Client(client_app, {}, folder and folder / f"{node}.context") for node in range(1, nodes + 1)}
         self._run_config, self._folder = run_config, folder
+        self.settings = {"replay": "faithful", "replay_budget_bytes": 1 << 30}
+        self.room_bytes = 1 << 40
         self._tokens = itertools.count(1)
         self._arrays: Files = {}
         self._lock = threading.Lock()
 
     def run(self, server_app: Callable[[Grid, Context], None], failures: int = 0) -> None:
         """Run `server_app` from the newest checkpoint, as a new server would."""
-        start = {"token": next(self._tokens), "failures": failures, "trainers": list(self.clients), "ready": list(self.clients)}
-        checkpoint = self.checkpoints.get(max(self.checkpoints, default=0), {})
-        self.server = Server("loopback", "", self._run_config, start, checkpoint, self.send)
+        start: Json = {"token": next(self._tokens), "failures": failures, "trainers": list(self.clients), "ready": list(self.clients)}
+        start |= {"settings": self.settings, "stored": {path: len(file) for path, file in self._newest().items()}}
+        texts = {path: file for path, file in self._newest().items() if ".json" in path}
+        self.server = Server("loopback", "", self._run_config, start, texts, self.send)
         self.server.run_app(server_app)
 
     def send(self, message: Json, files: Files) -> None:
@@ -47,8 +51,12 @@ class Loopback:
         files = {name: keep(file, self._folder) for name, file in files.items()}
         with self._lock:
             if message["type"] == "save":
-                self.checkpoints[message["round"]] = files
-                self.server.receive({"type": "saved"}, {})
+                previous = self._newest()
+                kept = {path: file for path, file in previous.items() if path.startswith(KEPT) and path not in message["forget"]}
+                self.checkpoints[message["round"]] = files | kept | {new: previous[old] for old, new in message["keep"].items()}
+                self.server.receive({"type": "saved", "room_bytes": self.room_bytes}, {})
+            elif message["type"] == "load":
+                self.server.receive({"type": "loaded"}, {path: self._newest()[path] for path in message["paths"]})
             elif message["type"] == "send":
                 arrays = self._arrays if message["same_arrays"] else files
                 self._arrays = arrays or self._arrays
@@ -56,6 +64,9 @@ class Loopback:
                     header, reply = self.clients[outgoing["node"]].answer(outgoing["header"], arrays)
                     self.server.receive({"type": "reply", "id": outgoing["id"], "header": header}, reply)
                 compat.set_identity(self.server.run.run_id, compat.SERVER_NODE_ID)
+
+    def _newest(self) -> Files:
+        return self.checkpoints.get(max(self.checkpoints, default=0), {})
 
 
 def self_check() -> None:

@@ -2,17 +2,11 @@
 
 A checkpoint is written when a round has been aggregated, before any client sees the result.
 
-After a failover, the app starts again from its first line, and the finished rounds are *replayed*. In a replayed round,
-the `configure_*` methods return no messages, so no client trains. The other methods return their recorded results.
+After a failover, the app starts again from its first line, and the stored rounds are *replayed*. The `configure_*` and
+`aggregate_*` methods are *skipped*: the former return no messages, the latter return what they did before, and the state
+that they changed is restored. The app's own loop and its evaluation run again, with each round's own model.
 
-A *fit* is one call of a strategy's `start()`, or one run of Flower's legacy API. Normally only the last model of each
-fit is stored, so a replayed round returns that model instead of its own.
-
-A checkpoint is a folder:
-
-    model.safetensors   the global model, under its own names
-    state.safetensors   the state of the strategies, and the models of earlier fits
-    results-N.jsonl     the return value of each finished call, without arrays
+A *fit* is one call of a strategy's `start()`, or one run of Flower's legacy API.
 """
 
 from __future__ import annotations
@@ -23,48 +17,58 @@ import hashlib
 import inspect
 import json
 import logging
+import math
+import os
 import random
+import sys
 import weakref
-from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import Any, TypeVar
 
+import flwr
 from flwr.app import ArrayRecord, Context
 from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
-from .packing import MODEL, Files, Json, about_of
+from . import compat, effects, fidelity, legacy
+from .checkpoints import FORMAT, RUN, STATE, Checkpoints, Entry, Key, Storage
+from .fidelity import Fidelity
+from .fidelity import log as log
+from .packing import Json
 from .spool import File
-from .state import StatePacker, StateUnpacker, Tracker, pack_error, reseed, unpack_error
+from .state import Generators, StatePacker, StateUnpacker, Tracker, pack_error, unpack_error
 
 _T = TypeVar("_T")
 
-FORMAT = 2
-STATE = "state.safetensors"
 METHODS = frozenset(
     "start initialize_parameters evaluate configure_train configure_fit configure_evaluate "
     "aggregate_train aggregate_fit aggregate_evaluate".split()
 )
-# Number of finished fits (calls of a strategy's `start()`, or legacy runs) whose model and state are kept in
-# the checkpoint.
-KEPT_FITS = 8
-# If the app modifies the aggregated model between rounds, each round's aggregate is kept for the replay after
-# a failover. This limits the total size of those aggregates per fit.
-KEPT_AGGREGATE_BYTES = 64 << 20
-# A new results file is started when the current one reaches this size. The full file no longer changes, so
-# the store does not send its chunks again with every checkpoint.
-_RESULTS_FILE_BYTES = 32 * 1024
 # The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
 # are not saved with the rest of that state, because the replay rebuilds them.
 _WORKFLOW_RECORDS = ("parameters", "config")
+# Two evaluations agree within this relative error, which allows for the rounding of another processor.
+_TOLERANCE = 1e-4
 
-log = logging.getLogger("flwr.checkpoint_store")
 # The recorder of the ServerApp that is running in this process under `checkpoint-store serve --flower`, or
 # None.
 active: Recorder | None = None
+
+
+@dataclass(frozen=True)
+class Options:
+    """How rounds are replayed, and the names under which the user knows these options."""
+
+    budget_bytes: int
+    is_fast: bool
+    budget_name: str = "--replay-budget"
+    faithful_name: str = "--replay faithful"
 
 
 class OtherJob(Refused):
@@ -90,21 +94,27 @@ class _Fit:
     is_legacy: bool
     tracker: Tracker | None = None
     round: int = 0
+    # How often each method was called in `round`.
+    calls: Counter[str] = field(default_factory=Counter)
+    # The first checkpoint after the last aggregation.
+    checkpoint: int = 0
+    # The model that the clients are training. It is stored if the aggregation returns none.
     model: Any = None
-    # `previous` is the model before the last aggregation. `aggregates` has the aggregated model of each
-    # round, and is filled only if the app modifies the model outside the strategy.
-    previous: Any = None
-    aggregates: dict[int, Any] = field(default_factory=dict)
     # Number of messages sent in a round that is not aggregated yet.
     awaited: int = 0
+    has_initial_model: bool = False
     has_ended: bool = False
-    # The strategy's changed scalar attributes, such as an early-stop flag. They remain in the checkpoint
-    # after the rest of a finished fit's state is dropped.
+    # Whether the app's own code receives the results of a legacy round.
+    has_own_server: bool = False
+    # The strategy's changed scalar attributes, such as an early-stop flag. They outlast the kept rounds.
     flags: Json = None
-    # `is_replayed`: the training of `round` was replayed from the checkpoint instead of being run.
-    # `has_model`: the app has been given the checkpoint's model.
+    # `is_replayed`: the training of `round` was replayed. `is_exact`: the app has the model that it had originally.
     is_replayed: bool = False
-    has_model: bool = False
+    is_exact: bool = True
+
+    def next_key(self, name: str) -> Key:
+        self.calls[name] += 1
+        return self.index, self.round, name, self.calls[name] - 1
 
 
 @dataclass
@@ -114,6 +124,7 @@ class _Call:
     Arguments are looked up by position as well as by name, because a subclass may rename the parameters.
     """
 
+    name: str
     method: Callable[..., Any]
     args: list[Any]
     kwargs: dict[str, Any]
@@ -132,30 +143,31 @@ class _Call:
 
 
 class Recorder:
-    """Writes the checkpoints of one job, and resumes it from `checkpoint`.
+    """Writes the checkpoints of one job to `storage`, and resumes the job from there.
 
-    The callback `write(round, pack)` must durably store the files that `pack()` returns. Round numbers keep increasing
-    across the app's `start()` calls. The caller may put its own data in the attribute `notes`, which is stored with
-    each checkpoint.
+    Round numbers keep increasing across the app's `start()` calls. The caller may put its own data in the attribute
+    `notes`, which is stored with each checkpoint.
     """
 
-    def __init__(self, job: str, checkpoint: Files | None, write: Callable[[int, Callable[[], Files]], None]) -> None:
+    def __init__(self, job: str, storage: Storage, options: Options) -> None:
         self.job = job
         self.notes: Json = {}
-        self.stored_round = 0
         self.ignore: set[str] = set()
         # The number of failed attempts at the next round. It is part of the sampling seed, so that each
         # attempt samples different clients.
         self.failures = 0
-        # The `History` object in which Flower's legacy API collects metrics, if the caller has set it. The
-        # metrics of replayed rounds are added to it.
-        self.history: Any = None
+        # The `LegacyContext` of a legacy workflow, if the caller has set it. Replayed results are written to it.
+        self.workflow: Any = None
         # For each client that failed in this round, by node id: the reason, and whether the app was at fault.
         # The caller may add entries.
         self.errors: dict[int, tuple[str, bool]] = {}
-        self._write = write
+        self._options = options
+        self._checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
+        self._variables = effects.Variables()
         self._shared = Tracker(self._warn)
+        self._shared.add_mapping("variable", self._variables)
+        self._generators: Generators | None = None
         self._fits: list[_Fit] = []
         self._current: _Fit | None = None
         self._round = 0
@@ -164,13 +176,22 @@ class Recorder:
         self._in_start = self._in_call = self._is_manual = False
         self._sampling_seed: bytes | None = None
         self._warned: set[str] = set()
-        self._result_files: list[bytes] = [b""]
-        # The metadata of the checkpoint that is being replayed. None when no replay is in progress.
-        self._saved: Json = None
-        self._unpacker = StateUnpacker()
-        self._results: dict[tuple[int, int, str], Json] = {}
-        if checkpoint is not None:
-            self._load(checkpoint)
+        # What the next checkpoint stores besides the state: models, and the changes that calls have made.
+        self._unstored: dict[str, Any] = {}
+        # The model that stands in for rounds that were not kept, and the call that returned it.
+        self._substitute: tuple[Key, Any] | None = None
+        self._until_resumed = ExitStack()
+        # The content of run.json while its rounds are being replayed, and None otherwise.
+        self._saved: Json = self._read_run(storage)
+        self._fidelity = Fidelity(self._saved["foreseen"] if self._saved else {})
+        if self._saved is not None:
+            rounds = range(1, self.stored_round + 1)
+            self._until_resumed.callback(effects.on_repeated_appends(lambda path: self._fidelity.report(fidelity.APPENDS.format(path=path), rounds)))
+
+    @property
+    def stored_round(self) -> int:
+        """The round of the newest checkpoint, or 0."""
+        return self._checkpoints.round
 
     @property
     def is_recording(self) -> bool:
@@ -183,13 +204,24 @@ class Recorder:
 
     def close(self) -> None:
         """Call this when the app has returned. Raises `OtherJob` if it returned before the checkpoint's round."""
+        self._check_previous_round()
         if self._saved is not None:
             raise self._other_job(f"the app ends after round {self._round}")
-        self._check_previous_round()
 
     def abandon(self) -> None:
-        """Unmute Flower's log, which a replay mutes. Call this when the app has exited, even if it failed."""
-        _mute(False)
+        """Undo what a replay has changed in this process. Call this when the app has exited, even if it failed."""
+        self._until_resumed.close()
+
+    def on_message(self) -> None:
+        """Call this from the `Grid` for each message that the app sends."""
+        if self._saved is not None and self._round:
+            self._fidelity.find(fidelity.SENDS_MESSAGES, self._round)
+        elif self._saved is None and self._round and not self._in_call:
+            caller = sys._getframe(1)
+            while caller.f_back and caller.f_globals.get("__package__") == __package__:
+                caller = caller.f_back
+            if caller.f_code.co_name in effects.GRID_METHODS and effects.is_app_code(caller.f_code.co_filename):
+                self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
 
     def wrap(self, strategy: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return a wrapper that records or replays calls of `method`, the attribute `name` of `strategy`.
@@ -202,23 +234,24 @@ class Recorder:
             is_unrelated = name in ("start", "initialize_parameters", "evaluate") and isinstance(strategy, LegacyStrategy) == (name == "start")
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
-            call = _Call(method, list(args), kwargs)
+            call = _Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
             if name == "initialize_parameters":
-                return self._initialize(strategy, call)
-            server_round = call.get(0, "server_round")
+                return self._initialize(self._begin(strategy), call)
             if name in ("aggregate_train", "aggregate_fit"):
-                return self._aggregate_train(self._fit_of(strategy), server_round, call)
+                return self._aggregate_train(self._fit_of(strategy), call)
             self._check_previous_round()
             if name in ("configure_train", "configure_fit"):
-                return self._configure_train(strategy, server_round, call)
+                return self._configure_train(strategy, call, sys._getframe(1))
             fit = self._fit_of(strategy)
             if name == "configure_evaluate":
-                return self._configure_evaluate(fit, server_round, call)
-            if name == "aggregate_evaluate":
-                _sort_replies(fit, call)
-            return self._record(fit, server_round, name, call)
+                return self._configure_evaluate(fit, call, sys._getframe(1))
+            if name == "evaluate":
+                return self._evaluate(fit, call)
+            if self._saved is not None:
+                return self._skip(fit, name).get("result")
+            return self._record(fit, name, call, replies=_sort_replies(fit, call))
 
         return intercepted
 
@@ -227,11 +260,13 @@ class Recorder:
     def restore(self, value: _T) -> tuple[int, _T]:
         """Implement the module-level `restore()`: return the last saved round and its value."""
         self._is_manual = True
+        self._generators = self._generators or Generators()
         if self._saved is None:
             return self.stored_round, value
-        if "value" not in self._saved:
+        if "fits" in self._saved:
             raise self._other_job("it was not written by save()")
-        value = self._unpacker.unpack(self._saved["value"], value)
+        about, unpacker = self._checkpoints.read(self.stored_round)
+        value = unpacker.unpack(about[0], value)
         self._resume()
         return self.stored_round, value
 
@@ -244,7 +279,9 @@ class Recorder:
             packed = packer.pack(value, "")
         except TypeError as error:
             raise Refused(f"save({server_round}, ...): the value contains {error}; implement state_dict() and load_state_dict() on it") from None
-        self._store(server_round, packer, packer.take_file(), {"value": packed})
+        # Such a loop is not replayed, so it needs no earlier rounds.
+        self._checkpoints.budget_bytes = 0
+        self._store(server_round, {}, packer.take_file(), packer.take_file([packed]))
 
     # The intercepted methods.
 
@@ -254,10 +291,11 @@ class Recorder:
             for arguments in (bound.arguments, bound.arguments.get("kwargs", {})):
                 if callable(arguments.get("evaluate_fn")):
                     arguments["evaluate_fn"] = self._wrap_evaluation(arguments["evaluate_fn"])
-            call = _Call(call.method, list(bound.args), bound.kwargs)
+            call = _Call(call.name, call.method, list(bound.args), bound.kwargs)
         if self._in_start:
             return call.method(*call.args, **call.kwargs)
         fit = self._begin(strategy)
+        self._note_initial_model(fit, next((value for value in (*call.args, *call.kwargs.values()) if isinstance(value, ArrayRecord)), None))
         self._in_start = True
         try:
             return call.method(*call.args, **call.kwargs)
@@ -265,16 +303,6 @@ class Recorder:
             self._in_start = False
             for own in self._fits[fit.index :]:
                 own.has_ended = True
-            self._keep_context(fit)
-
-    def _keep_context(self, fit: _Fit) -> None:
-        """Save or replay `Context.state` at the end of a fit, because the app may read it before the next fit."""
-        if self._context is None:
-            return
-        if self._saved is not None:
-            self._context.state.update(self._result(fit, 0, "context") or {})
-        else:
-            self._add_result(fit, 0, "context", {**self._context.state.config_records, **self._context.state.metric_records} or None)
 
     def _wrap_evaluation(self, evaluate_fn: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(evaluate_fn)
@@ -282,75 +310,92 @@ class Recorder:
             if self._in_call or self._is_manual or self._current is None:
                 return evaluate_fn(*args, **kwargs)
             self._track(self._current)
-            return self._record(self._current, self._current.round, "evaluate_fn", _Call(evaluate_fn, list(args), kwargs))
+            return self._evaluate(self._current, _Call("evaluate_fn", evaluate_fn, list(args), kwargs))
 
         return intercepted
 
-    def _initialize(self, strategy: Any, call: _Call) -> Any:
-        fit = self._begin(strategy)
+    def _initialize(self, fit: _Fit, call: _Call) -> Any:
         self._track(fit)
-        # When resuming, return the checkpoint's model as the initial parameters. The model cannot be supplied
-        # later: replayed rounds have no clients, and the legacy server does not aggregate such rounds.
-        return self._run(call) if self._saved is None else self._saved_model(fit)
+        if self._saved is None:
+            model = self._run(call)
+            self._note_initial_model(fit, model)
+            return model
+        # Return the model even if a client has provided it, because a replay has no clients.
+        fit.has_initial_model = True
+        return self._stored_model(fit, fit.next_key("initial"))
 
-    def _configure_train(self, strategy: Any, server_round: int, call: _Call) -> list[Any]:
-        fit = self._fit_of(strategy)
+    def _note_initial_model(self, fit: _Fit, model: Any) -> None:
+        """Store the model from which a fit starts. In a replay, put it into `model`, which the app may have drawn at random."""
+        if fit.has_initial_model or not isinstance(model, (ArrayRecord, Parameters)):
+            return
+        fit.has_initial_model, key = True, fit.next_key("initial")
+        if not fit.index and isinstance(model, ArrayRecord):
+            self._check_origin(model)
+        if self._saved is None:
+            self._checkpoints.add(key, checksum=_checksum(model))
+            self._unstored[repr(key)] = _copy_of(model)
+        elif (entry := self._checkpoints.entries.get(key)) and entry.get("checksum") != _checksum(model):
+            fit.is_exact = self._checkpoints.has(entry.checkpoint)
+            if fit.is_exact and isinstance(model, ArrayRecord):
+                original = self._stored_model(fit, key)
+                model.clear()
+                model.update(original)
+
+    def _configure_train(self, strategy: Any, call: _Call, caller: FrameType) -> list[Any]:
+        fit, server_round, model = self._fit_of(strategy), call.get(0, "server_round"), call.get(1, "arrays", "parameters")
         if fit.round and server_round <= fit.round:
             fit = self._begin(strategy)
-        tracker, model = self._track(fit), call.get(1, "arrays", "parameters")
+        tracker = self._track(fit)
         if not fit.is_legacy:
             tracker.add_mapping("train_config", call.get(2, "config"))
+        self._note_initial_model(fit, model)
         self._round += 1
-        last_round, fit.round, fit.is_replayed = fit.round, server_round, self._saved is not None
-        if self._round == 1 and isinstance(model, ArrayRecord):
-            self._check_origin(model)
-        if fit.is_replayed:
-            self._replay_round(fit)
-            return []
-        self.errors.clear()
-        self._keep_aggregates(fit, model, last_round)
-        fit.model = _copy_of(model)
-        messages = self._sample(fit, call, "train")
-        fit.awaited = len(messages)
-        return messages
+        fit.round, fit.calls, fit.is_replayed = server_round, Counter(), self._saved is not None
+        if not fit.is_replayed:
+            self.errors.clear()
+            fit.model = _copy_of(model)
+            messages = self._sample(fit, call, caller, "train", checksum=_checksum(model))
+            fit.awaited = len(messages)
+            return messages
+        last_round = self._saved["fits"][fit.index]["round"]
+        if fit.round > last_round or self._round > self.stored_round:
+            raise self._other_job(f"its {fit.name} ended after round {last_round}, but the app's ends after a different round")
+        if self._skip(fit, "configure_train").get("checksum") != _checksum(model) and fit.is_exact:
+            self._fidelity.find(fidelity.OTHER_MODEL, self._round)
+        return self._replay_legacy(fit, "aggregate_train", model)
 
-    def _keep_aggregates(self, fit: _Fit, model: Any, last_round: int) -> None:
-        """Keep each round's aggregated model if the app modifies the model between rounds.
+    def _configure_evaluate(self, fit: _Fit, call: _Call, caller: FrameType) -> list[Any]:
+        if not fit.is_legacy:
+            self._track(fit).add_mapping("evaluate_config", call.get(2, "config"))
+        if self._saved is None:
+            return self._sample(fit, call, caller, "evaluate")
+        self._skip(fit, "configure_evaluate")
+        return self._replay_legacy(fit, "aggregate_evaluate", call.get(1, "arrays", "parameters"))
 
-        Such an app computes the next model from the aggregate, so a replay must return the aggregate of every round.
+    def _sample(self, fit: _Fit, call: _Call, caller: FrameType, phase: str, **details: Any) -> list[Any]:
+        """Call the strategy's `configure_*` method with `random` seeded from the round number.
+
+        An app that sets its own seed then samples the same clients after a failover as it would have without one.
         """
-        if not last_round or not fit.aggregates and _bytes_of(model) == _bytes_of(fit.model):
-            return
-        if not fit.aggregates and fit.previous is not None:
-            fit.aggregates[last_round - 1] = fit.previous
-        fit.aggregates[last_round] = fit.model
-        while len(fit.aggregates) > max(2, KEPT_AGGREGATE_BYTES // max(1, sum(map(len, _bytes_of(fit.model))))):
-            del fit.aggregates[min(fit.aggregates)]
-            self._warn(
-                f"the app changes the model outside {fit.name}, and only the last aggregates are kept for a replay: "
-                "if that depends on earlier rounds, the result will differ after a failover. Use restore() and save()"
-            )
+        if fit.is_legacy:
+            if type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
+                manager.clients = legacy.SortedClients(manager.clients)
+            # `Server.fit()` receives the results from `Server.fit_round()`, which calls the strategy.
+            codes = [frame.f_code for frame in (caller, caller.f_back) if frame]
+            place = next((effects.place_of(code) for code in codes if effects.is_app_code(code.co_filename)), None)
+            fit.has_own_server |= place is not None
+        elif effects.is_app_code(caller.f_code.co_filename) and effects.uses_messages(caller.f_code.co_filename, caller.f_lineno):
+            place = effects.place_of(caller.f_code)
+        else:
+            place = effects.wrapper_of(call.get(3, "grid")) if len(call.args) + len(call.kwargs) > 3 else None
+        if place:
+            self._foresee(fidelity.READS_MESSAGES.format(place=place))
+        with _seeded(repr((self._sampling_seed, self._round, phase, self.failures if phase == "train" else 0))):
+            return list(self._record(fit, f"configure_{phase}", call, **details) or ())
 
-    def _replay_round(self, fit: _Fit) -> None:
-        saved = self._saved["fits"][fit.index]
-        is_last = self._round == self.stored_round
-        if fit.round > saved["round"] or self._round > self.stored_round:
-            raise self._other_job(f"its {fit.name} ended after round {saved['round']}, but the app's ends after a different round")
-        if fit.is_legacy and self.history and (result := self._result(fit, fit.round, "aggregate_train")) is not None:
-            self.history.add_metrics_distributed_fit(server_round=fit.round, metrics=result)
-        if is_last and fit.is_legacy:
-            self._resume()
-        elif not is_last and fit.round == saved["round"] and fit.tracker:
-            # Restore the strategy's state in the last round of this fit, because the app may read that state
-            # (an early-stop flag, for example) to decide that the fit is over.
-            fit.tracker.restore(saved["state"], self._unpacker)
-
-    def _aggregate_train(self, fit: _Fit, server_round: int, call: _Call) -> Any:
+    def _aggregate_train(self, fit: _Fit, call: _Call) -> Any:
         if fit.is_replayed:
-            replayed = self._saved_model(fit), self._result(fit, server_round, "aggregate_train")
-            if self._saved is not None and [fit.index, fit.round] == self._saved["last"]:
-                self._resume()
-            return replayed
+            return self._replay_aggregate(fit)
         if self._saved is not None:
             raise self._other_job("the app aggregates a round that it has not configured")
         replies = _sort_replies(fit, call)
@@ -359,47 +404,39 @@ class Recorder:
                 self.errors.setdefault(reply.metadata.src_node_id, (reply.error.reason, True))
         if fit.awaited and not any(fit.is_legacy or reply.has_content() for reply in replies):
             raise self._round_failed(fit)
-        fit.awaited, fit.previous = 0, fit.model
-        aggregate = self._run(call)
-        model, metrics = aggregate
-        if model:
-            fit.model = _copy_of(model)
-        self._add_result(fit, server_round, "aggregate_train", metrics)
+        fit.awaited, key = 0, (fit.index, fit.round, "aggregate_train", fit.calls["aggregate_train"])
+        aggregate = self._record(fit, "aggregate_train", call, replies=replies)
+        model, fit.model = aggregate[0] or fit.model, None
+        # Rounds that no strategy has configured are not counted, and so never stored.
+        if self._round:
+            fit.checkpoint, self._unstored[repr(key)] = 0, _copy_of(aggregate[0])
         # If another strategy is in the middle of a round, postpone the checkpoint. Postpone it only once per
         # fit, because the other strategy may never finish its round.
         if fit.index not in self._deferred and any(other.awaited and not other.has_ended for other in self._fits):
             self._deferred.add(fit.index)
         elif self._round > self.stored_round:
             self._deferred.clear()
-            self._checkpoint(fit)
+            self._checkpoint(key, model)
         return aggregate
 
-    def _configure_evaluate(self, fit: _Fit, server_round: int, call: _Call) -> list[Any]:
-        if not fit.is_legacy:
-            self._track(fit).add_mapping("evaluate_config", call.get(2, "config"))
+    def _evaluate(self, fit: _Fit, call: _Call) -> Any:
+        if fit.is_legacy and not fit.round:
+            self._note_initial_model(fit, call.get(1, "parameters"))
         if self._saved is None:
-            return self._sample(fit, call, "evaluate")
-        if fit.is_legacy and self.history:
-            loss, metrics = self._result(fit, server_round, "aggregate_evaluate") or (None, None)
-            if loss is not None:
-                self.history.add_loss_distributed(server_round=server_round, loss=loss)
-                self.history.add_metrics_distributed(server_round=server_round, metrics=metrics)
-        return []
-
-    def _record(self, fit: _Fit, server_round: int, name: str, call: _Call) -> Any:
-        if self._saved is not None:
-            if raised := self._result(fit, server_round, f"{name} raised"):
+            return self._record(fit, "evaluate", call)
+        if self._options.is_fast or not fit.is_exact:
+            return self._skip(fit, "evaluate").get("result")
+        entry = self._checkpoints.entries.get(fit.next_key("evaluate"))
+        result = self._run(call)
+        if entry is None or entry.get("is_unstorable"):
+            return result
+        recorded = entry.get("result")
+        if differences := ["an exception"] if entry.get("raised") else list(_differences(recorded, result, "the result")):
+            self._fidelity.find(fidelity.OTHER_EVALUATION, self._round, differences)
+            # The earlier outcome makes the app's loop take the same course again.
+            if raised := entry.get("raised"):
                 raise unpack_error(raised)
-            return self._result(fit, server_round, name)
-        try:
-            result = self._run(call)
-        except Exception as error:
-            # Record the exception so that a replay raises it again. It reaches a checkpoint only if the app
-            # catches it and continues, as after an early stop.
-            self._add_result(fit, server_round, f"{name} raised", pack_error(error))
-            raise
-        self._add_result(fit, server_round, name, result)
-        return result
+        return recorded
 
     def _run(self, call: _Call) -> Any:
         self._in_call = True
@@ -409,27 +446,22 @@ class Recorder:
         finally:
             self._in_call = False
 
-    def _sample(self, fit: _Fit, call: _Call, phase: str) -> list[Any]:
-        """Call the strategy's `configure_*` method with `random` seeded from the round number.
-
-        An app that sets its own seed then samples the same clients after a failover as it would have without one.
-        """
-        if fit.is_legacy and type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
-            manager.clients = _SortedClients(manager.clients)
-        with _seeded(repr((self._sampling_seed, self._round, phase, self.failures if phase == "train" else 0))):
-            return list(self._run(call) or ())
-
     # Fits.
 
     def _begin(self, strategy: Any) -> _Fit:
         fit = _Fit(len(self._fits), type(strategy).__name__, weakref.ref(strategy), isinstance(strategy, LegacyStrategy))
         if (previous := self._last_fit(strategy)) is not None:
             fit.tracker, previous.has_ended = previous.tracker, True
-            _freeze(previous)
+        # Free the state of the strategies that cannot train again in their fit.
+        for other in self._fits:
+            if other.tracker is not None and (other is previous or other.strategy() is None):
+                other.flags, other.tracker, other.has_ended = other.tracker.pack_flags(other.name), None, True
         if self._saved is not None:
             saved = self._saved.get("fits", [])[fit.index : fit.index + 1]
             if not saved or saved[0]["name"] != fit.name:
                 raise self._other_job(f"it has {saved[0]['name'] if saved else 'no strategy'} where the app has {fit.name}")
+            if not self._fits:
+                self._begin_replay()
         self._fits.append(fit)
         self._current = fit
         return fit
@@ -450,12 +482,13 @@ class Recorder:
         """
         if self._sampling_seed is None:
             self._sampling_seed = hashlib.sha256(repr(random.getstate()).encode()).digest()
+            self._generators = Generators()
             if self._context is not None:
                 self._shared.add_mapping("context.state", self._context.state, _WORKFLOW_RECORDS if fit.is_legacy else ())
-            _mute(self._saved is not None)
         if fit.tracker is None:
             fit.tracker = Tracker(self._warn)
             fit.tracker.add_object(fit.name, fit.strategy(), self.ignore)
+            self._variables.add_closures(fit.strategy())
         return fit.tracker
 
     def _check_origin(self, model: ArrayRecord) -> None:
@@ -469,7 +502,7 @@ class Recorder:
 
     def _check_previous_round(self) -> None:
         fit = self._current
-        if fit and fit.is_replayed and not fit.has_model and self._round == self.stored_round and len(self._fits) == 1:
+        if fit and self._saved is not None and self._saved["last"][:2] == [fit.index, fit.round] and len(self._saved["fits"]) == 1:
             raise self._other_job("the app does not aggregate a round without messages; use restore() and save()")
         # Fail if the previous round sent messages but was never aggregated. Flower's secure aggregation
         # (SecAgg+) silently skips the aggregation if too many clients fail.
@@ -482,8 +515,9 @@ class Recorder:
         return RoundFailed(f"round {self._round} has no result from its clients: {reason}", is_app_fault, fit.awaited)
 
     def _other_job(self, reason: str) -> OtherJob:
+        hint = ". The cause may be that the replay is not faithful, as the warnings above explain" * (self._round > 0 and self._fidelity.has_warned)
         return OtherJob(
-            f"job {self.job} cannot resume from round {self.stored_round}: {reason}. "
+            f"job {self.job} cannot resume from round {self.stored_round}: {reason}{hint}. "
             f"Use another job name, or delete its checkpoints with `checkpoint-store rm --job {self.job}`"
         )
 
@@ -492,93 +526,195 @@ class Recorder:
             self._warned.add(text)
             log.warning("%s", text)
 
-    # Writing.
+    def _foresee(self, cause: str, examples: Iterable[str] = ()) -> None:
+        self._fidelity.foresee(cause, self._round, examples)
 
-    def _add_result(self, fit: _Fit, server_round: int, name: str, result: Any) -> None:
-        if result is None:
-            return
-        packer = StatePacker()
+    # Recording.
+
+    def _record(self, fit: _Fit, name: str, call: _Call, replies: list[Any] | None = None, **details: Any) -> Any:
+        """Run `call`, and add its outcome and `details` to the journal, under the method `name`."""
+        key = fit.next_key(name)
+        if replies is not None and fit.has_own_server:
+            details["replies"] = legacy.describe(replies)
         try:
-            entry = [fit.index, server_round, name, packer.pack(result, "")]
-        except TypeError as error:
-            return self._warn(f"the results of {name} will not survive a failover: they hold {error}")
-        entry += [b64encode(bytes(packer.take_file())).decode()] if packer.sources else []
-        if len(self._result_files[-1]) >= _RESULTS_FILE_BYTES:
-            self._result_files.append(b"")
-        self._result_files[-1] += json.dumps(entry, separators=(",", ":")).encode() + b"\n"
-
-    def _checkpoint(self, current: _Fit) -> None:
-        ended = [fit for fit in self._fits if fit is not current and fit.model is not None and (fit.has_ended or fit.strategy() is None)]
-        for fit in ended[:-KEPT_FITS]:
-            self._warn(f"only the models of the last {KEPT_FITS} finished start() calls survive a failover; earlier calls return a newer model")
-            fit.model, fit.previous, fit.aggregates = None, None, {}
-            _freeze(fit)
-        packer = StatePacker()
-        packer.pack(current.model, "")
-        model = packer.take_file()
-        fits = [
-            {
-                "name": fit.name,
-                "round": fit.round,
-                "model": packer.pack(fit.model, f"fit-{fit.index}/model"),
-                "aggregates": {str(at): packer.pack(kept, f"fit-{fit.index}/round-{at}") for at, kept in fit.aggregates.items()},
-                "state": fit.tracker.pack(packer, f"fit-{fit.index}") if fit.tracker else fit.flags or {},
-            }
-            for fit in self._fits
-        ]
-        about = {"fits": fits, "last": [current.index, current.round], "origin": self._origin, "shared": self._shared.pack(packer, "shared")}
-        self._store(self._round, packer, model, about)
-
-    def _store(self, server_round: int, packer: StatePacker, model: File, about: dict[str, Json]) -> None:
-        def pack() -> Files:
-            state = packer.take_file({"format": FORMAT, "round": server_round, "notes": self.notes, **about})
-            results = {f"results-{index}.jsonl": file for index, file in enumerate(self._result_files) if file}
-            return {MODEL: model, **results, STATE: state}
-
-        self._write(server_round, pack)
-        self.stored_round, self.failures = server_round, 0
-
-    # Reading.
-
-    def _load(self, checkpoint: Files) -> None:
+            with self._watching(fit, key, call.name):
+                result = self._run(call)
+        except Exception as error:
+            # The exception reaches a checkpoint only if the app catches it and continues, as after an early stop.
+            self._checkpoints.add(key, raised=pack_error(error), **details)
+            raise
+        stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
         try:
-            self._saved = about_of(checkpoint[STATE])
-        except (KeyError, ValueError):
-            raise OtherJob(f"job {self.job} has checkpoints that were not written by a Flower app; use a different job name") from None
-        self.stored_round, self.notes = self._saved["round"], self._saved["notes"]
-        if self._saved["format"] != FORMAT:
-            raise self._other_job(f"it has format {self._saved['format']}, and this version reads {FORMAT}")
-        self._unpacker = StateUnpacker(checkpoint[MODEL], checkpoint[STATE])
-        self._result_files = [bytes(checkpoint[f"results-{index}.jsonl"]) for index in range(len(checkpoint) - 2)] or [b""]
-        entries = (json.loads(line) for file in self._result_files for line in file.splitlines())
-        self._results = {(index, server_round, name): result for index, server_round, name, *result in entries}
+            self._checkpoints.add(key, result=stored, **details)
+        except TypeError:
+            self._checkpoints.add(key, is_unstorable=True)
+            if name != "evaluate":
+                self._foresee(fidelity.UNSTORABLE.format(method=call.name, name="its result"))
+        return result
 
-    def _result(self, fit: _Fit, server_round: int, name: str) -> Any:
-        packed, *files = self._results.get((fit.index, server_round, name), [None])
-        return StateUnpacker(*map(b64decode, files)).unpack(packed)
+    @contextmanager
+    def _watching(self, fit: _Fit, key: Key, method: str) -> Iterator[None]:
+        """Store what the call `key` changes, for a replay that skips it. Report the changes that cannot be stored."""
+        name, trackers = key[2], (self._track(fit), self._shared)
+        before, files = [tracker.fingerprints() for tracker in trackers], list[str]()
+        try:
+            with ExitStack() as stack:
+                if name != "evaluate":
+                    stack.enter_context(self._variables.watching())
+                    files = stack.enter_context(effects.watching_files())
+                yield
+        finally:
+            if files:
+                self._foresee(fidelity.WRITES_FILES.format(method=method), files)
+            packer, changes = StatePacker(), []
+            for tracker, old in zip(trackers, before, strict=True):
+                # Only here can the app use arrays long before the next checkpoint has them.
+                packed, lost = tracker.pack_changes(old, packer, with_arrays=name == "aggregate_evaluate")
+                changes.append(packed)
+                for place in lost if name != "evaluate" else ():
+                    self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
+            if any(changes) and name != "aggregate_train" and self._round:
+                # Copy the arrays now, because later calls may change them in place.
+                self._unstored[f"changes of {key}"] = [json.dumps(changes), bytes(packer.take_file()) if packer.sources else None]
 
-    def _saved_model(self, fit: _Fit) -> Any:
-        if fit.model is None:
-            # If this fit's model was dropped, use the next model that was kept.
-            saved = next(saved for saved in self._saved["fits"][fit.index :] if saved["model"] is not None)
-            fit.model = self._unpacker.unpack(saved["model"])
-        fit.has_model = True
-        kept = self._saved["fits"][fit.index]["aggregates"].get(str(fit.round)) if self._saved else None
-        return _copy_of(fit.model) if kept is None else self._unpacker.unpack(kept)
+    def _checkpoint(self, key: Key, model: Any) -> None:
+        packer = StatePacker()
+        packer.pack(model, "")
+        model_file = packer.take_file()
+        about = {name: packer.pack(value, name) for name, value in self._unstored.items()}
+        for fit in self._fits:
+            if fit.round and not fit.checkpoint:
+                fit.checkpoint = self._round
+                about[f"state of {fit.index}"] = fit.tracker.pack(packer, f"fit-{fit.index}") if fit.tracker else fit.flags
+        about["shared"] = self._shared.pack(packer, "shared")
+        self._unstored = {}
+        fits = [{"name": fit.name, "round": fit.round, "flags": fit.tracker.pack_flags(fit.name) if fit.tracker else fit.flags} for fit in self._fits]
+        if dropped := self._store(self._round, {"fits": fits, "last": key, "origin": self._origin}, model_file, packer.take_file(about)):
+            room = self._checkpoints.room_bytes
+            is_full = room is not None and room < self._options.budget_bytes
+            limit = "the disks have too little free space" if is_full else f"{self._options.budget_name} is too small"
+            if limit not in self._warned and self._options.budget_bytes:
+                self._warned.add(limit)
+                log.warning("From now on, the oldest models are dropped, because %s. A replay of %s would not be faithful", limit, fidelity.describe_rounds(dropped))
+
+    def _store(self, server_round: int, run: dict[str, Json], model: File, state: File) -> list[int]:
+        run |= {"foreseen": self._fidelity.foreseen, "generators": self._generators.describe() if self._generators else []}
+        # A fit that may train again cannot resume without its last round. An app often uses the result of a finished one.
+        needed = {fit.checkpoint for fit in self._fits if not fit.has_ended and fit.strategy() is not None}
+        dropped = self._checkpoints.write(server_round, lambda: {"notes": self.notes, **run}, model, state, needed, {fit.checkpoint for fit in self._fits})
+        self.failures = 0
+        return dropped
+
+    # Replaying.
+
+    def _read_run(self, storage: Storage) -> Json:
+        if not storage.sizes:
+            return None
+        try:
+            run = json.loads(bytes(storage.texts[RUN]))
+            is_readable = run["format"] == FORMAT
+        except (KeyError, ValueError, TypeError):
+            is_readable = False
+        if not is_readable:
+            writer = "another version of this program" if STATE in storage.sizes else "another program"
+            raise OtherJob(f"job {self.job} has checkpoints that {writer} has written; use a different job name")
+        self._checkpoints.resume(run["round"])
+        self.notes = run["notes"]
+        return run
+
+    def _begin_replay(self) -> None:
+        self._fidelity.begin_replay()
+        checkpoints = self._checkpoints
+        rounds = [entry.checkpoint for key, entry in checkpoints.entries.items() if key[2] == "configure_train"]
+        missing = (number for number, checkpoint in enumerate(rounds, 1) if not checkpoints.has(checkpoint))
+        self._fidelity.report(fidelity.NOT_KEPT.format(option=self._options.budget_name), missing)
+        if self._options.is_fast and any(key[2] == "evaluate" for key in checkpoints.entries):
+            self._fidelity.report(fidelity.FAST.format(option=self._options.faithful_name), range(self.stored_round))
+        # Flower would report every replayed round as having no clients.
+        logging.getLogger("flwr").addFilter(_is_not_progress)
+        self._until_resumed.callback(logging.getLogger("flwr").removeFilter, _is_not_progress)
+
+    def _skip(self, fit: _Fit, name: str) -> Entry:
+        """Repeat the changes and the exception of the next call of the method `name`, and return its journal entry."""
+        key = fit.next_key(name)
+        if (entry := self._checkpoints.entries.get(key)) is None:
+            self._fidelity.find(fidelity.OTHER_CALLS.format(method=name), self._round)
+            return Entry({})
+        if self._checkpoints.has(entry.checkpoint):
+            about, unpacker = self._checkpoints.read(entry.checkpoint)
+            changes, file = unpacker.unpack(about.get(f"changes of {key}", ["[]", None]))
+            for tracker, packed in zip((self._track(fit), self._shared), json.loads(changes), strict=False):
+                tracker.restore(packed, StateUnpacker(*[file] if file else []))
+        if raised := entry.get("raised"):
+            raise unpack_error(raised)
+        return entry
+
+    def _replay_aggregate(self, fit: _Fit) -> tuple[Any, ...]:
+        if self._saved is None:
+            self._fidelity.report(fidelity.OTHER_CALLS.format(method="aggregate_train"), [self._round])
+            return None, None
+        key = fit.index, fit.round, "aggregate_train", fit.calls["aggregate_train"]
+        entry, saved = self._skip(fit, "aggregate_train"), self._saved["fits"][fit.index]
+        aggregate = self._stored_model(fit, key), *(entry.get("result") or [None])
+        fit.checkpoint = entry.checkpoint
+        if fit.is_exact:
+            about, unpacker = self._checkpoints.read(entry.checkpoint)
+            self._track(fit).restore(about[f"state of {fit.index}"], unpacker)
+            self._shared.restore(about["shared"], unpacker)
+        elif fit.round == saved["round"]:
+            # The app may read a flag to decide that the fit is over.
+            self._track(fit).restore(saved["flags"], StateUnpacker())
+        if list(key) == self._saved["last"]:
+            self._resume()
+        return aggregate
+
+    def _stored_model(self, fit: _Fit, key: Key) -> Any:
+        """Return the model of the call `key`. If it was not kept, return the next one that was, of this fit if possible."""
+        checkpoints = self._checkpoints
+
+        def read(key: Key) -> Any:
+            about, unpacker = checkpoints.read(checkpoints.entries[key].checkpoint)
+            return unpacker.unpack(about.get(repr(key)))
+
+        fit.is_exact = key in checkpoints.entries and checkpoints.has(checkpoints.entries[key].checkpoint)
+        if fit.is_exact:
+            self._substitute = None
+            return read(key)
+        if self._substitute is None or not key[0] == self._substitute[0][0] or key[1] > self._substitute[0][1]:
+            kept = [other for other, entry in checkpoints.entries.items() if other[2] == "aggregate_train" and checkpoints.has(entry.checkpoint)]
+            later = min(kept, key=lambda other: (other[:2] < key[:2], other))
+            self._substitute = later, read(later)
+        return _copy_of(self._substitute[1])
+
+    def _replay_legacy(self, fit: _Fit, name: str, model: Any) -> list[Any]:
+        """Return the result of a skipped `configure_*` method, such that the app gets that of the method `name`."""
+        entry = self._checkpoints.entries.get((fit.index, fit.round, name, fit.calls[name]))
+        if not fit.is_legacy or entry is None:
+            return []
+        if self.workflow is None or self.workflow.strategy is not fit.strategy():
+            return legacy.stand_ins(entry.get("replies"), model, trains=name == "aggregate_train")
+        # Workflows send their messages themselves, and SecAgg+ needs real clients. Do their bookkeeping instead.
+        history = self.workflow.history
+        if name == "aggregate_train":
+            model, metrics = self._replay_aggregate(fit)
+            if model:
+                compat.set_workflow_model(self.workflow, model)
+                history.add_metrics_distributed_fit(server_round=fit.round, metrics=metrics)
+        else:
+            loss, metrics = self._skip(fit, name).get("result") or (None, None)
+            if loss is not None:
+                history.add_loss_distributed(server_round=fit.round, loss=loss)
+                history.add_metrics_distributed(server_round=fit.round, metrics=metrics)
+        return []
 
     def _resume(self) -> None:
-        """End the replay: restore the checkpoint's models and strategy state, and reseed random generators.
-        """
-        for fit, saved in zip(self._fits, self._saved.get("fits", []), strict=False):
-            if saved["model"] is not None:
-                fit.model = self._unpacker.unpack(saved["model"])
-            fit.aggregates = {int(at): self._unpacker.unpack(kept) for at, kept in saved["aggregates"].items()}
-            if fit.tracker:
-                fit.tracker.restore(saved["state"], self._unpacker)
-        self._shared.restore(self._saved.get("shared", {}), self._unpacker)
-        self._saved, self._unpacker = None, StateUnpacker()
-        reseed()
-        _mute(False)
+        """End the replay."""
+        if self._generators is not None and self._generators.reseed(self._saved["generators"]):
+            self._fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
+        self._saved = self._substitute = None
+        self._checkpoints.end_replay()
+        self._fidelity.end_replay()
+        self._until_resumed.close()
 
 
 def restore(value: _T) -> tuple[int, _T]:
@@ -609,11 +745,6 @@ def save(server_round: int, value: Any) -> None:
         active.save(server_round, value)
 
 
-def _freeze(fit: _Fit) -> None:
-    if fit.tracker is not None:
-        fit.flags, fit.tracker = fit.tracker.pack_flags(fit.name), None
-
-
 def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
     """Sort the replies by client, so that the rounding of the aggregate does not depend on their order of arrival."""
     replies: Iterable[Any] = call.get(1, "replies", "results")
@@ -622,21 +753,28 @@ def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
     return ordered
 
 
-class _SortedClients(dict[str, Any]):
-    """A dictionary of clients that iterates in sorted order.
-
-    Flower's legacy API samples from the clients in the order in which they connected. A failover changes that order,
-    and would therefore change the sample.
-    """
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self.keys()))
+def _checksum(model: Any) -> int:
+    checksum = 0
+    for data in (array.data for array in model.values()) if isinstance(model, ArrayRecord) else getattr(model, "tensors", ()):
+        checksum = zlib.crc32(data, checksum)
+    return checksum
 
 
-def _bytes_of(model: Any) -> list[bytes]:
-    if isinstance(model, ArrayRecord):
-        return [array.data for array in model.values()]
-    return list(model.tensors) if isinstance(model, Parameters) else []
+def _differences(old: Any, new: Any, name: str) -> Iterator[str]:
+    """Yield the names of the numbers and texts in which two results of an evaluation differ."""
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        for key in {**old, **new}:
+            yield from _differences(old.get(key), new.get(key), repr(key))
+    elif isinstance(old, (list, tuple)) and isinstance(new, (list, tuple)) and len(old) == len(new):
+        for pair in zip(old, new, strict=True):
+            yield from _differences(*pair, name)
+    else:
+        try:
+            is_same = math.isclose(old, new, rel_tol=_TOLERANCE) or math.isnan(old) and math.isnan(new)
+        except (TypeError, ValueError, RuntimeError):
+            is_same = repr(old) == repr(new)
+        if not is_same:
+            yield name
 
 
 def _copy_of(model: Any) -> Any:
@@ -659,11 +797,6 @@ def _seeded(seed: str) -> Iterator[None]:
         random.setstate(state)
 
 
-def _is_warning(record: logging.LogRecord) -> bool:
-    return record.levelno >= logging.WARNING
-
-
-def _mute(is_muted: bool) -> None:
-    """Mute or unmute Flower's log, which would report every replayed round as having no clients."""
-    logger = logging.getLogger("flwr")
-    logger.addFilter(_is_warning) if is_muted else logger.removeFilter(_is_warning)
+def _is_not_progress(record: logging.LogRecord) -> bool:
+    """Return whether `record` is anything but Flower's own report of progress. Apps log through Flower's logger too."""
+    return record.levelno >= logging.WARNING or not record.pathname.startswith(os.path.dirname(flwr.__file__) + os.sep)

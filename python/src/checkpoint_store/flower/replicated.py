@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 import time
+import weakref
 from collections.abc import Callable, Iterable
-from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from flwr.serverapp.strategy import Result, Strategy
 
@@ -15,11 +16,14 @@ from ..errors import DiskFull, Refused
 from ..lease import Lease
 from ..store import Store
 from . import recorder
+from .checkpoints import KEPT, Storage
 from .packing import Files
-from .recorder import METHODS, OtherJob, Recorder, log
+from .recorder import METHODS, Options, OtherJob, Recorder, log
 from .spool import parts_of
 
 DISK_FULL_PAUSE_S = 10.0
+# Far less than the runtime's default, because each checkpoint passes all kept rounds to the local daemon again.
+REPLAY_BUDGET_BYTES = 256_000_000
 
 # The jobs whose lease this process holds, by store URL and job name. They are kept between calls of
 # `start()`, so that a job's round numbers continue from one call to the next.
@@ -30,11 +34,24 @@ class Replicated:
     """Wraps a strategy so that it stores every round, and resumes from the last stored round.
 
     `ignore` names attributes of the strategy that need not be stored. For `job`, `url` and `timeout_s`, see `Store`.
+    `replay` ("faithful" or "fast") and `replay_budget_bytes` are as the options of `checkpoint-store serve --flower`.
     `checkpoint-store serve --flower` already checkpoints every strategy, so under that command only `ignore` has an
     effect.
     """
 
-    def __init__(self, strategy: Strategy, job: str, url: str | None = None, timeout_s: float = 60.0, ignore: Iterable[str] = ()) -> None:
+    def __init__(
+        self,
+        strategy: Strategy,
+        job: str,
+        url: str | None = None,
+        timeout_s: float = 60.0,
+        ignore: Iterable[str] = (),
+        *,
+        replay: Literal["faithful", "fast"] = "faithful",
+        replay_budget_bytes: int = REPLAY_BUDGET_BYTES,
+    ) -> None:
+        if replay not in ("faithful", "fast"):
+            raise Refused(f"replay={replay!r}: use 'faithful' or 'fast'")
         if not isinstance(strategy, Strategy):
             raise Refused(
                 f"{type(strategy).__name__} is not a strategy of flwr.serverapp.strategy: for the legacy API, "
@@ -43,6 +60,7 @@ class Replicated:
         self.strategy = strategy
         self._store = Store(job, url, timeout_s)
         self._ignore = set(ignore)
+        self._options = Options(replay_budget_bytes, replay == "fast", "replay_budget_bytes", "replay='faithful'")
 
     def start(self, *args: Any, **kwargs: Any) -> Result:
         """Call the strategy's `start()`, with checkpoints.
@@ -57,7 +75,7 @@ class Replicated:
             return self.strategy.start(*args, **kwargs)
         key = self._store.url, self._store.job
         if key not in _jobs:
-            _jobs[key] = _open(self._store)
+            _jobs[key] = _open(self._store, self._options)
         lease, job = _jobs[key]
         job.ignore |= self._ignore
         attributes = vars(self.strategy)
@@ -79,11 +97,11 @@ class Replicated:
             attributes.update(own)
 
 
-def _open(store: Store) -> tuple[Lease, Recorder]:
+def _open(store: Store, options: Options) -> tuple[Lease, Recorder]:
     log.info("Job %s: waiting for its lease", store.job)
     lease = store.acquire()
     try:
-        job = Recorder(store.job, _read(store), partial(_write, store))
+        job = Recorder(store.job, _Mirror(store).open(), options)
     except BaseException:
         lease.release()
         raise
@@ -91,26 +109,37 @@ def _open(store: Store) -> tuple[Lease, Recorder]:
     return lease, job
 
 
-def _read(store: Store) -> Files | None:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "checkpoint")
-        if (stored := store.download(path)) is None:
-            return None
-        if not stored.folder:
-            raise OtherJob(f"job {store.job} has checkpoints of another program or an earlier version; use another job name")
-        return {file.name: file.read_bytes() for file in path.iterdir() if file.is_file()}
+class _Mirror:
+    """A temporary folder with the job's newest checkpoint, from which the next one is made."""
 
+    def __init__(self, store: Store) -> None:
+        self._store, self._folder = store, Path(tempfile.mkdtemp(), "checkpoint")
+        weakref.finalize(self, shutil.rmtree, self._folder.parent, ignore_errors=True)
 
-def _write(store: Store, server_round: int, pack: Callable[[], Files]) -> None:
-    with tempfile.TemporaryDirectory() as folder:
+    def open(self) -> Storage:
+        stored = self._store.download(self._folder)
+        if stored is not None and not stored.folder:
+            raise OtherJob(f"job {self._store.job} has checkpoints of another program or an earlier version; use another job name")
+        sizes = {path.relative_to(self._folder).as_posix(): path.stat().st_size for path in self._folder.rglob("*") if path.is_file()}
+        return Storage(sizes, self._load([path for path in sizes if ".json" in path]), self._load, self._save)
+
+    def _load(self, paths: list[str]) -> Files:
+        return {path: (self._folder / path).read_bytes() for path in paths}
+
+    def _save(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
+        (self._folder / KEPT).mkdir(parents=True, exist_ok=True)
+        for path in forget:
+            (self._folder / path).unlink()
+        for old, new in keep.items():
+            (self._folder / old).rename(self._folder / new)
         for name, data in pack().items():
-            with Path(folder, name).open("wb") as file:
+            with (self._folder / name).open("wb") as file:
                 file.writelines(parts_of(data))
         is_logged = False
         while True:
             try:
-                store.put(server_round, Path(folder))
-                return
+                self._store.put(server_round, self._folder)
+                return shutil.disk_usage(self._folder).free // 2
             except DiskFull as error:
                 # Keep retrying until space is freed. Raising would lose the round, and the disk would still
                 # be full after a restart.

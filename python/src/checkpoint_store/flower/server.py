@@ -18,8 +18,9 @@ from flwr.serverapp import Grid
 
 from . import compat, recorder
 from .channel import Port
+from .checkpoints import Storage
 from .packing import MODEL, Files, Json, Packer, Unpacker
-from .recorder import METHODS, Recorder, RoundFailed, log
+from .recorder import METHODS, Options, Recorder, RoundFailed, log
 from .spool import Collector
 from .state import STRATEGIES
 
@@ -32,9 +33,8 @@ _FIRST_TRAINER = 10_000_000_000
 _LINEAGE = 8
 
 _GUARANTEES = """\
-Survives a failover: the model, the metrics, the strategy's attributes, and Context.state on the clients.
-Does not: local and global variables, closures, files, and random generators, which are seeded anew.
-The ServerApp then starts from its first line, and skips stored rounds. A loop without a strategy stores none, unless it calls save()."""
+After a failover, the ServerApp starts from its first line, and replays the stored rounds without the clients.
+A warning says where a replay differs from the original run. A loop without a strategy stores nothing, unless it calls save()."""
 _OWN_LOOP = (
     "This app sends training messages without a strategy, so nothing is stored, and a failover starts it again from round 1. "
     "Add restore() and save() of checkpoint_store.flower to its loop."
@@ -74,10 +74,12 @@ class Server(Grid):
         self._pending: dict[str, _Pending] = {}
         self._ids = itertools.count(1)
         self._last_sources: dict[str, Any] = {}
-        self._is_saved = False
+        # The daemon's answer to the last `save` or `load`.
+        self._answer: tuple[Json, Files] | None = None
         self._has_warned = False
         self._collector = Collector()
-        self._recorder = Recorder(job, files or None, self._write)
+        options = Options(start["settings"]["replay_budget_bytes"], start["settings"]["replay"] == "fast")
+        self._recorder = Recorder(job, Storage(start["stored"], files, self._load, self._write), options)
         # Metadata that is stored with every checkpoint. `lineage` has the last round that each recent server
         # stored. `partitions` has the node id that trains on each data partition. `stateful` lists the nodes
         # whose `Context.state` is not empty.
@@ -123,15 +125,15 @@ class Server(Grid):
             recorder.active = None
 
     def receive(self, message: Json, files: Files) -> None:
-        """Record a message from the daemon: a new node list, a completed save, or a client's reply.
+        """Record a message from the daemon: a new node list, a completed save or load, or a client's reply.
 
         Any thread may call this.
         """
         with self._changed:
             if message["type"] == "nodes":
                 self._set_nodes(message)
-            elif message["type"] == "saved":
-                self._is_saved = True
+            elif message["type"] in ("saved", "loaded"):
+                self._answer = message, files
             elif pending := self._pending.get(str(message["id"])):
                 pending.reply = message, files
             self._changed.notify_all()
@@ -201,6 +203,7 @@ class Server(Grid):
         if trains and not self._recorder.is_recording and not self._has_warned:
             self._has_warned = True
             log.warning(_OWN_LOOP)
+        self._recorder.on_message()
         with self._changed:
             key = next(self._ids)
             # Drop long-expired messages, because some apps never pull their replies. `_pending` is ordered
@@ -279,14 +282,25 @@ class Server(Grid):
                 log.info("The default node config of %s is partition-id=%s num-partitions=%s", _name_of(node_id), place, len(partitions))
         self._ready = ready
 
-    def _write(self, server_round: int, pack: Callable[[], Files]) -> None:
+    def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
         earlier = [entry for entry in self._notes["lineage"] if entry[0] != self._token]
         self._notes["lineage"] = [*earlier, [self._token, server_round]][-_LINEAGE:]
-        self._is_saved = False
-        self._send({"type": "save", "round": server_round}, files := pack())
+        self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, files := pack())
         self._collector.after(*files.values())
+        return int(self._await_answer()[0]["room_bytes"])
+
+    def _load(self, paths: list[str]) -> Files:
+        self._send({"type": "load", "paths": paths}, {})
+        files = self._await_answer()[1]
+        self._collector.after(*files.values())
+        return files
+
+    def _await_answer(self) -> tuple[Json, Files]:
         with self._changed:
-            self._changed.wait_for(lambda: self._is_saved)
+            while self._answer is None:
+                self._changed.wait()
+            answer, self._answer = self._answer, None
+            return answer
 
 
 @functools.cache
@@ -303,10 +317,10 @@ def _intercept_strategies() -> None:
             return recorder.active.wrap(strategy, name, value)
         return value
 
-    def remember(history: Any) -> None:
+    def remember(workflow: Any) -> None:
         if recorder.active is not None:
-            recorder.active.history = history
+            recorder.active.workflow = workflow
 
     for base in STRATEGIES:
         setattr(base, "__getattribute__", lookup)
-    compat.on_new_history(remember)
+    compat.on_new_workflow(remember)

@@ -8,20 +8,24 @@ import enum
 import functools
 import gc
 import inspect
+import io
+import itertools
 import logging
 import pathlib
+import pickle
 import random
 import secrets
 import sys
 import sysconfig
 import types
 import weakref
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
-from flwr.app import Context
+from flwr.app import Array, ArrayRecord, ConfigRecord, Context, MetricRecord, RecordDict
 from flwr.common import Parameters
 from flwr.server.client_manager import ClientManager
 from flwr.server.strategy import Strategy as LegacyStrategy
@@ -36,6 +40,9 @@ STRATEGIES = (Strategy, LegacyStrategy)
 _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _DELETED = {"deleted": None}
+# A fingerprint covers this many of a value's parts, and this many elements of each array.
+_FINGERPRINT_PARTS = 2000
+_FINGERPRINT_ELEMENTS = 1000
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState)
 # Attributes that are not saved, each with the Flower strategies that have it. They hold a copy of the last
 # model, which `configure_train` sets again before it is read.
@@ -193,6 +200,8 @@ class Tracker:
         self._ignored: set[tuple[str, str]] = set()
         # The initial value, in packed form, of each attribute that has not changed yet.
         self._settings: dict[tuple[str, str], Json] = {}
+        # The `id()` of each value when it was last packed.
+        self._identities: dict[tuple[str, str], int] = {}
 
     def add_object(self, name: str, owner: Any, ignore: Iterable[str] = ()) -> None:
         """Track the attributes of `owner`, except those named in `ignore`."""
@@ -216,12 +225,42 @@ class Tracker:
         state: dict[str, dict[str, Json]] = {}
         packer.originals = self._originals
         for namespace, key, value in self._changed():
-            state.setdefault(namespace, {})[key] = packer.pack(value, f"{name}/{namespace}/{key}")
+            state.setdefault(namespace, {})[key] = self._pack_value(namespace, key, value, packer, f"{name}/{namespace}/{key}")
         for namespace, mapping in self._namespaces.items():
             for key in self._first_keys[namespace]:
                 if key not in mapping:
                     state.setdefault(namespace, {})[key] = _DELETED
         return state
+
+    def fingerprints(self) -> dict[tuple[str, str], Any]:
+        """Return the `fingerprint()` of each value."""
+        places = ((namespace, key, value) for namespace, mapping in self._namespaces.items() for key, value in list(mapping.items()))
+        return {(namespace, key): fingerprint(value) for namespace, key, value in places if self._is_tracked(namespace, key, value)}
+
+    def pack_changes(self, before: dict[tuple[str, str], Any], packer: StatePacker, with_arrays: bool) -> tuple[Json, list[str]]:
+        """Pack the values whose `fingerprints()` have changed. Also returns the names of those that cannot be packed."""
+        state: dict[str, dict[str, Json]] = {}
+        lost = []
+        for (namespace, key), now in self.fingerprints().items():
+            if before.get((namespace, key)) != now:
+                value, trial = self._namespaces[namespace][key], StatePacker()
+                try:
+                    trial.pack(value, "")
+                except (TypeError, RecursionError):
+                    lost.append(f"{namespace}.{key}")
+                    continue
+                if with_arrays or not trial.sources:
+                    packer.originals = self._originals
+                    state.setdefault(namespace, {})[key] = self._pack_value(namespace, key, value, packer, f"{namespace}/{key}", is_final=False)
+        return state, lost
+
+    def _pack_value(self, namespace: str, key: str, value: Any, packer: StatePacker, name: str, is_final: bool = True) -> Json:
+        """Pack `value`, and mark it if it has replaced another object, to which the app may still refer."""
+        packed = packer.pack(value, name)
+        is_replaced = self._identities.get((namespace, key), id(value)) != id(value)
+        if is_final:
+            self._identities[namespace, key] = id(value)
+        return {"replaced": packed} if is_replaced and isinstance(packed, (list, dict)) else packed
 
     def pack_flags(self, namespace: str) -> Json:
         """Pack only the changed numbers and strings of one tracked object, such as an early-stop flag."""
@@ -236,8 +275,14 @@ class Tracker:
                     mapping = self._namespaces[namespace]
                     if packed == _DELETED:
                         mapping.pop(key, None)
+                    elif isinstance(packed, dict) and "replaced" in packed:
+                        try:
+                            mapping[key] = unpacker.unpack(packed["replaced"])
+                        except LookupError:
+                            mapping[key] = unpacker.unpack(packed["replaced"], mapping.get(key))
                     else:
                         mapping[key] = _in_place(mapping.get(key), unpacker.unpack(packed, mapping.get(key)))
+                    self._identities[namespace, key] = id(mapping.get(key))
                 except LookupError as error:
                     self._warn(f"{namespace}.{key} was not restored: {error}")
                 self._settings.pop((namespace, key), None)
@@ -245,11 +290,15 @@ class Tracker:
     def _add(self, name: str, ignore: Iterable[str]) -> None:
         self._ignored.update((name, key) for key in ignore)
         self._first_keys[name] = []
-        for key, _, packed, arrays in self._values(name):
+        for key, value, packed, arrays in self._values(name):
+            self._identities[name, key] = id(value)
             self._first_keys[name].append(key)
             self._originals.update({id(array): array for array in arrays if not isinstance(array, bytes)})
             if not arrays:
                 self._settings[name, key] = packed
+
+    def _is_tracked(self, namespace: str, key: str, value: Any) -> bool:
+        return not ((namespace, key) in self._ignored or is_stateless(value) or self._is_namespace(value))
 
     def _is_namespace(self, value: Any) -> bool:
         attributes = getattr(value, "__dict__", None)
@@ -273,10 +322,10 @@ class Tracker:
         saved.
         """
         for key, value in list(self._namespaces[namespace].items()):
-            if (namespace, key) in self._ignored or _is_stateless(value) or self._is_namespace(value):
+            if not self._is_tracked(namespace, key, value):
                 continue
             if isinstance(value, _GENERATORS):
-                self._warn(f"{namespace}.{key} is a random generator: it is never stored, and is seeded anew after a failover")
+                self._warn(f"{namespace}.{key} is a random generator: it is never stored, and may be seeded anew after a failover")
                 continue
             packer = StatePacker()
             try:
@@ -288,23 +337,90 @@ class Tracker:
                 yield key, value, packed, list(packer.sources.values())
 
 
-def reseed() -> None:
-    """Reseed all Python and NumPy random generators, and PyTorch's global one, from the operating system.
+class Generators:
+    """The random generators that exist when training starts: those of Python and NumPy, and PyTorch's global one.
 
-    This is done after a failover. An app with a fixed seed would otherwise draw the same differential-privacy noise as
-    in its first rounds.
+    Their states are never stored. After a failover, an app with a fixed seed would draw the same differential-privacy
+    noise as in its first rounds. So each generator is seeded anew, unless the replay has brought it to its former state.
     """
-    np.random.seed()
-    for value in gc.get_objects():
-        # Avoid isinstance() here, because it reads `__class__`, which can run arbitrary code in proxy
-        # objects.
-        if issubclass(type(value), np.random.BitGenerator):
-            with suppress(TypeError, NotImplementedError):
-                value.state = type(value)(secrets.randbits(128)).state
-        elif issubclass(type(value), random.Random):
-            value.seed()
-    if torch := sys.modules.get("torch"):
-        torch.seed()
+
+    def __init__(self) -> None:
+        self._initial = [(generator, _digest(generator)) for generator in _find_generators()]
+
+    def describe(self) -> Json:
+        """Return a short digest of each generator's initial and present state."""
+        return [[initial, _digest(generator)] for generator, initial in self._initial]
+
+    def reseed(self, described: Json) -> bool:
+        """Reseed the generators that are not as `described` by another process. Returns whether the app had seeded any of them."""
+        exact, was_seeded = set(), False
+        for generator, initial in self._initial:
+            # Generators with the same seed cannot be told apart, so all of them must match.
+            former = {last for first, last in described if first == initial}
+            if former == {_digest(generator)}:
+                exact.add(id(generator))
+            else:
+                was_seeded |= bool(former)
+        for generator in _find_generators():
+            if id(generator) in exact:
+                continue
+            if isinstance(generator, np.random.BitGenerator):
+                with suppress(TypeError, NotImplementedError):
+                    generator.state = type(generator)(secrets.randbits(128)).state
+            else:
+                generator.seed()
+        if torch := sys.modules.get("torch"):
+            torch.cuda.seed_all()
+        return was_seeded
+
+
+def _find_generators() -> list[Any]:
+    # Avoid isinstance() here, because it reads `__class__`, which can run arbitrary code in proxy objects.
+    kinds = np.random.BitGenerator, random.Random
+    found = [value for value in gc.get_objects() if issubclass(type(value), kinds) and not isinstance(value, random.SystemRandom)]
+    return found + ([torch.default_generator] if (torch := sys.modules.get("torch")) else [])
+
+
+def _digest(generator: Any) -> int:
+    if isinstance(generator, random.Random):
+        return zlib.crc32(pickle.dumps(generator.getstate()))
+    return zlib.crc32(pickle.dumps(generator.state if isinstance(generator, np.random.BitGenerator) else generator.get_state().numpy()))
+
+
+def fingerprint(value: Any) -> list[Any]:
+    """Return a summary that changes when `value` does. Of a large value it covers a sample, so that it is cheap."""
+    summary: list[Any] = []
+    torch, parts = sys.modules.get("torch"), [value]
+    for part in parts:
+        kind = type(part)
+        children: Any = None
+        if part is None or issubclass(kind, (int, float, str, np.generic, pathlib.PurePath)):
+            summary.append(part)
+        elif kind is bytes:
+            summary.append((len(part), part[:: 1 + len(part) // _FINGERPRINT_ELEMENTS]))
+        elif kind is np.ndarray:
+            summary.append((part.shape, part.flat[:: 1 + part.size // _FINGERPRINT_ELEMENTS].tobytes()))
+        elif torch and issubclass(kind, torch.Tensor):
+            with suppress(RuntimeError):
+                summary += part.data_ptr(), part._version
+        elif torch and issubclass(kind, torch.nn.Module):
+            children = [*part.parameters(), *part.buffers()]
+        elif issubclass(kind, (list, tuple, set, frozenset, collections.deque)):
+            children = part
+        elif issubclass(kind, (dict, ArrayRecord, ConfigRecord, MetricRecord, RecordDict)):
+            children = part.values()
+        elif issubclass(kind, io.IOBase):
+            # What the app writes to an open file is noticed by the file's size.
+            with suppress(OSError, ValueError):
+                part.flush()
+        elif not issubclass(kind, STRATEGIES) and (issubclass(kind, (Array, Parameters)) or _has_state_dict(part) or _is_plain_object(part)):
+            children = getattr(part, "__dict__", {}).values()
+        else:
+            summary.append(id(part))
+        if children is not None:
+            summary.append(len(children))
+            parts += itertools.islice(children, max(0, _FINGERPRINT_PARTS - len(parts)))
+    return summary
 
 
 def _in_place(current: Any, value: Any) -> Any:
@@ -316,13 +432,13 @@ def _in_place(current: Any, value: Any) -> Any:
     return value
 
 
-def _is_stateless(value: Any) -> bool:
+def is_stateless(value: Any) -> bool:
     """Return whether `value` has no state to save, as is the case for functions, classes and Flower's runtime objects.
 
     A bound method counts as stateful if its object may have state that is not tracked elsewhere.
     """
     if isinstance(value, functools.partial):
-        return _is_stateless(value.func)
+        return is_stateless(value.func)
     if inspect.isroutine(value):
         owner = getattr(value, "__self__", None)
         return owner is None or isinstance(owner, (type, types.ModuleType, *STRATEGIES))
@@ -335,16 +451,17 @@ def _has_state_dict(value: Any) -> bool:
 
 def _is_plain_object(value: Any) -> bool:
     """Return whether the attributes of `value` are its entire state: true for dataclasses and the app's own classes."""
-    if not hasattr(value, "__dict__") or _has_state_dict(value) or _is_stateless(value) or isinstance(value, (Parameters, enum.Enum)):
+    if not hasattr(value, "__dict__") or _has_state_dict(value) or is_stateless(value) or isinstance(value, (Parameters, enum.Enum)):
         return False
     classes = [kind for kind in type(value).__mro__[:-1] if kind.__module__ not in ("abc", "typing")]
     if any(kind.__module__.startswith("flwr.") and not dataclasses.is_dataclass(kind) for kind in classes):
         return False
     files = [getattr(sys.modules.get(kind.__module__), "__file__", None) for kind in classes]
-    return all(map(_is_of_app, files)) or dataclasses.is_dataclass(value) or type(value) is types.SimpleNamespace
+    return all(map(is_of_app, files)) or dataclasses.is_dataclass(value) or type(value) is types.SimpleNamespace
 
 
-def _is_of_app(file: str | None) -> bool:
+@functools.cache
+def is_of_app(file: str | None) -> bool:
     """Return whether `file` is a Python source file of the app itself.
 
     Libraries and compiled modules do not count, because their objects may have state outside `vars()`.

@@ -1,0 +1,292 @@
+"""Finds what an app does in the calls that a replay skips, and what it does with the messages that a replay lacks."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import itertools
+import linecache
+import os
+import stat
+import sys
+import threading
+import time
+import types
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from .state import STRATEGIES, fingerprint, is_of_app, is_stateless
+
+GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
+
+# Files that compiled code writes are looked for if a call has written this much, among this many files. Above the
+# last limit, the bytes are reported even if no file is found, because they are too many for a log.
+_MIN_UNSEEN_BYTES = 1024
+_MAX_SCANNED_FILES = 5000
+_MAX_LOGGED_BYTES = 64 * 1024
+# File times come from a clock that lags by up to one tick of the kernel.
+_TICK_NS = 10_000_000
+_CODE = (types.FunctionType, types.ModuleType, type, property)
+_CACHES = {"__pycache__", ".cache", ".config"}
+
+_file_listeners: list[Callable[[str, int], None]] = []
+
+
+@functools.cache
+def is_app_code(file: str | None) -> bool:
+    """Return whether `file` is a source file of the app. This package is not, even if it is installed as editable."""
+    return is_of_app(file) and not str(file).startswith(os.path.dirname(os.path.dirname(__file__)) + os.sep)
+
+
+class Variables(MutableMapping[str, Any]):
+    """The app's global variables, class attributes, and the closures of its strategies, by name.
+
+    Iteration yields only those that a skipped call has changed, so only these are stored. The others get their values
+    from the app's own code, which runs again.
+    """
+
+    def __init__(self) -> None:
+        self._changed: dict[str, None] = {}
+        self._cells: dict[str, types.CellType] = {}
+
+    def add_closures(self, strategy: Any) -> None:
+        """Add the variables that the strategy's methods and callbacks share with enclosing functions."""
+        cells: dict[str, types.CellType] = {}
+        queue, seen = [strategy], set()
+        for item in queue:
+            if id(item) in seen:
+                continue
+            seen.add(id(item))
+            kind = type(item)
+            if issubclass(kind, STRATEGIES):
+                queue += [*vars(item).values(), *(value for base in kind.__mro__ for value in vars(base).values())]
+            elif kind is functools.partial:
+                queue.append(item.func)
+            elif kind is types.MethodType:
+                queue.append(item.__func__)
+            elif kind is types.FunctionType and is_app_code(item.__code__.co_filename):
+                for variable, cell in zip(item.__code__.co_freevars, item.__closure__ or (), strict=True):
+                    if id(cell) not in seen and variable != "__class__":
+                        seen.add(id(cell))
+                        name = f"{variable} in {item.__name__}"
+                        while name in cells:
+                            name += "'"
+                        cells[name] = cell
+                        with suppress(ValueError):
+                            queue.append(cell.cell_contents)
+        for name, cell in cells.items():
+            if self._cells.get(name) is not cell:
+                self._changed.pop(name, None)
+        self._cells |= cells
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Note the variables that the block changes."""
+        scopes, before = _scopes(len(sys.modules)), self._fingerprints()
+        try:
+            yield
+        finally:
+            # The globals of a module that the block has imported are not its work.
+            changed = (name for name, now in self._fingerprints().items() if before.get(name) != now)
+            self._changed |= {name: None for name in changed if name in self._cells or name.rpartition(".")[0] in scopes}
+
+    def __getitem__(self, name: str) -> Any:
+        try:
+            return getattr(*self._place(name))
+        except (AttributeError, ValueError):
+            raise KeyError(name) from None
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        setattr(*self._place(name), value)
+        self._changed[name] = None
+
+    def __delitem__(self, name: str) -> None:
+        delattr(*self._place(name))
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in list(self._changed) if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def _place(self, name: str) -> tuple[Any, str]:
+        if name in self._cells:
+            return self._cells[name], "cell_contents"
+        scope, _, attribute = name.rpartition(".")
+        return _scopes(len(sys.modules))[scope], attribute
+
+    def _fingerprints(self) -> dict[str, Any]:
+        values = {name: self[name] for name in self._cells if name in self}
+        for name, scope in _scopes(len(sys.modules)).items():
+            values |= {f"{name}.{key}": value for key, value in list(vars(scope).items()) if key[:2] != "__" and not issubclass(type(value), _CODE)}
+        return {name: fingerprint(value) for name, value in values.items() if not is_stateless(value)}
+
+
+@functools.lru_cache(maxsize=1)
+def _scopes(module_count: int) -> dict[str, Any]:
+    """Return the app's modules and their classes, by name. The result is reused until `module_count` changes."""
+    # Lazy modules import their contents when any attribute is read.
+    modules = {name: module for name, module in list(sys.modules.items()) if type(module) is types.ModuleType and is_app_code(vars(module).get("__file__"))}
+    members = ((name, key, value) for name, module in modules.items() for key, value in list(vars(module).items()))
+    return modules | {f"{name}.{key}": value for name, key, value in members if issubclass(type(value), type) and value.__module__ == name}
+
+
+@contextmanager
+def watching_files() -> Iterator[list[str]]:
+    """Yield a list that afterwards has the files that the block has written."""
+    written: list[str] = []
+    opened: list[str] = []
+    thread, started_ns, sizes, start_bytes = threading.get_ident(), time.time_ns(), _open_files(), _written_bytes()
+
+    def listen(path: str, flags: int) -> None:
+        if flags & os.O_ACCMODE != os.O_RDONLY and threading.get_ident() == thread:
+            opened.append(path)
+
+    stop = _listen_to_files(listen)
+    try:
+        yield written
+    finally:
+        stop()
+        written += filter(os.path.isfile, opened)
+        written += (path for path, size in _open_files().items() if sizes.get(path, size) != size)
+        # Compiled code, such as that of torch.save(), opens files without telling Python.
+        unseen_bytes = _written_bytes() - start_bytes
+        if not written and unseen_bytes >= _MIN_UNSEEN_BYTES:
+            written += _modified_files(started_ns - _TICK_NS, unseen_bytes)
+            if not written and not opened and unseen_bytes > _MAX_LOGGED_BYTES:
+                written.append("a file outside the working directory")
+
+
+def on_repeated_appends(report: Callable[[str], None]) -> Callable[[], None]:
+    """Report each file that exists already when this process appends to it, or reads and rewrites it.
+
+    Returns a function that ends the reports.
+    """
+    read, written = set[str](), set[str]()
+
+    def listen(path: str, flags: int) -> None:
+        if path in written:
+            return
+        if flags & os.O_ACCMODE == os.O_RDONLY:
+            read.add(path)
+            return
+        written.add(path)
+        if (flags & os.O_APPEND or path in read) and os.path.isfile(path) and os.path.getsize(path):
+            report(path)
+
+    return _listen_to_files(listen)
+
+
+def _listen_to_files(listener: Callable[[str, int], None]) -> Callable[[], None]:
+    def stop() -> None:
+        with suppress(ValueError):
+            _file_listeners.remove(listener)
+
+    _add_audit_hook()
+    _file_listeners.append(listener)
+    return stop
+
+
+@functools.cache
+def _add_audit_hook() -> None:
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if _file_listeners and event in ("open", "os.rename"):
+            # An exception would fail the app's own call.
+            with suppress(OSError, TypeError, ValueError):
+                path, flags = (arguments[0], arguments[2]) if event == "open" else (arguments[1], os.O_WRONLY)
+                path = os.path.abspath(os.fsdecode(path))
+                if _CACHES.isdisjoint(path.split(os.sep)):
+                    for listener in list(_file_listeners):
+                        listener(path, flags)
+
+    sys.addaudithook(audit)
+
+
+def _is_output(status: os.stat_result) -> bool:
+    with suppress(OSError):
+        return any(os.path.samestat(status, os.fstat(descriptor)) for descriptor in (1, 2))
+    return False
+
+
+def _open_files() -> dict[str, int]:
+    """Return the size of each file that this process has open for writing, except its output."""
+    sizes = {}
+    with suppress(OSError):
+        for link in [f"/proc/self/fd/{descriptor}" for descriptor in os.listdir("/proc/self/fd")]:
+            with suppress(OSError):
+                status = os.stat(link)
+                if stat.S_ISREG(status.st_mode) and status.st_nlink and os.lstat(link).st_mode & stat.S_IWUSR and not _is_output(status):
+                    sizes[os.readlink(link)] = status.st_size
+    return sizes
+
+
+def _written_bytes() -> int:
+    """Return how many bytes this thread has written, or 0 if the kernel does not count them."""
+    with suppress(OSError):
+        return int(Path("/proc/thread-self/io").read_bytes().split()[3])
+    return 0
+
+
+def _modified_files(since_ns: int, max_bytes: int) -> Iterator[str]:
+    def walk() -> Iterator[os.DirEntry[str]]:
+        folders = [os.curdir]
+        for folder in folders:
+            with suppress(OSError), os.scandir(folder) as entries:
+                # One folder of a data set must not use up the search.
+                for entry in itertools.islice(entries, _MAX_SCANNED_FILES // 5):
+                    if entry.is_dir(follow_symlinks=False) and entry.name not in _CACHES:
+                        folders.append(entry.path)
+                    yield entry
+
+    for entry in itertools.islice(walk(), _MAX_SCANNED_FILES):
+        with suppress(OSError):
+            status = entry.stat()
+            if entry.is_file() and status.st_mtime_ns >= since_ns and max_bytes // 100 < status.st_size <= max_bytes and not _is_output(status):
+                yield os.path.abspath(entry.path)
+
+
+def place_of(code: types.CodeType) -> str:
+    """Name a function for a warning."""
+    return f"{code.co_name}() in {os.path.basename(code.co_filename)}"
+
+
+def wrapper_of(grid: Any) -> str | None:
+    """Return the app's function through which the messages of `grid` pass, if there is one."""
+    codes = (getattr(getattr(grid, name, None), "__code__", None) for name in GRID_METHODS)
+    return next((place_of(code) for code in codes if inspect.iscode(code) and is_app_code(code.co_filename)), None)
+
+
+@functools.cache
+def uses_messages(file: str, line: int) -> bool:
+    """Return whether the app's function that calls a `configure_*` method at `line` may look at the messages or replies.
+
+    It does not if it only passes the messages to `send_and_receive()`, and the replies to an `aggregate_*` method.
+    """
+    try:
+        nodes = list(ast.walk(ast.parse("".join(linecache.getlines(file)))))
+    except SyntaxError:
+        return True
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef) and node.lineno <= line <= (node.end_lineno or 0)]
+    if not functions:
+        return True
+    nodes = list(ast.walk(functions[-1]))
+    parents = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
+
+    def callee(node: ast.AST) -> str:
+        return str(getattr(node.func, "attr", getattr(node.func, "id", ""))) if isinstance(node, ast.Call) else ""
+
+    values = [node for node in nodes if callee(node) in ("configure_train", "configure_fit", "configure_evaluate")]
+    for value in values:
+        user = parents[value]
+        user = parents[user] if isinstance(user, ast.keyword) else user
+        targets = user.targets if isinstance(user, ast.Assign) else [user.target] if isinstance(user, ast.AnnAssign) else []
+        if callee(user) in ("list", "tuple", "send_and_receive"):
+            values.append(user)
+        elif len(targets) == 1 and isinstance(target := targets[0], ast.Name):
+            values += [node for node in nodes if isinstance(node, ast.Name) and node.id == target.id and isinstance(node.ctx, ast.Load) and node not in values]
+        elif callee(user) not in ("aggregate_train", "aggregate_fit", "aggregate_evaluate"):
+            return True
+    return not values
