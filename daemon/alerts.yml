@@ -14,10 +14,16 @@ groups:
         annotations:
           summary: A host is not working, or a checkpoint has too few copies. Run `checkpoint-store status`.
       - alert: JobFailed
+        # A Flower app is in this state once all hosts have given up on it.
         expr: max by (name) (checkpoint_store_job_state{state="failed"}) == 1
         for: 2m
         annotations:
           summary: Job {{ $labels.name }} has failed, and has no standby. `checkpoint-store jobs` shows its last error.
+      - alert: MachineCannotTrain
+        expr: max by (name, state) (checkpoint_store_job_machines{state=~"unreachable|rejected|broken"}) > 0
+        for: 10m
+        annotations:
+          summary: A machine of job {{ $labels.name }} is {{ $labels.state }}. `checkpoint-store jobs` shows which, and why.
       - alert: JobStoresNothing
         # Use a few times the job's interval between checkpoints. A job that has never stored one has no age.
         expr: >

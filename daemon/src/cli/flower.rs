@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::{Connection, PATIENCE, say, say_table};
 use crate::BadInput;
 use crate::client::patiently;
-use crate::cluster::{ClusterFile, TrainerFile, Trainers};
+use crate::cluster::{ClusterFile, Status, TrainerFile, TrainerStatus, Trainers};
 use crate::daemon::Running;
 use crate::flower::{App, Loaded, Participants, Runtime, Settings};
 use crate::jobs::JobName;
@@ -144,7 +144,7 @@ impl IssueArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TrainerCommand {
-    /// List the trainers (machines that only train a Flower app).
+    /// List the trainers (machines that only train a Flower app), and whether they are online.
     List(Connection),
     /// Add a machine that only trains, and write its credential file.
     ///
@@ -180,9 +180,12 @@ impl TrainerCommand {
         };
         let out = match self {
             Self::List(connection) => {
-                let Trainers { numbers, .. } = connection.client().get("/v1/trainers").await?;
-                let row = |number| [format!("{number}"), Trainers::node(number).to_string()];
-                say_table(["TRAINER", "FLOWER NODE ID"], numbers.into_iter().map(row));
+                let Status { trainers, .. } = connection.client().get("/v1/status").await?;
+                let row = |TrainerStatus { number, online }| {
+                    let state = if online { "online" } else { "offline" };
+                    [number.to_string(), Trainers::node(number).to_string(), state.into()]
+                };
+                say_table(["TRAINER", "FLOWER NODE ID", "STATE"], trainers.into_iter().map(row));
                 return Ok(());
             }
             Self::Remove { number, connection } => {

@@ -13,7 +13,7 @@ use super::{Connection, PATIENCE, say, say_json, say_table};
 use crate::BadInput;
 use crate::client::{Client, RETRY_INTERVAL, patiently};
 use crate::http::{CheckpointInfo, age, list};
-use crate::jobs::{JobName, JobState, JobStatus};
+use crate::jobs::{JobName, JobState, JobStatus, Machine};
 
 async fn statuses(client: &Client) -> anyhow::Result<Vec<JobStatus>> {
     patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await
@@ -55,6 +55,15 @@ impl JobsArgs {
             ]
         };
         say_table(["JOB", "STATE", "NODE", "STANDBYS", "ROUND", "STORED", "RESTARTS"], jobs.iter().map(row));
+        if jobs.iter().any(|status| !status.machines.is_empty()) {
+            let machines = jobs.iter().flat_map(|status| {
+                status.machines.iter().map(|Machine { name, state, reason }| {
+                    [status.job.to_string(), name.clone(), state.to_string(), list(reason)]
+                })
+            });
+            say("");
+            say_table(["JOB", "MACHINE", "STATE", "REASON"], machines);
+        }
         let errors = jobs.iter().filter_map(|status| Some((&status.job, status.last_error.as_ref()?)));
         for (index, (job, error)) in errors.enumerate() {
             say(format_args!("{}last error of {job}: {error}", if index == 0 { "\n" } else { "" }));

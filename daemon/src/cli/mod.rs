@@ -4,6 +4,7 @@ mod backup;
 mod checkpoints;
 mod flower;
 mod jobs;
+mod logs;
 mod operate;
 mod recover;
 mod run;
@@ -67,6 +68,11 @@ enum Command {
     Status(operate::StatusArgs),
     /// Show the state of every job.
     Jobs(jobs::JobsArgs),
+    /// Print the output of a job's Flower ServerApp, as one log across failovers.
+    #[command(
+        after_help = "With --follow, the exit code is 0 if the job has finished, and 1 if it has failed."
+    )]
+    Logs(logs::LogsArgs),
     /// Stop a job after its trainer has saved, until `resume`.
     ///
     /// Its trainers keep waiting as standbys.
@@ -168,6 +174,7 @@ impl Command {
             Self::Retain(args) => block_on(args.run()),
             Self::Rm(args) => block_on(args.run()),
             Self::Jobs(args) => block_on(args.run()),
+            Self::Logs(args) => block_on(args.run()),
             Self::Stop(args) => block_on(args.run()),
             Self::Resume(args) => block_on(jobs::resume(args)),
             Self::Finish(args) => block_on(jobs::finish(args)),

@@ -94,6 +94,18 @@ pub struct Status {
     pub verdict: String,
     /// The status of every host, in order of node id.
     pub hosts: Vec<HostStatus>,
+    /// The machines that only train a Flower app.
+    #[serde(default)]
+    pub trainers: Vec<TrainerStatus>,
+}
+
+/// A machine that only trains a Flower app.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TrainerStatus {
+    /// The trainer's number.
+    pub number: u32,
+    /// Whether it is connected to any host that has answered.
+    pub online: bool,
 }
 
 /// The quorum size and fault tolerance of the backend.
@@ -175,7 +187,7 @@ impl Status {
                 }
             }
         };
-        Self { node, backend: backend.into(), health, tolerates, verdict, hosts }
+        Self { node, backend: backend.into(), health, tolerates, verdict, hosts, trainers: Vec::new() }
     }
 }
 

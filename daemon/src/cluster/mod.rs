@@ -37,7 +37,7 @@ use tokio::sync::watch;
 pub use self::address::{Address, Ports};
 pub(crate) use self::changes::Operation;
 pub use self::file::{ClusterFile, Secret, Secrets};
-pub use self::health::{Health, HostStatus, Role, Status};
+pub use self::health::{Health, HostStatus, Role, Status, TrainerStatus};
 pub use self::options::StoreOptions;
 pub use self::roster::{Host, MAX_HOSTS, MAX_TRAINERS, Roster, Trainers};
 pub use self::trainer::{Directory, TrainerFile};

@@ -1,7 +1,6 @@
 //! Polls the status of all hosts, and logs changes for the operator.
 
-use std::collections::BTreeMap;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join_all};
@@ -13,7 +12,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::health::Quorum;
-use super::{Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status};
+use super::{
+    Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, TrainerStatus, Trainers,
+};
 use crate::jobs::Catalog;
 use crate::rpc;
 
@@ -48,6 +49,9 @@ pub(super) struct Report {
     rounds: BTreeMap<String, u64>,
     missing_bytes: u64,
     free_disk_bytes: Option<u64>,
+    /// The numbers of the trainers that are connected to the host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    trainers: Vec<u32>,
 }
 
 impl Cluster {
@@ -85,6 +89,15 @@ impl Cluster {
             rounds,
             missing_bytes,
             free_disk_bytes: jobs.as_ref().ok().and_then(|jobs| jobs.node().free_disk_bytes()),
+            trainers: self
+                .planes
+                .learning
+                .connected()
+                .borrow()
+                .iter()
+                .copied()
+                .filter_map(Trainers::number)
+                .collect(),
         }
     }
 
@@ -201,12 +214,18 @@ impl Cluster {
             rounds: report.map(|report| report.rounds).unwrap_or_default(),
             address: host.address,
         };
+        let online: BTreeSet<&u32> = reports.iter().flatten().flat_map(|report| &report.trainers).collect();
+        let trainers = self.roster().trainers.numbers.into_iter();
+        let trainers =
+            trainers.map(|number| TrainerStatus { number, online: online.contains(&number) }).collect();
         let hosts = hosts.into_iter().zip(reports).map(describe).collect();
         let quorum = jobs.map(|jobs| Quorum {
             needed: jobs.quorum(),
             tolerated_losses: jobs.store().guarantees().tolerated_losses as usize,
         });
-        Status::new(local, self.local.settings.name(), hosts, quorum, copies.flatten().as_deref())
+        let status =
+            Status::new(local, self.local.settings.name(), hosts, quorum, copies.flatten().as_deref());
+        Status { trainers, ..status }
     }
 
     /// Polls the hosts in a loop, and logs when this host becomes ready, when redundancy is lost or restored,

@@ -75,6 +75,11 @@ impl Contacts {
         self.nodes.send_modify(|nodes| nodes.retain(|node, _| members.contains(node)));
     }
 
+    /// Returns whether `node` is cut off, and still counts as ready.
+    pub(super) fn is_awaited(&self, node: NodeId) -> bool {
+        self.nodes.borrow().get(&node).is_some_and(|contact| contact.away_since.is_some())
+    }
+
     /// Records that `node` has answered. If the same process was awaited, returns for how long.
     pub(super) fn answered(&self, node: NodeId, is_ready: bool, now: Instant) -> Option<Duration> {
         let (incarnation, mut before) = (self.transport.incarnation(node), None);

@@ -12,6 +12,7 @@
 //!   worker    gives the ClientApp one message at a time               trainer   a machine that only trains
 //!   process   a Python process and its socket                         protocol  the messages between them
 //!   delivery  repeats a message to a machine that was cut off
+//!   output    copies what the ServerApp prints                        machines  their states, for operators
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
@@ -19,6 +20,8 @@
 
 mod archive;
 mod delivery;
+mod machines;
+mod output;
 mod process;
 pub mod protocol;
 mod server;

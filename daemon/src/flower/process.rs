@@ -21,6 +21,7 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::App;
+use super::output::Output;
 use super::protocol::{Code, FromPython, ToPython, VERSION};
 use crate::BadInput;
 
@@ -76,6 +77,7 @@ pub(super) struct Process {
     pub(super) writer: Writer,
     pub(super) code: Code,
     pub(super) run_config: String,
+    pub(super) output: Output,
 }
 
 impl Process {
@@ -85,12 +87,14 @@ impl Process {
             let remedy = "install the package checkpoint-store[flower] there, or name another one";
             BadInput(format!("--python {}: {wrong}; {remedy}", app.python.display()))
         };
-        let (mut group, socket) = spawn(app, role).map_err(|error| refuse(&error))?;
+        let (mut group, socket, output) = spawn(app, role).map_err(|error| refuse(&error))?;
         let (reader, writer) = socket.into_split();
         let mut reader = Reader(BufReader::with_capacity(READ_BUFFER_BYTES, reader));
-        match reader.read(&Blobs::default()).await {
+        let first = reader.read(&Blobs::default()).await;
+        output.catch_up().await;
+        match first {
             Ok((FromPython::Ready { protocol: VERSION, code, run_config }, _)) => {
-                Ok(Self { group, reader, writer: Writer(writer), code, run_config })
+                Ok(Self { group, reader, writer: Writer(writer), code, run_config, output })
             }
             Ok((FromPython::Failed { reason, details }, _)) => {
                 Err(BadInput(format!("{reason}\n{details}").trim_end().into()))
@@ -107,10 +111,17 @@ impl Process {
     }
 }
 
-fn spawn(app: &App, role: Role) -> io::Result<(Group, UnixStream)> {
+fn spawn(app: &App, role: Role) -> io::Result<(Group, UnixStream, Output)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     let mut command = Command::new(&app.python);
+    // Python's output goes to standard error: under `harness run`, this node's standard output carries messages
+    // to the controller.
+    let (output, pipe) = Output::new()?;
+    match role {
+        Role::Server => command.stdout(pipe.try_clone()?).stderr(pipe),
+        Role::Client => command.stdout(io::stderr()),
+    };
     let role = match role {
         Role::Server => "server",
         Role::Client => "client",
@@ -121,11 +132,9 @@ fn spawn(app: &App, role: Role) -> io::Result<(Group, UnixStream)> {
     command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
     command.args(app.node_config.iter().map(|change| format!("--node-config={change}")));
     command.env("FLWR_TELEMETRY_ENABLED", "0");
-    // Redirect Python's output to standard error: under `harness run`, this node's standard output carries
-    // messages to the controller.
-    let child = command.stdin(OwnedFd::from(theirs)).stdout(io::stderr()).process_group(0).spawn()?;
+    let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;
     let id = child.id().and_then(|id| Pid::from_raw(id as i32));
-    Ok((Group { child, id }, UnixStream::from_std(ours)?))
+    Ok((Group { child, id }, UnixStream::from_std(ours)?, output))
 }
 
 /// Whether `error` says that the process has closed its socket, as opposed to a failure of the chunk store.

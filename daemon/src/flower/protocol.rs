@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Settings;
 use crate::cluster::Directory;
-use crate::jobs::JobName;
+use crate::jobs::{JobName, Source};
 
 /// The byte that marks a message as a Flower [`Request`]. Flower, job and cluster requests share the
 /// connections for training traffic (the learning plane), and the receiver uses this tag to pick the handler.
@@ -115,6 +115,8 @@ pub(super) enum FromPython {
     Save { round: u64, keep: BTreeMap<String, String>, forget: Vec<String> },
     /// Asks for these files of the newest checkpoint.
     Load { paths: Vec<String> },
+    /// Metrics of `round`, for the status page. `None` stands for NaN or infinity.
+    Metrics { round: u64, source: Source, values: Vec<(String, Option<f64>)> },
     /// The ClientApp's reply.
     Reply { header: String },
 }

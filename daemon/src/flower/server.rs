@@ -90,6 +90,7 @@ impl Server {
     /// Runs and restarts the ServerApp. Returns the reason when it gives up.
     async fn keep_running(&self, mut process: Process) -> String {
         let (code, log) = (process.code.clone(), &self.host.log);
+        let _standby = self.host.jobs.stand_by(code.job.clone());
         let mut failures = Failures::default();
         // Whether this host has seen the ServerApp run anywhere. Until then, it waits longer for absent
         // machines, because they are probably still starting.

@@ -17,6 +17,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::archive::Archive;
 use super::delivery::{Absence, Contacts};
+use super::machines::Training;
+use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
 use super::worker::{Worker, fetch};
@@ -121,6 +123,8 @@ struct Session {
     free_bytes: Mutex<Option<u64>>,
     presences: watch::Sender<Presences>,
     contacts: Contacts,
+    training: Training,
+    output: Output,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
@@ -133,7 +137,7 @@ pub(super) async fn run(
     start_up: Option<Instant>,
     failures: &mut Failures,
 ) -> Ending {
-    let Process { mut group, reader, writer, code, run_config } = process;
+    let Process { mut group, reader, writer, code, run_config, output } = process;
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
     let predecessor = *lock(&host.worker.last_server);
     let reconnect_timeout = Duration::from_secs(host.settings.reconnect_timeout_s.into());
@@ -147,14 +151,25 @@ pub(super) async fn run(
         run_config,
         predecessor,
         presences: watch::Sender::default(),
+        training: Training::default(),
+        output,
         to_python,
+    });
+    let (jobs, job, shown) = (&session.host.jobs, &session.code.job, Arc::downgrade(&session));
+    // If the lease is already lost, the caller ends the session.
+    let _ = jobs.show_machines(job, token, move || {
+        shown
+            .upgrade()
+            .map(|it| it.training.describe(&it.presences.borrow(), &it.contacts))
+            .unwrap_or_default()
     });
     let ended = tokio::select! {
         never = session.watch_nodes() => match never {},
+        never = jobs.store_history(job, token, &session.output.journal) => match never {},
         ended = session.serve(reader, start_up, failures) => ended,
         Err(error) = write_all(writer, queue) => Err(error),
     };
-    match ended {
+    let ending = match ended {
         Ok(ending) => ending,
         Err(error) if is_closed(&error) => {
             let status = group.exit().await.map(|status| format!(" ({status})")).unwrap_or_default();
@@ -163,7 +178,18 @@ pub(super) async fn run(
         Err(error) => {
             error.downcast::<Error>().map_or_else(|error| Ending::Unfit(format!("{error:#}")), Ending::from)
         }
+    };
+    match &ending {
+        Ending::Finished | Ending::LeaseLost(_) => {}
+        Ending::Interrupted(reason) => session.close_log(reason).await,
+        Ending::Unfit(reason) => {
+            session.close_log(&format!("this host cannot run the ServerApp: {reason}")).await
+        }
+        Ending::Failed { reason, details } => {
+            session.close_log(&format!("the ServerApp failed: {reason}\n{details}")).await;
+        }
     }
+    ending
 }
 
 async fn write_all(
@@ -178,7 +204,12 @@ async fn write_all(
 
 impl Session {
     fn log(&self, line: String) {
+        self.output.journal.note(&line);
         (self.host.log)(line);
+    }
+
+    async fn close_log(&self, reason: &str) {
+        self.output.close(&self.host.jobs, &self.code.job, self.token, reason).await;
     }
 
     async fn tell(&self, message: ToPython, files: Option<PinnedBlob>) {
@@ -374,6 +405,7 @@ impl Session {
             return Err(Error::Refused(reason).into());
         }
         failures.reached(checkpoint.as_ref().map(|(stored, _)| stored.round));
+        self.output.journal.resume(checkpoint.as_ref().map_or(0, |(stored, _)| stored.round));
         let archive = match checkpoint {
             Some((stored, newest)) => self.open_archive(stored.round, &newest).await?,
             None => Archive::default(),
@@ -466,7 +498,11 @@ impl Session {
                     let room_bytes = archive.room_bytes(*lock(&self.free_bytes));
                     self.tell(ToPython::Saved { room_bytes }, None).await;
                 }
+                (FromPython::Metrics { round, source, values }, _) => {
+                    self.output.journal.measure(round, source, &values);
+                }
                 (FromPython::Finished, _) => {
+                    self.close_log("the ServerApp has finished").await;
                     self.patiently(|| jobs.release(job, self.token, Release::Finished)).await?;
                     return Ok(Ending::Finished);
                 }
@@ -543,6 +579,7 @@ impl Outbox {
             let swarm = swarm.clone().filter(|_| relays.contains(&node));
             let delivery = self.deliveries.spawn(async move {
                 let _answered = answered;
+                let _training = message.trains.then(|| session.training.begin(node));
                 if let Some(swarm) = swarm {
                     let mut presences = session.presences.subscribe();
                     // Wait until the arrays have reached the node, but give up if the node is no longer

@@ -1,24 +1,34 @@
 //! The routes for operators and monitoring systems.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{Html, IntoResponse};
+use futures_util::future::join_all;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::NodeId;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use tokio::time::timeout;
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::extract::{Empty, Json, Path, Problem};
+use super::extract::{Empty, Json, Path, Problem, Query};
 use super::page;
 use crate::Error;
-use crate::cluster::{Address, Cluster, Health, Host, HostStatus, Operation, Role, Status, Trainers};
-use crate::jobs::{Catalog, JobState, JobStatus};
+use crate::cluster::{
+    Address, Cluster, Health, Host, HostStatus, Operation, Role, Status, TrainerStatus, Trainers,
+};
+use crate::jobs::{Catalog, JobName, JobState, JobStatus, MachineState, Metrics};
+
+/// The page plots this many jobs: those that have stored a checkpoint most recently.
+const PLOTTED_JOBS: usize = 3;
+/// How long the page waits for a job's metrics, which may be on other hosts.
+const PLOT_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Shared = State<Arc<Cluster>>;
 
@@ -135,12 +145,42 @@ async fn overview(cluster: &Cluster) -> (Status, Result<Vec<JobStatus>, Error>, 
     })
 }
 
-/// A read-only page with hosts, jobs and checkpoints.
-#[utoipa::path(get, path = "/", responses((status = 200, content(("text/html")))))]
-async fn status_page(State(cluster): Shared) -> impl IntoResponse {
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct PageQuery {
+    /// The job whose metrics are plotted. By default, the three with the newest checkpoints are.
+    job: Option<JobName>,
+}
+
+/// Returns the metrics that the page plots.
+async fn plotted(
+    cluster: &Cluster,
+    catalogs: &[Catalog],
+    wanted: Option<JobName>,
+) -> Vec<(JobName, Metrics)> {
+    let mut catalogs = Vec::from_iter(catalogs);
+    catalogs.retain(|catalog| wanted.as_ref().is_none_or(|job| *job == catalog.job));
+    catalogs.sort_by_key(|catalog| std::cmp::Reverse(catalog.put_unix_s));
+    let read = async |catalog: &Catalog| {
+        let mut metrics =
+            timeout(PLOT_TIMEOUT, cluster.jobs().ok()?.metrics(&catalog.job)).await.ok()?.ok()?;
+        // After a rollback, the history has later rounds until the job runs again.
+        metrics.rewind(catalog.newest()?.round);
+        (!metrics.series.is_empty()).then(|| (catalog.job.clone(), metrics))
+    };
+    join_all(catalogs.into_iter().take(PLOTTED_JOBS).map(read)).await.into_iter().flatten().collect()
+}
+
+/// A read-only page with hosts, jobs, their metrics and checkpoints.
+#[utoipa::path(get, path = "/", params(PageQuery), responses((status = 200, content(("text/html")))))]
+async fn status_page(
+    State(cluster): Shared,
+    Query(PageQuery { job }): Query<PageQuery>,
+) -> impl IntoResponse {
     let (status, states, jobs) = overview(&cluster).await;
+    let plotted = plotted(&cluster, jobs.as_deref().unwrap_or_default(), job).await;
     let policy = "default-src 'none'; style-src 'unsafe-inline'; frame-ancestors 'none'";
-    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &states, &jobs)))
+    ([(header::CONTENT_SECURITY_POLICY, policy)], Html(page::render(&status, &states, &jobs, &plotted)))
 }
 
 /// One sample of a metric: its label, and its value if the value is known.
@@ -190,6 +230,13 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
         "Free space on the disk of its store",
         per_host(|host| host.free_disk_bytes),
     );
+    let online =
+        |trainer: &TrainerStatus| ([("trainer", trainer.number.to_string())], Some(trainer.online.into()));
+    family(
+        "trainer_up",
+        "Whether the trainer is connected to a host",
+        status.trainers.iter().map(online).collect(),
+    );
     let per_job = |value: fn(&Catalog) -> Option<u64>| {
         jobs.iter().map(|catalog| ([("name", catalog.job.to_string())], value(catalog))).collect()
     };
@@ -216,8 +263,19 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
         per_state(|job| job.checkpoint_age_s),
     );
     let (current, errors) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
-    for JobStatus { job, state: actual, last_error, .. } in &states {
+    let (counts, problems) = (Family::<_, Gauge>::default(), Family::<_, Gauge>::default());
+    for JobStatus { job, state: actual, last_error, machines, .. } in &states {
         let name = || ("name", job.to_string());
+        for state in MachineState::ALL {
+            let count = machines.iter().filter(|machine| machine.state == state).count();
+            counts.get_or_create(&[name(), ("state", state.to_string())]).set(gauge(count as u64));
+        }
+        for (machine, reason) in
+            machines.iter().filter_map(|machine| Some((machine, machine.reason.as_ref()?)))
+        {
+            let (machine, state) = (("machine", machine.name.clone()), ("state", machine.state.to_string()));
+            problems.get_or_create(&[name(), machine, state, ("reason", reason.clone())]).set(1);
+        }
         for state in JobState::ALL {
             current.get_or_create(&[name(), ("state", state.to_string())]).set((state == *actual).into());
         }
@@ -227,6 +285,8 @@ async fn metrics(State(cluster): Shared) -> impl IntoResponse {
     }
     registry.register("job_state", "Whether the job is in this state", current);
     registry.register("job_last_error", "The job's most recent error, as a label", errors);
+    registry.register("job_machines", "Number of a Flower app's machines in this state", counts);
+    registry.register("job_machine_problem", "Why a machine does not train, as a label", problems);
     let mut text = String::new();
     // Writing into a string does not fail.
     let _ = prometheus_client::encoding::text::encode(&mut text, &registry);

@@ -24,8 +24,8 @@ use super::server::MAX_CONNECTIONS;
 use super::{Readiness, TAR, archive};
 use crate::Error;
 use crate::jobs::{
-    Activity, Catalog, Change, Control, Fence, JobName, JobStatus, Jobs, LeaseClaim, LeaseState, Release,
-    Retention, Stored, Terms,
+    Activity, Catalog, Change, Control, Fence, JobName, JobStatus, Jobs, LeaseClaim, LeaseState, LogPart,
+    Release, Retention, Stored, Terms,
 };
 
 /// How often a streaming response repeats its last line, so that the client can distinguish an idle daemon
@@ -50,6 +50,7 @@ pub(super) fn routes() -> OpenApiRouter<Readiness> {
         .routes(routes!(finish))
         .routes(routes!(release))
         .routes(routes!(statuses))
+        .routes(routes!(log))
         .routes(routes!(stop))
         .routes(routes!(resume))
         .routes(routes!(retention, set_retention))
@@ -363,6 +364,25 @@ async fn release(
 #[utoipa::path(get, path = "/v1/status/jobs", responses((status = 200, body = [JobStatus]), (status = "default", body = Problem)))]
 async fn statuses(Ready(jobs): Ready) -> Answer<Vec<JobStatus>> {
     Ok(Json(jobs.statuses().await?))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct LogQuery {
+    /// The field `next` of an earlier response. By default, the log is read from its start.
+    #[serde(default)]
+    from: u64,
+}
+
+/// Read the output of a job's Flower ServerApp, as one log across failovers.
+#[utoipa::path(get, path = "/v1/jobs/{job}/log", params(OfJob, LogQuery), responses((status = 200, body = LogPart), (status = "default", body = Problem)))]
+async fn log(
+    Ready(jobs): Ready,
+    Path(OfJob { job }): Path<OfJob>,
+    Query(LogQuery { from }): Query<LogQuery>,
+) -> Answer<LogPart> {
+    Ok(Json(jobs.log(&job, from).await?))
 }
 
 #[derive(Deserialize, ToSchema)]

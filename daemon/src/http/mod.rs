@@ -4,6 +4,7 @@
 //!   jobs      checkpoints, leases and leadership     cluster   status, members, metrics
 //!   extract   request parsing and error responses    archive   folders as tar streams
 //!   server    TCP and Unix socket listeners          page      the status page
+//!   plot      the page's plots of metrics
 //! ```
 //!
 //! The interface is meant for processes on the same host, and must not be usable by websites that are open in
@@ -15,6 +16,7 @@ mod cluster;
 mod extract;
 mod jobs;
 mod page;
+mod plot;
 pub mod server;
 
 use std::net::IpAddr;

@@ -2,9 +2,10 @@
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
+use super::plot;
 use crate::Error;
 use crate::cluster::{Health, Status};
-use crate::jobs::{Catalog, JobStatus};
+use crate::jobs::{Catalog, JobName, JobStatus, Metrics};
 
 const STYLE: &str = "
 :root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
@@ -13,12 +14,14 @@ h1 { font-size: 1.4rem } h2 { font-size: 1.1rem; margin-top: 2rem }
 section { overflow-x: auto }
 table { border-collapse: collapse; width: 100% }
 th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px solid #8884 }
+.name { white-space: nowrap }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
 #verdict { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }
 #verdict.healthy { border-color: #2a2; background: #2a22 }
 #verdict.degraded { border-color: #d90; background: #d902 }
 #verdict.unavailable { border-color: #d33; background: #d332 }
-.failed { color: #d33; font-weight: 600 }
+a { color: inherit }
+.failed, .unreachable, .rejected, .broken { color: #d33; font-weight: 600 }
 ";
 
 /// Formats a size in decimal units, such as kB or MB.
@@ -46,6 +49,7 @@ pub(super) fn render(
     status: &Status,
     states: &Result<Vec<JobStatus>, Error>,
     jobs: &Result<Vec<Catalog>, Error>,
+    plotted: &[(JobName, Metrics)],
 ) -> String {
     let class = match status.health {
         Health::Healthy => "healthy",
@@ -59,7 +63,7 @@ pub(super) fn render(
             meta name="viewport" content="width=device-width, initial-scale=1";
             meta http-equiv="refresh" content="10";
             title { (class) " - checkpoint-store" }
-            style { (PreEscaped(STYLE)) }
+            style { (PreEscaped(STYLE)) (PreEscaped(plot::STYLE)) }
             h1 { "checkpoint-store: node " (status.node) ", " (status.backend) }
             p #verdict .(class) { (status.verdict) }
             h2 { "Hosts" }
@@ -71,6 +75,18 @@ pub(super) fn render(
                     Ok(states) => (job_states(states)),
                     Err(error) => p { (error) },
                 }
+            }
+            @for job in states.iter().flatten().filter(|job| !job.machines.is_empty()) {
+                h2 { "Machines of " (job.job) }
+                section.machines { (machines(job)) }
+            }
+            @for (job, metrics) in plotted {
+                h2 { "Metrics of " (job) " by round" }
+                (plot::render(metrics))
+            }
+            @if !status.trainers.is_empty() {
+                h2 { "Trainers" }
+                section #trainers { (trainers(status)) }
             }
             h2 { "Checkpoints" }
             section #checkpoints {
@@ -110,7 +126,7 @@ fn job_states(states: &[JobStatus]) -> Markup {
             tr { th { "Job" } th { "State" } th { "Node" } th { "Standbys" } th.number { "Round" } th.number { "Stored" } th.number { "Restarts" } th { "Last error" } }
             @for job in states {
                 tr {
-                    td { (job.job) }
+                    td { a href={ "?job=" (job.job) } { (job.job) } }
                     td.(job.state) { (job.state) }
                     td { (list(job.host)) }
                     td { (list(&job.standbys)) }
@@ -122,6 +138,23 @@ fn job_states(states: &[JobStatus]) -> Markup {
             }
         }
     }
+}
+
+fn machines(job: &JobStatus) -> Markup {
+    html! {
+        table {
+            tr { th { "Machine" } th { "State" } th { "Reason" } }
+            @for machine in &job.machines {
+                tr { td.name { (machine.name) } td.(machine.state) { (machine.state) } td { (list(&machine.reason)) } }
+            }
+        }
+    }
+}
+
+fn trainers(status: &Status) -> Markup {
+    let numbers =
+        |online| status.trainers.iter().filter(move |one| one.online == online).map(|one| one.number);
+    html! { p { "Online: " (list(numbers(true))) br; "Offline: " (list(numbers(false))) } }
 }
 
 fn checkpoints(status: &Status, jobs: &[Catalog]) -> Markup {

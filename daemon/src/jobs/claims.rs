@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::JobName;
 use super::lease::{Claim, Claims, LeaseState, Release, error_line};
+use super::machines::Lister;
 use crate::{Error, lock};
 
 /// Prefix of the reason given when a lease ends because of its progress timeout.
@@ -63,6 +64,7 @@ pub(super) struct Held {
     pub(super) is_unsaved: bool,
     /// Why the last save failed, unless a later one has succeeded.
     pub(super) error: Option<String>,
+    pub(super) machines: Option<Lister>,
 }
 
 impl Held {
@@ -148,6 +150,8 @@ struct State {
     counter: u64,
     entries: BTreeMap<u64, Entry>,
     ended: Vec<Claim>,
+    /// The job of each [`Standby`].
+    standing_by: Vec<JobName>,
     /// Whether the daemon is about to exit.
     is_draining: bool,
 }
@@ -188,6 +192,22 @@ impl LocalClaims {
         );
         self.changed.notify_one();
         LeaseClaim { claims: self.clone(), id, state: watched }
+    }
+
+    pub(super) fn stand_by(self: &Arc<Self>, job: JobName) -> Standby {
+        lock(&self.state).standing_by.push(job.clone());
+        self.changed.notify_one();
+        Standby { claims: self.clone(), job }
+    }
+
+    pub(super) fn has_standbys(&self) -> bool {
+        !lock(&self.state).standing_by.is_empty()
+    }
+
+    pub(super) fn lister(&self, job: &JobName) -> Option<Lister> {
+        let State { entries, .. } = &*lock(&self.state);
+        let mut held = entries.values().filter(|entry| entry.job == *job && entry.token().is_some());
+        held.find_map(|entry| entry.held.machines.clone())
     }
 
     pub(super) fn activity(self: &Arc<Self>, job: &JobName, token: u64) -> Result<Activity, Error> {
@@ -254,12 +274,19 @@ impl LocalClaims {
     /// Returns the claims as a report for the leader. Unless the host `takes_new` leases, the report omits
     /// the claims that are waiting, so that they keep waiting.
     pub(super) fn report(&self, takes_new: bool) -> Claims {
-        let State { counter, entries, ended, is_draining } = &mut *lock(&self.state);
+        let State { counter, entries, ended, standing_by, is_draining } = &mut *lock(&self.state);
         entries.retain(|_, entry| !entry.state.borrow().is_final());
         *counter += 1;
         let claims = entries.iter().map(|(id, entry)| entry.claim(*id));
         let claims = claims.filter(|claim| (takes_new && !*is_draining) || claim.token.is_some()).collect();
-        Claims { process: self.process, sequence: *counter, claims, ended: std::mem::take(ended) }
+        let standing_by = if takes_new && !*is_draining { standing_by.clone() } else { Vec::new() };
+        Claims {
+            process: self.process,
+            sequence: *counter,
+            claims,
+            ended: std::mem::take(ended),
+            standing_by,
+        }
     }
 
     /// Updates the state of each claim, by id, from the leader's answer to a report.
@@ -312,6 +339,23 @@ impl Drop for LeaseClaim {
                 self.claims.changed.notify_one();
             }
         }
+    }
+}
+
+/// Shows this host as a standby of a job. See [`Jobs::stand_by`](super::Jobs::stand_by).
+#[derive(Debug)]
+pub struct Standby {
+    claims: Arc<LocalClaims>,
+    job: JobName,
+}
+
+impl Drop for Standby {
+    fn drop(&mut self) {
+        let State { standing_by, .. } = &mut *lock(&self.claims.state);
+        if let Some(at) = standing_by.iter().position(|job| *job == self.job) {
+            standing_by.swap_remove(at);
+        }
+        self.claims.changed.notify_one();
     }
 }
 

@@ -10,6 +10,7 @@ use replication::{Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
 use tokio::time::{Instant, timeout};
 
 use super::catalog::{Catalog, Change};
+use super::history::{self, Batch, Index};
 use super::lease::{Claim, Claims, Control, Holder, JobStatus, Lease, LeaseState, Release, Status};
 use super::outage::Outage;
 use super::register::{Register, Versioned as _};
@@ -28,6 +29,7 @@ const MAX_ATTEMPTS: usize = 3;
 struct Job {
     catalog: Register<Catalog>,
     lease: Register<Lease>,
+    history: Register<Index>,
     /// The last error that a holder's host has reported, with the token of that lease.
     error: Mutex<Option<(u64, String)>>,
 }
@@ -70,7 +72,8 @@ impl Leader {
             let (store, epoch) = (&self.node.store, self.epoch);
             let catalog = Register::new(store.clone(), name.slot(), epoch, Catalog::empty(name.clone()));
             let lease = Register::new(store.clone(), name.lease_slot(), epoch, Lease::default());
-            Arc::new(Job { catalog, lease, error: Mutex::default() })
+            let history = Register::new(store.clone(), name.history_slot(), epoch, Index::default());
+            Arc::new(Job { catalog, lease, history, error: Mutex::default() })
         };
         lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
     }
@@ -106,12 +109,12 @@ impl Leader {
             let lease = job.lease.known().unwrap_or(stored);
             let catalog = catalogs.iter().find(|catalog| catalog.job == name);
             let put_unix_s = catalog.map(|catalog| catalog.put_unix_s).filter(|time| *time > 0);
-            let claimants = self.claimants(&name);
+            let (claimants, standing_by) = (self.claimants(&name), self.standing_by(&name));
             JobStatus {
                 round: catalog.and_then(Catalog::newest).map(|stored| stored.round),
                 lineage: catalog.map(|catalog| format!("{}-{}", catalog.first_put.0, catalog.first_put.1)),
                 checkpoint_age_s: put_unix_s.map(|time| unix_s.saturating_sub(time)),
-                ..lease.describe(name, self.is_held(&lease), &claimants, job.error_of(&lease))
+                ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))
             }
         };
         let statuses = leases.into_iter().map(describe).collect();
@@ -128,6 +131,45 @@ impl Leader {
         let mut claimants: Vec<Holder> = lock(&self.hosts).iter().flat_map(of_host).collect();
         claimants.retain(|claimant| self.is_alive(Holder { timeout_ms: None, ..*claimant }));
         claimants
+    }
+
+    /// Returns the hosts that [stand by](super::Jobs::stand_by) for `job`. They report only changes, so they count
+    /// as long as they are connected.
+    pub(super) fn standing_by(&self, job: &JobName) -> Vec<NodeId> {
+        let connected = self.node.planes.replication.connected().borrow().clone();
+        let is_up = |node: &NodeId| *node == self.node.id() || connected.contains(node);
+        let stands_by =
+            |(node, (report, _)): (&NodeId, &(Claims, _))| report.standing_by.contains(job).then_some(*node);
+        lock(&self.hosts).iter().filter_map(stands_by).filter(is_up).collect()
+    }
+
+    /// Adds `batch` to a job's history, if `from` holds the lease `token`. `unix_s` is the current time.
+    pub(super) async fn append(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        token: u64,
+        batch: Batch,
+        unix_s: u64,
+    ) -> Result<(), Error> {
+        let job = self.job(name);
+        let mut writer = job.history.writer().await;
+        self.authorize(&job, from, Some(token)).await?;
+        history::append(&self.node, name, &mut writer, (from, token), batch, unix_s).await
+    }
+
+    pub(super) async fn history(&self, name: &JobName) -> Result<Index, Error> {
+        let index = self.job(name).history.read().await?;
+        self.node.store.confirm(self.epoch, Confirmation::Index).await?;
+        Ok(index)
+    }
+
+    /// Deletes all of a job but its catalog.
+    async fn delete_history_and_lease(&self, job: &Job) -> Result<(), Error> {
+        // Keep the history locked until the lease has ended, so that its holder cannot write again.
+        let mut writer = job.history.writer().await;
+        history::clear(&self.node, &mut writer).await?;
+        self.update_lease(job, Lease::delete).await.map(drop)
     }
 
     /// Returns the current catalog of a job. If the caller passes its lease `token`, waits for any write in
@@ -180,7 +222,7 @@ impl Leader {
         let _uploaded = match change {
             Change::Put { content, .. } => {
                 self.authorize(&job, from, token).await?;
-                Some(fetch(&self.node, name, content, &[from]).await?)
+                Some(fetch(&self.node, name.slot(), content, &[from]).await?)
             }
             _ => None,
         };
@@ -201,7 +243,7 @@ impl Leader {
                 next => next?,
             };
             if change == Change::Delete && current.version == 0 && writer.confirm().await?.version == 0 {
-                return self.update_lease(&job, Lease::delete).await.map(|_| current);
+                return self.delete_history_and_lease(&job).await.map(|()| current);
             }
             let blob = match next.newest() {
                 Some(newest) => match read(&self.node, &current, newest).await {
@@ -217,7 +259,7 @@ impl Leader {
             match change {
                 Change::Put { .. } => self.authorize(&job, from, token).await?,
                 Change::Rollback { .. } => drop(self.update_lease(&job, Lease::revoke).await?),
-                Change::Delete => drop(self.update_lease(&job, Lease::delete).await?),
+                Change::Delete => self.delete_history_and_lease(&job).await?,
                 Change::Pin { .. } | Change::Retain(_) => {}
             }
             if let Some(receipt) = writer.receipt().filter(|_| next.version == current.version) {

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::register::Versioned;
-use super::{JobName, RELEASED};
+use super::{JobName, Machine, RELEASED};
 
 const LEASE_KEY: &str = "lease";
 const MAX_ERROR_CHARS: usize = 300;
@@ -77,7 +77,7 @@ impl JobState {
         let slot = job.lease_slot();
         let lease =
             records.iter().rfind(|record| record.id.slot == slot).and_then(|record| Lease::of(record));
-        lease.unwrap_or_default().describe(job.clone(), false, &[], None).lasting_state()
+        lease.unwrap_or_default().describe(job.clone(), false, &[], &[], None).lasting_state()
     }
 }
 
@@ -118,6 +118,9 @@ pub struct JobStatus {
     pub last_error: Option<String>,
     /// Identifies the job's first checkpoint, and so tells the job from a deleted one of the same name.
     pub lineage: Option<String>,
+    /// The machines that train, while a Flower app is running.
+    #[serde(default)]
+    pub machines: Vec<Machine>,
 }
 
 impl JobStatus {
@@ -194,6 +197,9 @@ pub(super) struct Claims {
     /// The leases that the host has ended since its last report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) ended: Vec<Claim>,
+    /// The jobs whose leases the host will claim when they need it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) standing_by: Vec<JobName>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -328,18 +334,28 @@ impl Lease {
         exists.then(|| Self { token: self.version() + 1, ..Self::default() })
     }
 
-    /// Returns the status of `job`, without its checkpoints. `claimants` are all who claim its lease.
+    /// Returns the status of `job`, without its checkpoints. `claimants` are all who claim its lease, and
+    /// `standing_by` the hosts that will do so when they are needed.
     pub(super) fn describe(
         &self,
         job: JobName,
         is_alive: bool,
         claimants: &[Holder],
+        standing_by: &[NodeId],
         reported: Option<String>,
     ) -> JobStatus {
         // Nobody waits for a finished job. Its claimants have been turned away, but may not have reported since.
         let waits = |claimant: &&Holder| self.status != Status::Finished && Some(**claimant) != self.holder();
         let standbys = claimants.iter().filter(waits);
-        let standbys: Vec<NodeId> = standbys.map(|claimant| claimant.node).collect();
+        let mut standbys: Vec<NodeId> = standbys.map(|claimant| claimant.node).collect();
+        let host = self.holder().filter(|_| is_alive).map(|holder| holder.node);
+        for node in standing_by.iter().filter(|node| self.status != Status::Finished && Some(**node) != host)
+        {
+            if !standbys.contains(node) {
+                standbys.push(*node);
+            }
+        }
+        standbys.sort_unstable();
         let state = match self.status {
             Status::Finished => JobState::Finished,
             Status::Granted(..) if is_alive => JobState::Running,
@@ -353,10 +369,11 @@ impl Lease {
             job,
             state,
             needs_resume: self.is_stopped,
-            host: self.holder().filter(|_| is_alive).map(|holder| holder.node),
+            host,
             standbys,
             round: None,
             lineage: None,
+            machines: Vec::new(),
             checkpoint_age_s: None,
             restarts: self.starts.saturating_sub(1),
             last_error: self.last_error(is_alive, reported),

@@ -14,15 +14,18 @@
 //!   fitness   whether this host can store checkpoints   monitor    checks that, and acts on it
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's writes, which may wait for a quorum
+//!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
 //! ```
 
 mod catalog;
 mod claims;
 mod copies;
 mod fitness;
+mod history;
 mod holder;
 mod leader;
 mod lease;
+mod machines;
 mod monitor;
 mod name;
 mod outage;
@@ -36,10 +39,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use replication::transport::{Frame, Handler, Refusal};
 use replication::{
     AnyStore, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, HeldCheckpoint, Node, NodeId,
-    PinnedBlob, Query, Receipt, Record, StoreError, Timers,
+    PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,15 +53,19 @@ use tokio::time::{Instant, sleep, timeout};
 pub use self::catalog::{
     BASE_FILE, Catalog, Change, Content, MAX_RETAINED, MAX_ROUND, Mode, REPLAY_FOLDER, Retention, Stored,
 };
-pub use self::claims::{Activity, LeaseClaim, Terms};
+pub use self::claims::{Activity, LeaseClaim, Standby, Terms};
 use self::claims::{LocalClaims, Upload};
 pub(crate) use self::claims::{NO_PROGRESS, RELEASED};
 use self::copies::Census;
 pub use self::copies::Copies;
 use self::fitness::Fitness;
+pub use self::history::{
+    Failover, Journal, LogPart, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, Series, Source,
+};
 use self::leader::Leader;
 use self::lease::Claims;
 pub use self::lease::{Control, JobState, JobStatus, LeaseState, Release};
+pub use self::machines::{Machine, MachineState};
 pub use self::name::{JobName, MAX_NAME_BYTES};
 use self::outage::Outage;
 pub use self::readiness::Readiness;
@@ -118,7 +126,7 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition`, `FreeBytes` and `Holds`.
+/// A request to the leader, except for `Condition`, `FreeBytes`, `Holds` and `Machines`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
@@ -151,6 +159,20 @@ enum Request {
         control: Control,
     },
     Statuses,
+    /// Adds to a job's history.
+    Append {
+        job: JobName,
+        token: u64,
+        batch: history::Batch,
+    },
+    /// Asks for the index of a job's history.
+    History {
+        job: JobName,
+    },
+    /// Asks the host that holds a job's lease for the machines that train.
+    Machines {
+        job: JobName,
+    },
 }
 
 /// Returns the newest checkpoint, across all jobs, whose data this node stores locally. Intended for tools
@@ -164,11 +186,11 @@ pub fn held(store: &dyn CheckpointStore) -> Option<HeldCheckpoint> {
     held.map(|record| HeldCheckpoint { id: record.id, digest: record.digest }).max_by_key(|held| held.id)
 }
 
-/// Returns the data of a checkpoint of `job`. If this node does not have the data, downloads it from
+/// Returns data that a record of `slot` refers to. If this node does not have the data, downloads it from
 /// `replicas`, or from any peer if `replicas` is empty.
 async fn fetch(
     node: &Node,
-    job: &JobName,
+    slot: Slot,
     content: Content,
     replicas: &[NodeId],
 ) -> Result<PinnedBlob, StoreError> {
@@ -188,7 +210,7 @@ async fn fetch(
     // `Node::fetch` needs a record, so build a placeholder. It uses the job's slot, so that the job's
     // previous checkpoint serves as the base for delta compression. It uses round 0, so that the downloaded
     // data is kept only until the job's next record is written.
-    let id = Catalog::empty(job.clone()).id(Epoch::default());
+    let id = CheckpointId { slot, ..CheckpointId::of_round(0, Epoch::default()) };
     let record = Record { id, digest, bytes, metadata: Default::default() };
     node.fetch(&record, if replicas.is_empty() { &peers } else { replicas }).await
 }
@@ -196,7 +218,7 @@ async fn fetch(
 /// Returns the data of the checkpoint `stored` of `catalog`. If no host has it, the error says which rounds
 /// the job still has.
 async fn read(node: &Node, catalog: &Catalog, stored: &Stored) -> Result<PinnedBlob, Error> {
-    match fetch(node, &catalog.job, stored.content, &[]).await {
+    match fetch(node, catalog.job.slot(), stored.content, &[]).await {
         Err(error @ StoreError::Missing { .. }) => {
             let census = Census::take(node, std::slice::from_ref(catalog)).await;
             Err(census.explain(catalog, stored).unwrap_or(error.into()))
@@ -350,8 +372,23 @@ impl Jobs {
                 reply(leader()?.release(from, &job, token, release).await?)
             }
             Request::Control { job, control } => reply(leader()?.control(&job, control).await?),
-            Request::Statuses => reply(leader()?.statuses((self.clock)()).await?),
+            Request::Statuses => reply(self.statuses_as(&*leader()?).await?),
+            Request::Append { job, token, batch } => {
+                reply(leader()?.append(from, &job, token, batch, (self.clock)()).await?)
+            }
+            Request::History { job } => reply(leader()?.history(&job).await?),
+            Request::Machines { job } => reply(self.own_machines(&job)),
         }
+    }
+
+    async fn statuses_as(&self, leader: &Leader) -> Result<Vec<JobStatus>, Error> {
+        let complete = async |mut status: JobStatus| {
+            if let Some(host) = status.host.filter(|host| leader.standing_by(&status.job).contains(host)) {
+                status.machines = self.machines(&status.job, host).await.unwrap_or_default();
+            }
+            status
+        };
+        Ok(join_all(leader.statuses((self.clock)()).await?.into_iter().map(complete)).await)
     }
 
     async fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
@@ -379,6 +416,13 @@ impl Jobs {
     #[must_use]
     pub fn claim(&self, job: JobName, terms: Terms) -> LeaseClaim {
         self.claims.add(job, terms)
+    }
+
+    /// Shows this host as a standby of `job` until the result is dropped. This is for a process that claims the
+    /// lease only when it is needed. Unlike a claim, it causes no periodic traffic.
+    #[must_use]
+    pub fn stand_by(&self, job: JobName) -> Standby {
+        self.claims.stand_by(job)
     }
 
     /// Checks `fence` against this node's local state, so that a request can fail before a long transfer. The
@@ -447,10 +491,12 @@ impl Jobs {
             let report = self.claims.report(takes_new);
             let mut is_idle = false;
             let has_claims = !report.claims.is_empty() || !self.claims.is_empty();
+            // An unfit host reports no standbys, and must report them once it is fit again.
+            let is_recovering = !takes_new && self.claims.has_standbys();
             let asked = self.try_call::<BTreeMap<u64, LeaseState>>(Request::Claims(report));
             if let Ok(Some(Ok(answers))) = timeout(CLAIM_TIMEOUT, asked).await {
                 self.claims.update(answers);
-                is_idle = !has_claims;
+                is_idle = !has_claims && !is_recovering;
             }
             tokio::select! {
                 biased;

@@ -116,6 +116,9 @@ impl Jobs {
         drop(fitness);
         lock(&self.outage).observe(self.leader().is_some(), now);
         let is_new = self.problem.send_if_modified(|old| std::mem::replace(old, problem.clone()) != problem);
+        if is_new && self.claims.has_standbys() {
+            self.claims.changed.notify_one();
+        }
         if is_new && is_cut_off && leads {
             // A firewall usually blocks only incoming packets. The followers then still get this leader's
             // heartbeats, and would elect no successor until the connections time out.

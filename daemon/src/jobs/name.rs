@@ -59,4 +59,8 @@ impl JobName {
     pub(super) fn lease_slot(&self) -> Slot {
         Slot::named(&format!("{self}/lease"))
     }
+
+    pub(super) fn history_slot(&self) -> Slot {
+        Slot::named(&format!("{self}/history"))
+    }
 }

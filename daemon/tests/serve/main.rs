@@ -10,6 +10,7 @@ mod copies;
 mod disks;
 mod fencing;
 mod health;
+mod history;
 mod http;
 mod jobs;
 mod lagging;

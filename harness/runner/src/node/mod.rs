@@ -129,6 +129,10 @@ struct Changes {
 
 impl Observer for Changes {
     fn observe(&self, event: StoreEvent) {
+        // A job's lease and log have named slots too, and their records are neither checkpoints nor progress.
+        if matches!(event, StoreEvent::Applied { id, .. } if matches!(id.slot, replication::Slot::Named(_))) {
+            return;
+        }
         if let Some(observed) = &self.observed {
             observed.observe(event.clone());
         }

@@ -161,6 +161,9 @@ class Recorder:
         # For each client that failed in this round, by node id: the reason, and whether the app was at fault.
         # The caller may add entries.
         self.errors: dict[int, tuple[str, bool]] = {}
+        # Receives the job's round, the method and the result of each call. Replayed calls count too, because the
+        # previous server may have died before it stored their metrics.
+        self.on_result: Callable[[int, str, Any], None] = lambda *_: None
         self._options = options
         self._checkpoints = Checkpoints(storage, options.budget_bytes)
         self._context: Context | None = None
@@ -431,6 +434,7 @@ class Recorder:
         if entry is None or entry.get("is_unstorable"):
             return result
         recorded = entry.get("result")
+        self.on_result(self._round, "evaluate", recorded)
         if differences := ["an exception"] if entry.get("raised") else list(_differences(recorded, result, "the result")):
             self._fidelity.find(fidelity.OTHER_EVALUATION, self._round, differences)
             # The earlier outcome makes the app's loop take the same course again.
@@ -544,6 +548,7 @@ class Recorder:
             self._checkpoints.add(key, raised=pack_error(error), **details)
             raise
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
+        self.on_result(self._round, name, stored)
         try:
             self._checkpoints.add(key, result=stored, **details)
         except TypeError:
@@ -647,6 +652,7 @@ class Recorder:
                 tracker.restore(packed, StateUnpacker(*[file] if file else []))
         if raised := entry.get("raised"):
             raise unpack_error(raised)
+        self.on_result(self._round, name, entry.get("result"))
         return entry
 
     def _replay_aggregate(self, fit: _Fit) -> tuple[Any, ...]:

@@ -16,7 +16,7 @@ from typing import Any
 from flwr.app import Context, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
-from . import compat, recorder
+from . import compat, metrics, recorder
 from .channel import Port
 from .checkpoints import Storage
 from .packing import MODEL, Files, Json, Packer, Unpacker
@@ -91,6 +91,7 @@ class Server(Grid):
             "partitions": [_flower_id(node) for node in start["trainers"]],
         }
         self._recorder.failures = start["failures"]
+        self._recorder.on_result = self._report
         self._run = compat.make_run(self._notes["run_id"])
         self._ready: list[int] = []
         if self._recorder.stored_round:
@@ -281,6 +282,10 @@ class Server(Grid):
                 partitions[place : place + 1] = [node_id]
                 log.info("The default node config of %s is partition-id=%s num-partitions=%s", _name_of(node_id), place, len(partitions))
         self._ready = ready
+
+    def _report(self, server_round: int, method: str, result: Any) -> None:
+        if message := metrics.report(server_round, method, result):
+            self._send(message, {})
 
     def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
         earlier = [entry for entry in self._notes["lineage"] if entry[0] != self._token]

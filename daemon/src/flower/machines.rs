@@ -1,0 +1,50 @@
+//! What the machines of a session are doing, for operators.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use replication::NodeId;
+
+use super::delivery::Contacts;
+use super::name_of;
+use super::protocol::Presence;
+use crate::jobs::{Machine, MachineState};
+use crate::lock;
+
+/// The nodes that have been asked to train, and have not replied yet.
+#[derive(Debug, Default)]
+pub(super) struct Training(Mutex<BTreeMap<NodeId, Arc<()>>>);
+
+impl Training {
+    /// Counts `node` as training until the result is dropped.
+    pub(super) fn begin(&self, node: NodeId) -> Arc<()> {
+        lock(&self.0).entry(node).or_default().clone()
+    }
+
+    /// Describes the nodes in `presences` that are meant to train.
+    pub(super) fn describe(
+        &self,
+        presences: &BTreeMap<NodeId, Result<Presence, String>>,
+        contacts: &Contacts,
+    ) -> Vec<Machine> {
+        let requests = lock(&self.0);
+        let describe = |(node, presence): (&NodeId, &Result<Presence, String>)| {
+            let is_training = requests.get(node).is_some_and(|count| Arc::strong_count(count) > 1);
+            let (state, reason) = match presence {
+                Ok(Presence::ServesOnly) => return None,
+                Ok(Presence::Ready) if contacts.is_awaited(*node) => {
+                    (MachineState::Unreachable, Some("the server is waiting for it to reconnect".into()))
+                }
+                Ok(Presence::Ready) if is_training => (MachineState::Training, None),
+                Ok(Presence::Ready) => (MachineState::Ready, None),
+                Ok(Presence::Differs(what)) => {
+                    (MachineState::Rejected, Some(format!("its {what} differs from the server's")))
+                }
+                Ok(Presence::Broken(reason)) => (MachineState::Broken, Some(reason.clone())),
+                Err(reason) => (MachineState::Unreachable, Some(reason.clone())),
+            };
+            Some(Machine::new(name_of(*node), state, reason.as_deref()))
+        };
+        presences.iter().filter_map(describe).collect()
+    }
+}

@@ -1,0 +1,307 @@
+//! A job's history: its log, its metrics and its failovers. The lease holder writes it to a slot of its own, so
+//! it outlives any host.
+//!
+//! ```text
+//!   journal   what a process has produced since the last write      segment   the content, and its limits
+//! ```
+//!
+//! Each write adds a record whose data is one segment, and whose metadata lists the earlier segments to retain.
+//! As in a log-structured merge tree, the new segment absorbs its predecessors while they are less than twice
+//! its size. A history therefore has few segments, and most writes are as small as the lines that they add.
+
+mod journal;
+mod segment;
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use replication::{Digest, EPOCH_BOUND_KEY, Metadata, Node, NodeId, RETAIN_KEY, Record, StoreError, Timers};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use utoipa::ToSchema;
+
+pub(super) use self::journal::Batch;
+pub use self::journal::Journal;
+use self::segment::Segment;
+pub use self::segment::{Failover, MAX_LOG_BYTES, MAX_POINTS, MAX_SERIES, Metrics, Series, Source};
+use super::copies::REPLY_TIMEOUT;
+use super::register::{Versioned, Writer};
+use super::{Content, JobName, Jobs, Request, fetch};
+use crate::Error;
+
+/// The metadata key of the [`Index`], as JSON. Its number is the version of the segments' format.
+const INDEX_KEY: &str = "history-1";
+/// How long a write waits for the lines that follow the first one.
+const GATHER: Duration = Duration::from_millis(200);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+/// To spare disks and links, a job that prints all the time gets one write in this interval, and
+/// [`SUSTAINED_BYTES_PER_S`]. It may be ahead of that schedule by [`BURST`].
+const SUSTAINED_INTERVAL: Duration = Duration::from_secs(5);
+const SUSTAINED_BYTES_PER_S: u64 = 8 * 1024;
+const BURST: Duration = Duration::from_secs(150);
+/// How long the end of a process waits for its last lines to be stored.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The lease holder that has written last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct Author {
+    node: NodeId,
+    token: u64,
+    sequence: u64,
+    has_closed: bool,
+    /// The host from which it has taken over, until the round of that failover is known.
+    replaces: Option<NodeId>,
+}
+
+/// Lists the segments of a history.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Index {
+    version: u64,
+    /// The number of the job's first line. Numbers keep growing when a job is deleted, so that a reader never
+    /// mistakes the lines of a new job for ones that it has seen.
+    first_line: u64,
+    next_line: u64,
+    /// For each segment, oldest first: its size in bytes, and the number of the line that follows it.
+    segments: Vec<(u64, u64)>,
+    /// The digest of each segment. A record omits them here, because it has them anyway.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    digests: Vec<Digest>,
+    author: Option<Author>,
+}
+
+impl Versioned for Index {
+    fn of(record: &Record) -> Option<Self> {
+        let index: Self = serde_json::from_str(record.metadata.get(INDEX_KEY)?).ok()?;
+        let older = record.metadata.get(RETAIN_KEY)?.split(',').filter_map(Digest::from_hex);
+        Some(Self { digests: older.chain([record.digest]).take(index.segments.len()).collect(), ..index })
+    }
+
+    fn version(&self) -> u64 {
+        self.version
+    }
+
+    fn metadata(&self, data: Digest) -> Metadata {
+        let older: Vec<String> =
+            self.digests.iter().filter(|digest| **digest != data).map(|digest| digest.to_hex()).collect();
+        let index = serde_json::to_string(&Self { digests: Vec::new(), ..self.clone() });
+        let Ok(index) = index else { unreachable!("plain data encodes") };
+        [(INDEX_KEY, index), (RETAIN_KEY, older.join(",")), (EPOCH_BOUND_KEY, String::new())]
+            .map(|(key, value)| (key.into(), value))
+            .into()
+    }
+}
+
+impl Index {
+    /// Numbers the lines of `batch`, and marks the start of a new lease. Returns `None` for a repeated batch.
+    fn admit(&mut self, node: NodeId, token: u64, batch: Batch, unix_s: u64) -> Option<Segment> {
+        let Batch { sequence, line_count, content: Segment { lines, metrics }, is_last } = batch;
+        let mut segment = Segment { metrics, ..Segment::default() };
+        let mut replaces = match self.author {
+            Some(author) if author.token == token && author.sequence >= sequence => return None,
+            Some(author) if author.token == token => author.replaces,
+            previous => {
+                segment.lines.push(self.next_line, heading(previous, node, unix_s), MAX_LOG_BYTES);
+                self.next_line += 1;
+                previous.map(|previous| previous.node).filter(|previous| *previous != node)
+            }
+        };
+        for (number, text) in lines.kept {
+            segment.lines.push(self.next_line + number, text, MAX_LOG_BYTES);
+        }
+        if let Some(round) = segment.metrics.resumed {
+            segment.metrics.failovers.extend(replaces.take().map(|from| Failover { round, from, to: node }));
+        }
+        (self.version, self.next_line) = (self.version + 1, self.next_line + line_count);
+        self.author = Some(Author { node, token, sequence, has_closed: is_last, replaces });
+        Some(segment)
+    }
+}
+
+/// Returns the line that precedes the output of a process on `node`.
+fn heading(previous: Option<Author>, node: NodeId, unix_s: u64) -> String {
+    let time = time::OffsetDateTime::UNIX_EPOCH.saturating_add(time::Duration::seconds(unix_s as i64));
+    let (hour, minute, second) = time.to_hms();
+    let event = match previous {
+        None => format!("started on node {node}"),
+        Some(previous) if previous.node == node => format!("restarted on node {node}"),
+        Some(previous) => format!("failover from node {} to node {node}", previous.node),
+    };
+    let is_cut = previous.is_some_and(|previous| !previous.has_closed);
+    let warning = if is_cut { "; the last lines before this may be missing" } else { "" };
+    format!("--- {} {hour:02}:{minute:02}:{second:02} UTC: {event}{warning} ---", time.date())
+}
+
+async fn load(node: &Node, job: &JobName, digest: Digest, bytes: u64) -> Result<Segment, StoreError> {
+    let blob = fetch(node, job.history_slot(), Content { digest, bytes, is_folder: false }, &[]).await?;
+    postcard::from_bytes(blob.load().await?.bytes()).map_err(|_| StoreError::Missing { digest })
+}
+
+/// Adds `batch` to the history of `job`, on the leader. The caller has checked the lease of `author`, which is a
+/// node and its token.
+pub(super) async fn append(
+    node: &Node,
+    job: &JobName,
+    writer: &mut Writer<'_, Index>,
+    (author, token): (NodeId, u64),
+    batch: Batch,
+    unix_s: u64,
+) -> Result<(), Error> {
+    let mut index = writer.read().await?;
+    let Some(mut segment) = index.admit(author, token, batch, unix_s) else { return Ok(()) };
+    let mut encoded = segment.encode();
+    while let Some((bytes, _)) = index.segments.pop_if(|(bytes, _)| *bytes < 2 * encoded.len() as u64)
+        && let Some(digest) = index.digests.pop()
+    {
+        let mut older = match load(node, job, digest, bytes).await {
+            // A lost segment must not end the log. Readers see the gap.
+            Err(StoreError::Missing { .. }) => continue,
+            older => older?,
+        };
+        older.extend(segment);
+        (encoded, segment) = (older.encode(), older);
+    }
+    let mut upload = node.store.blobs().upload_file();
+    upload.write(&encoded).await?;
+    let blob = upload.finish().await?;
+    index.segments.push((blob.size(), index.next_line));
+    index.digests.push(blob.digest());
+    Ok(writer.write(index, blob).await.map(drop)?)
+}
+
+/// Deletes a history, on the leader.
+pub(super) async fn clear(node: &Node, writer: &mut Writer<'_, Index>) -> Result<(), Error> {
+    // Do not wait for an earlier write with an unknown outcome, which may never complete if the disks are full.
+    let (current, is_settled) = match writer.unsettled() {
+        Some(unsettled) => (unsettled, false),
+        None => (writer.read().await?, true),
+    };
+    if !is_settled || !current.segments.is_empty() {
+        let Index { version, next_line, .. } = current;
+        let empty = Index { version: version + 1, first_line: next_line, next_line, ..Index::default() };
+        writer.write(empty, node.store.blobs().upload_file().finish().await?).await?;
+    }
+    Ok(())
+}
+
+/// A part of a job's log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LogPart {
+    /// The lines, with notices of failovers and of dropped lines.
+    pub lines: Vec<String>,
+    /// The position from which to read the lines that follow.
+    pub next: u64,
+    /// Whether the leader has answered. Otherwise the lines are from this host's replica, which may be behind.
+    pub is_current: bool,
+}
+
+impl Jobs {
+    /// Runs forever, and adds what `journal` collects to the history of `job`, under the lease `token`. A journal
+    /// must be used with only one lease.
+    pub async fn store_history(&self, job: &JobName, token: u64, journal: &Journal) -> Infallible {
+        // The time by which the writes so far would be done at the sustained rate.
+        let mut schedule = Instant::now();
+        loop {
+            sleep(GATHER).await;
+            let written = self.write_journal(job, token, journal, false).await;
+            let now = Instant::now();
+            if let Ok(Some(bytes)) = written {
+                let transfer = Duration::from_millis(bytes * 1000 / SUSTAINED_BYTES_PER_S);
+                schedule = schedule.max(now) + SUSTAINED_INTERVAL + transfer;
+            }
+            if written != Ok(None) {
+                sleep_until(now + (schedule - now).saturating_sub(BURST).max(MIN_INTERVAL - GATHER)).await;
+            }
+            if written.is_ok() {
+                journal.changed.notified().await;
+            }
+        }
+    }
+
+    /// Stores the rest of `journal`. Call this before the lease is released. Gives up if the lease is lost, or
+    /// after a few seconds, because a log must not hold up its job.
+    pub async fn close_history(&self, job: &JobName, token: u64, journal: &Journal) {
+        let closing = async {
+            while let Err(Error::Unavailable(_) | Error::NotLeader { .. }) =
+                self.write_journal(job, token, journal, true).await
+            {
+                sleep(GATHER).await;
+            }
+        };
+        let _ = timeout(CLOSE_TIMEOUT, closing).await;
+    }
+
+    /// Repeats an unacknowledged write, and then writes what is new. Returns its size, if there was any.
+    async fn write_journal(
+        &self,
+        job: &JobName,
+        token: u64,
+        journal: &Journal,
+        is_last: bool,
+    ) -> Result<Option<u64>, Error> {
+        let mut unacknowledged = journal.unacknowledged.lock().await;
+        let (mut has_taken, mut bytes) = (false, None);
+        loop {
+            if unacknowledged.is_none() && !std::mem::replace(&mut has_taken, true) {
+                *unacknowledged = journal.take(is_last);
+            }
+            let Some(batch) = unacknowledged.clone() else { return Ok(bytes) };
+            *bytes.get_or_insert(0) += batch.content.encode().len() as u64;
+            Box::pin(self.call::<()>(Request::Append { job: job.clone(), token, batch })).await?;
+            *unacknowledged = None;
+        }
+    }
+
+    /// Returns the index of the history of `job`, and whether it is from the leader.
+    async fn history_index(&self, job: &JobName) -> (Index, bool) {
+        let timers = Timers::new(self.node.planes.learning.clone());
+        let asked = timers.reply(REPLY_TIMEOUT, self.try_call(Request::History { job: job.clone() }));
+        if let Ok(Some(Ok(index))) = Box::pin(asked).await {
+            return (index, true);
+        }
+        let (records, slot) = (self.store().known(), job.history_slot());
+        (records.iter().rfind(|record| record.id.slot == slot).and_then(Index::of).unwrap_or_default(), false)
+    }
+
+    /// Merges the segments that have lines from number `from` on, or all segments if that is `None`.
+    async fn history(&self, job: &JobName, from: Option<u64>) -> Result<(Segment, Index, bool), Error> {
+        let (mut index, mut is_current) = self.history_index(job).await;
+        'read: loop {
+            let mut all = Segment::default();
+            let segments = index.digests.iter().zip(&index.segments);
+            for (digest, (bytes, _)) in segments.filter(|(_, (_, end))| Some(*end) > from) {
+                match Box::pin(load(&self.node, job, *digest, *bytes)).await {
+                    Ok(segment) => all.extend(segment),
+                    // The segment is not lost if a newer one has absorbed it in the meantime.
+                    Err(StoreError::Missing { .. }) => {
+                        let newer = self.history_index(job).await;
+                        if !newer.0.digests.contains(digest) {
+                            (index, is_current) = newer;
+                            continue 'read;
+                        }
+                        is_current &= newer.1;
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            return Ok((all, index, is_current));
+        }
+    }
+
+    /// Returns the log of `job` from the position `from`, which is 0 or an earlier [`LogPart::next`].
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`].
+    pub async fn log(&self, job: &JobName, from: u64) -> Result<LogPart, Error> {
+        let (all, index, is_current) = self.history(job, Some(from)).await?;
+        let lines = all.lines.render(from.max(index.first_line)..index.next_line);
+        Ok(LogPart { lines, next: from.max(index.next_line), is_current })
+    }
+
+    /// Returns the metrics and failovers of `job`.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`].
+    pub async fn metrics(&self, job: &JobName) -> Result<Metrics, Error> {
+        Ok(self.history(job, None).await?.0.metrics)
+    }
+}

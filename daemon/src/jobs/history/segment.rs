@@ -1,0 +1,219 @@
+//! The content of a job's history, and its limits. This module does no I/O.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+
+use replication::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// A log keeps its newest lines up to this total size.
+pub const MAX_LOG_BYTES: usize = 1 << 20;
+/// Maximum number of series. Further ones are left out.
+pub const MAX_SERIES: usize = 300;
+/// A series with more points is thinned to at most half as many.
+pub const MAX_POINTS: usize = 500;
+const MAX_NAME_CHARS: usize = 100;
+/// Only this many of the newest failovers are kept.
+const MAX_FAILOVERS: usize = 100;
+/// What a line costs besides its text, so that empty lines are limited too.
+const LINE_OVERHEAD_BYTES: usize = 8;
+
+/// The step of a round that has produced a metric.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Source {
+    /// The clients' training.
+    Train,
+    /// The clients' evaluation.
+    ClientEvaluation,
+    /// The server's evaluation.
+    ServerEvaluation,
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Train => "train",
+            Self::ClientEvaluation => "client evaluation",
+            Self::ServerEvaluation => "server evaluation",
+        })
+    }
+}
+
+/// The values of one metric from one source.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Series {
+    /// The value of each round. `None` stands for NaN or infinity.
+    pub points: BTreeMap<u64, Option<f64>>,
+    /// Whether rounds were left out to stay within [`MAX_POINTS`].
+    pub is_thinned: bool,
+}
+
+impl Series {
+    fn insert(&mut self, round: u64, value: Option<f64>) {
+        self.points.insert(round, value);
+        let (mut width, is_full) = (1, self.points.len() > MAX_POINTS);
+        while is_full && self.points.len() > MAX_POINTS / 2 {
+            // Keep the last round of each interval. Keeping multiples could delete a metric of odd rounds.
+            width *= 2;
+            let intervals: BTreeMap<u64, _> =
+                self.points.iter().map(|(round, value)| (round.div_ceil(width), (*round, *value))).collect();
+            (self.points, self.is_thinned) = (intervals.into_values().collect(), true);
+        }
+    }
+}
+
+/// The continuation of a job on another host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    /// The round of the checkpoint from which the job has resumed, or 0.
+    pub round: u64,
+    /// The host that ran the job before.
+    pub from: NodeId,
+    /// The host that has taken over.
+    pub to: NodeId,
+}
+
+/// A job's metrics and failovers, by round.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Metrics {
+    /// The series of each metric, by its name.
+    pub series: BTreeMap<String, BTreeMap<Source, Series>>,
+    /// Whether series were left out to stay within [`MAX_SERIES`].
+    pub has_more: bool,
+    /// The newest failovers, oldest first.
+    pub failovers: Vec<Failover>,
+    /// The lowest round from which the job has resumed. Earlier segments are void after that round.
+    pub(super) resumed: Option<u64>,
+}
+
+impl Metrics {
+    fn entry(&mut self, name: &str, source: Source) -> Option<&mut Series> {
+        let is_known = self.series.get(name).is_some_and(|sources| sources.contains_key(&source));
+        if !is_known && self.series.values().map(BTreeMap::len).sum::<usize>() >= MAX_SERIES {
+            self.has_more = true;
+            return None;
+        }
+        Some(self.series.entry(name.into()).or_default().entry(source).or_default())
+    }
+
+    /// Adds or replaces a value.
+    pub fn insert(&mut self, round: u64, source: Source, name: &str, value: Option<f64>) {
+        let name: String = name.chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect();
+        if let Some(series) = self.entry(&name, source) {
+            series.insert(round, value.filter(|value| value.is_finite()));
+        }
+    }
+
+    /// Forgets what happened after `round`, because the job continues from there.
+    pub fn rewind(&mut self, round: u64) {
+        self.series.retain(|_, sources| {
+            sources.retain(|_, series| {
+                series.points.retain(|at, _| *at <= round);
+                !series.points.is_empty()
+            });
+            !sources.is_empty()
+        });
+        self.failovers.retain(|failover| failover.round <= round);
+        self.resumed = Some(self.resumed.map_or(round, |earlier| earlier.min(round)));
+    }
+
+    pub(super) fn extend(&mut self, newer: Self) {
+        newer.resumed.inspect(|round| self.rewind(*round));
+        for (name, sources) in newer.series {
+            for (source, Series { points, is_thinned }) in sources {
+                let Some(series) = self.entry(&name, source) else { continue };
+                series.is_thinned |= is_thinned;
+                points.into_iter().for_each(|(round, value)| series.insert(round, value));
+            }
+        }
+        self.has_more |= newer.has_more;
+        self.failovers.extend(newer.failovers);
+        self.failovers.drain(..self.failovers.len().saturating_sub(MAX_FAILOVERS));
+    }
+}
+
+/// Numbered lines, oldest first. A gap in the numbers stands for dropped lines.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Lines {
+    pub(super) kept: VecDeque<(u64, String)>,
+    pub(super) bytes: usize,
+}
+
+impl Lines {
+    /// Adds a line, and drops the oldest ones beyond `limit_bytes`.
+    pub(super) fn push(&mut self, number: u64, text: String, limit_bytes: usize) {
+        self.bytes += text.len() + LINE_OVERHEAD_BYTES;
+        self.kept.push_back((number, text));
+        while self.bytes > limit_bytes
+            && let Some((_, oldest)) = self.kept.pop_front()
+        {
+            self.bytes -= oldest.len() + LINE_OVERHEAD_BYTES;
+        }
+    }
+
+    /// Returns the lines whose numbers are in `range`, with a notice in place of each gap.
+    pub(super) fn render(self, range: std::ops::Range<u64>) -> Vec<String> {
+        let notice = |count| format!("--- {count} lines were dropped, because the log's size is limited ---");
+        let (mut lines, mut next) = (Vec::new(), range.start);
+        for (number, text) in self.kept.into_iter().filter(|(number, _)| range.contains(number)) {
+            lines.extend((number > next).then(|| notice(number - next)));
+            lines.push(text);
+            next = number + 1;
+        }
+        lines.extend((range.end > next).then(|| notice(range.end - next)));
+        lines
+    }
+}
+
+/// A stretch of a job's history.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Segment {
+    pub(super) lines: Lines,
+    pub(super) metrics: Metrics,
+}
+
+impl Segment {
+    /// Appends the stretch that follows this one.
+    pub(super) fn extend(&mut self, newer: Self) {
+        newer.lines.kept.into_iter().for_each(|(number, text)| self.lines.push(number, text, MAX_LOG_BYTES));
+        self.metrics.extend(newer.metrics);
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let Ok(bytes) = postcard::to_stdvec(self) else { unreachable!("plain data encodes") };
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rounds(metrics: &Metrics) -> Vec<u64> {
+        metrics.series["loss"][&Source::Train].points.keys().copied().collect()
+    }
+
+    #[test]
+    fn a_long_series_is_thinned_evenly_and_keeps_its_last_round() {
+        let mut metrics = Metrics::default();
+        (1..20_000).step_by(2).for_each(|round| metrics.insert(round, Source::Train, "loss", Some(0.5)));
+        let rounds = rounds(&metrics);
+        assert!(rounds.len() <= MAX_POINTS && rounds.last() == Some(&19_999), "{rounds:?}");
+        assert!(rounds[0] < 200 && rounds.windows(2).all(|pair| pair[1] - pair[0] < 200), "{rounds:?}");
+    }
+
+    #[test]
+    fn a_rollback_voids_later_rounds_however_the_segments_are_merged() {
+        let segment = |resumed: Option<u64>, rounds: &[u64]| {
+            let mut metrics = Metrics::default();
+            resumed.inspect(|round| metrics.rewind(*round));
+            rounds.iter().for_each(|round| metrics.insert(*round, Source::Train, "loss", None));
+            metrics
+        };
+        let (mut first, mut second) = (segment(None, &[1, 2, 3, 4, 5]), segment(Some(1), &[2]));
+        second.extend(segment(Some(4), &[5]));
+        first.extend(second);
+        assert_eq!(rounds(&first), [1, 2, 5]);
+    }
+}
