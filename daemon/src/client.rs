@@ -165,8 +165,6 @@ impl Client {
         put: Put,
         bar: &ProgressBar,
     ) -> anyhow::Result<Option<CheckpointInfo>> {
-        bar.reset();
-        bar.set_length(source.bytes());
         let round = put.round.map_or("next".into(), |round| round.to_string());
         let query = [
             put.lease.map(|token| format!("lease={token}&defer=true")),
@@ -176,6 +174,19 @@ impl Client {
             "/v1/jobs/{job}/checkpoints/{round}?{}",
             query.into_iter().flatten().collect::<Vec<_>>().join("&")
         );
+        self.send_source(Method::PUT, &url, source, bar).await
+    }
+
+    /// Sends a request whose body is the file of `source`, or a tar archive of its folder.
+    pub(crate) async fn send_source<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        source: Arc<Source>,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<T> {
+        bar.reset();
+        bar.set_length(source.bytes());
         let content_type = if source.is_folder { TAR } else { "application/octet-stream" };
         let ((pieces, queue), bar) = (mpsc::channel(4), bar.clone());
         let reading = tokio::task::spawn_blocking(move || {
@@ -192,7 +203,7 @@ impl Client {
         });
         let pieces =
             stream::unfold(queue, async |mut queue| queue.recv().await.map(|piece| (Ok(piece), queue)));
-        let response = self.send(Method::PUT, &url, content_type, Body::from_stream(pieces.chain(end))).await;
+        let response = self.send(method, path, content_type, Body::from_stream(pieces.chain(end))).await;
         match failure.try_recv() {
             Ok(error) => Err(error),
             Err(_) => self.parse(response?).await,

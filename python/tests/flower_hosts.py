@@ -21,7 +21,7 @@ from kinds import client, server  # noqa: E402
 
 
 def config(**changes: Any) -> dict[str, Any]:
-    return compat.run_config(KINDS_APP, []) | changes
+    return compat.run_config(KINDS_APP, changes)
 
 
 def uninterrupted(**changes: Any) -> str:

@@ -132,6 +132,11 @@ class FailureTest(unittest.TestCase):
             self.assertEqual(hosts.outcome(), uninterrupted(nodes=1))
             self.assertEqual(hosts.log().count("the ClientApp's process died (signal: 9"), 1)
 
+    def test_a_client_gets_a_new_process_after_an_exception(self) -> None:
+        with Hosts(1, trainers=2, run_config="nodes=2 fault='poison'") as hosts:
+            hosts.outcome()
+            self.assertEqual(hosts.wait_for(r"aggregate_train: Received (\d) results"), list("2122"))
+
     def test_a_client_that_hangs_is_named_and_restarted(self) -> None:
         with Hosts(2, run_config="nodes=2 fault='hang'") as hosts:
             hosts.outcome()
@@ -140,7 +145,8 @@ class FailureTest(unittest.TestCase):
 
     def test_an_app_that_cannot_run_starts_nothing(self) -> None:
         cases = [
-            ("import absent_package", [], r"imports absent_package, which .* lacks; run `.* pip install"),
+            ("import absent_package", [], r"imports absent_package, which .* lacks; pyproject.toml does not list it"),
+            ("from flwr.common import absent_name", [], r"needs another version of flwr than [\d.]+, .*absent_name"),
             ("1 / 0", [], r"cannot be imported: ZeroDivisionError.*\n(.*\n)+.*__init__.py\", line 1"),
             ("import os; os._exit(3)", [], "Python exited while importing the app"),
             ("", ["--run-config", "rouds=3"], "--run-config: .*rouds"),

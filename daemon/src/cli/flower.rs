@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::bail;
 use axum::http::Method;
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use tokio::sync::watch;
 
 use super::{Connection, PATIENCE, say, say_table};
@@ -14,11 +14,14 @@ use crate::BadInput;
 use crate::client::patiently;
 use crate::cluster::{ClusterFile, Status, TrainerFile, TrainerStatus, Trainers};
 use crate::daemon::Running;
-use crate::flower::{App, Loaded, Participants, Runtime, Settings};
+use crate::flower::{
+    App, Apps, Bystander, Dispatcher, Environment, Loaded, Options, Participants, RunConfig, Runtime,
+    Settings,
+};
 use crate::jobs::JobName;
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-#[command(next_help_heading = "Flower")]
+#[command(next_help_heading = "Flower", group = ArgGroup::new("apps").args(["flower", "accept_runs"]))]
 pub(super) struct FlowerArgs {
     /// Run the Flower app in this folder, which contains its pyproject.toml.
     ///
@@ -26,6 +29,9 @@ pub(super) struct FlowerArgs {
     /// resumes from the last finished round.
     #[arg(long, value_name = "APP_DIR")]
     flower: Option<PathBuf>,
+    /// Run the Flower apps that `submit` sends from any host. This executes their code on this machine.
+    #[arg(long, conflicts_with_all = ["run_config", "job", "Settings"])]
+    accept_runs: bool,
     /// Override the app's run config, as with `flwr run`. Must be the same on every host. Repeatable.
     #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
     run_config: Vec<String>,
@@ -33,7 +39,7 @@ pub(super) struct FlowerArgs {
     ///
     /// By default, each machine gets a unique partition-id, and num-partitions is the number of machines that
     /// train.
-    #[arg(long, value_name = "KEY=VALUE", requires = "flower")]
+    #[arg(long, value_name = "KEY=VALUE", requires = "apps")]
     node_config: Vec<String>,
     /// The job name for the app's checkpoints [default: the project name in pyproject.toml].
     #[arg(long, value_name = "NAME", requires = "flower")]
@@ -42,50 +48,51 @@ pub(super) struct FlowerArgs {
     ///
     /// If this program is installed in a virtual environment, the default is that environment's Python.
     /// Otherwise it is python3.
-    #[arg(long, value_name = "PROGRAM", requires = "flower")]
+    #[arg(long, value_name = "PROGRAM", requires = "apps")]
     python: Option<PathBuf>,
     /// Do not run the ClientApp on this host. The host can still run the ServerApp.
-    #[arg(long, requires = "flower", conflicts_with = "node_config")]
+    #[arg(long, requires = "apps", conflicts_with = "node_config")]
     no_train: bool,
     /// Run only the ClientApp, and connect to the cluster with this credential file from `trainer add`.
     ///
     /// Such a machine stores no checkpoints and needs no cluster file.
-    #[arg(long, value_name = "FILE", requires = "flower", conflicts_with_all =
-        ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "recover", "no_train", "run_config"])]
+    #[arg(long, value_name = "FILE", requires = "apps", conflicts_with_all =
+        ["cluster", "node", "listen", "monitor", "bind", "advertise", "bootstrap", "recover", "no_train", "run_config", "Settings"])]
     pub(super) trainer: Option<PathBuf>,
     #[command(flatten)]
     settings: Settings,
 }
 
 impl FlowerArgs {
-    pub(super) fn app(&self, state_dir: &Path) -> Result<Option<App>, BadInput> {
-        let Some(dir) = &self.flower else { return Ok(None) };
-        if !dir.join("pyproject.toml").is_file() {
-            let remedy = "name the folder that `flwr run` takes";
-            return Err(BadInput(format!("--flower {}: it has no pyproject.toml; {remedy}", dir.display())));
-        }
+    /// Returns the apps that this machine runs, if any.
+    pub(super) fn apps(&self, state_dir: &Path) -> Result<Option<Apps<App>>, BadInput> {
         // Prefer the Python next to this executable: a system service does not activate the virtual
         // environment into which the wheel was installed.
         let beside = std::env::current_exe().ok().map(|program| program.with_file_name("python3"));
         let in_environment = |python: &PathBuf| python.with_file_name("../pyvenv.cfg").is_file();
-        Ok(Some(App {
-            dir: dir.clone(),
+        let environment = Environment {
             python: self.python.clone().or(beside.filter(in_environment)).unwrap_or_else(|| "python3".into()),
-            job: self.job.clone(),
-            run_config: self.run_config.clone(),
-            settings: self.settings,
             node_config: self.node_config.clone(),
             trains: !self.no_train,
             state_dir: state_dir.into(),
-        }))
+        };
+        let Some(dir) = &self.flower else {
+            return Ok(self.accept_runs.then_some(Apps::Submitted(environment)));
+        };
+        if !dir.join("pyproject.toml").is_file() {
+            let remedy = "name the folder that `flwr run` takes";
+            return Err(BadInput(format!("--flower {}: it has no pyproject.toml; {remedy}", dir.display())));
+        }
+        let options = Options { overrides: RunConfig::parse(&self.run_config)?, settings: self.settings };
+        Ok(Some(Apps::Own(App::read(environment, dir.clone(), self.job.clone(), options)?)))
     }
 }
 
-/// Runs `app` alongside a daemon, and keeps the app's list of participants in step with the cluster's hosts
+/// Runs `apps` alongside a daemon, and keeps their list of participants in step with the cluster's hosts
 /// and trainers.
 pub(super) async fn run_beside(
     daemon: Running,
-    app: Loaded,
+    apps: Option<Apps<Loaded>>,
     started: &OnceLock<Arc<Runtime>>,
 ) -> anyhow::Result<()> {
     let Running { jobs, cluster, log } = daemon;
@@ -103,8 +110,24 @@ pub(super) async fn run_beside(
     };
     let mut file = cluster.watch();
     let (participants, watched) = watch::channel(of(&file.borrow_and_update()));
-    let (runtime, running) = app.start(jobs, watched, log, Arc::new(|_| ()));
-    cluster.application.get_or_init(|| started.get_or_init(|| runtime).clone());
+    let running = async {
+        match apps {
+            Some(Apps::Own(app)) => {
+                let (runtime, running) = app.start(jobs, watched, log, Arc::new(drop));
+                cluster.application.get_or_init(|| started.get_or_init(|| runtime).clone());
+                running.await
+            }
+            None => {
+                cluster.application.get_or_init(|| Arc::new(Bystander));
+                std::future::pending().await
+            }
+            Some(Apps::Submitted(environment)) => {
+                let dispatcher = Arc::<Dispatcher>::default();
+                cluster.application.get_or_init(|| dispatcher.clone());
+                dispatcher.follow_queue(&environment, &jobs, &watched, &log).await
+            }
+        }
+    };
     let following = async {
         while file.changed().await.is_ok() {
             participants.send_replace(of(&file.borrow_and_update()));
@@ -215,7 +238,7 @@ impl TrainerCommand {
         };
         let out = out.display();
         say(format_args!(
-            "{out}: move it to the trainer, and start `checkpoint-store serve --flower APP_DIR --trainer {out}`"
+            "{out}: move it to the trainer, and start `checkpoint-store serve --trainer {out}` with --flower APP_DIR or --accept-runs"
         ));
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::client::{Client, RETRY_INTERVAL, patiently};
 use crate::http::{CheckpointInfo, age, list};
 use crate::jobs::{JobName, JobState, JobStatus, Machine};
 
-async fn statuses(client: &Client) -> anyhow::Result<Vec<JobStatus>> {
+pub(super) async fn statuses(client: &Client) -> anyhow::Result<Vec<JobStatus>> {
     patiently(PATIENCE, async || client.get("/v1/status/jobs").await).await
 }
 
@@ -112,18 +112,36 @@ impl StopArgs {
     }
 }
 
-pub(super) async fn resume(args: JobArgs) -> anyhow::Result<()> {
-    let (job, before) = (&args.job, status_of(&args.connection.client(), &args.job).await?);
-    args.call::<()>(Method::POST, "/resume", &json!({})).await?;
-    let from = before.round.map_or("from the start".into(), |round| format!("from round {round}"));
-    match before.host {
-        Some(host) => say(format_args!("job {job} is running on node {host}")),
-        None if before.standbys.is_empty() => {
-            say(format_args!("job {job} continues {from} once you start a trainer"))
+#[derive(Debug, Args)]
+pub(super) struct ResumeArgs {
+    #[command(flatten)]
+    job: JobArgs,
+    /// Continue a Flower job although its run config or its app's files have changed.
+    #[arg(long)]
+    accept_changes: bool,
+}
+
+impl ResumeArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let (client, job) = (self.job.connection.client(), &self.job.job);
+        let before = status_of(&client, job).await?;
+        if self.accept_changes {
+            self.job.call::<()>(Method::DELETE, "/inputs", &()).await?;
         }
-        None => say(format_args!("job {job} continues {from}")),
+        self.job.call::<()>(Method::POST, "/resume", &json!({})).await?;
+        let from = before.round.map_or("from the start".into(), |round| format!("from round {round}"));
+        match before.host {
+            Some(host) => say(format_args!("job {job} is running on node {host}")),
+            None if status_of(&client, job).await?.state == JobState::Queued => {
+                say(format_args!("job {job} is queued, and continues {from} when it is its turn"))
+            }
+            None if before.standbys.is_empty() => {
+                say(format_args!("job {job} continues {from} once a trainer is ready"))
+            }
+            None => say(format_args!("job {job} continues {from}")),
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 pub(super) async fn finish(args: JobArgs) -> anyhow::Result<()> {

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 use super::PATIENCE;
 use super::checkpoints::JobArgs;
 use super::jobs::status_of;
-use crate::client::{code_of, patiently};
+use crate::client::{Client, code_of, patiently};
 use crate::http::Code;
-use crate::jobs::{JobState, LogPart};
+use crate::jobs::{JobName, JobState, LogPart};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a job must stay failed. A new leader takes a moment to learn of the standbys.
@@ -29,51 +29,53 @@ pub(super) struct LogsArgs {
 
 impl LogsArgs {
     pub(super) async fn run(self) -> anyhow::Result<()> {
-        let (client, job) = (self.job.connection.client(), &self.job.job);
-        let (mut next, mut failed_since) = (0, None);
-        loop {
-            // Read the state first, so that the lines are complete if the job has ended.
-            let status = match self.follow {
-                false => None,
-                true => match status_of(&client, job).await {
-                    Err(error) if code_of(&error) == Some(Code::Unavailable) => None,
-                    status => Some(status?),
-                },
-            };
-            let (path, patience) = (
-                format!("/v1/jobs/{job}/log?from={next}"),
-                if self.follow { Duration::MAX } else { PATIENCE },
-            );
-            let part: LogPart = patiently(patience, async || client.get(&path).await).await?;
-            // Without the leader, lines could look dropped that are only out of reach.
-            if part.is_current || !self.follow {
-                let text: String = part.lines.iter().flat_map(|line| [line, "\n"]).collect();
-                match io::stdout().write_all(text.as_bytes()) {
-                    Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
-                    written => written?,
-                }
-                next = part.next;
+        print(&self.job.connection.client(), &self.job.job, self.follow).await
+    }
+}
+
+/// Prints the log of `job`. If `follow` is true, continues until the job has finished or failed.
+pub(super) async fn print(client: &Client, job: &JobName, follow: bool) -> anyhow::Result<()> {
+    let (mut next, mut failed_since) = (0, None);
+    loop {
+        // Read the state first, so that the lines are complete if the job has ended.
+        let status = match follow {
+            false => None,
+            true => match status_of(client, job).await {
+                Err(error) if code_of(&error) == Some(Code::Unavailable) => None,
+                status => Some(status?),
+            },
+        };
+        let (path, patience) =
+            (format!("/v1/jobs/{job}/log?from={next}"), if follow { Duration::MAX } else { PATIENCE });
+        let part: LogPart = patiently(patience, async || client.get(&path).await).await?;
+        // Without the leader, lines could look dropped that are only out of reach.
+        if part.is_current || !follow {
+            let text: String = part.lines.iter().flat_map(|line| [line, "\n"]).collect();
+            match io::stdout().write_all(text.as_bytes()) {
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+                written => written?,
             }
-            if !self.follow {
-                if part.lines.is_empty() {
-                    status_of(&client, job).await?;
-                    warn(&format!("job {job} has no log; only the output of a Flower ServerApp is stored"));
-                } else if !part.is_current {
-                    warn("no leader answers, so the newest lines may be missing");
-                }
-                return Ok(());
-            }
-            match status.filter(|_| part.is_current).map(|status| (status.state, status.last_error)) {
-                Some((JobState::Finished, _)) => return Ok(()),
-                Some((JobState::Failed, error)) => {
-                    if failed_since.get_or_insert_with(Instant::now).elapsed() >= FAILED_AFTER {
-                        bail!("job {job} has failed: {}", error.unwrap_or_default());
-                    }
-                }
-                _ => failed_since = None,
-            }
-            sleep(POLL_INTERVAL).await;
+            next = part.next;
         }
+        if !follow {
+            if part.lines.is_empty() {
+                status_of(client, job).await?;
+                warn(&format!("job {job} has no log; only the output of a Flower ServerApp is stored"));
+            } else if !part.is_current {
+                warn("no leader answers, so the newest lines may be missing");
+            }
+            return Ok(());
+        }
+        match status.filter(|_| part.is_current).map(|status| (status.state, status.last_error)) {
+            Some((JobState::Finished, _)) => return Ok(()),
+            Some((JobState::Failed, error)) => {
+                if failed_since.get_or_insert_with(Instant::now).elapsed() >= FAILED_AFTER {
+                    bail!("job {job} has failed: {}", error.unwrap_or_default());
+                }
+            }
+            _ => failed_since = None,
+        }
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -9,6 +9,7 @@ mod operate;
 mod recover;
 mod run;
 mod serve;
+mod submit;
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -63,6 +64,11 @@ enum Command {
     /// The command runs on the host that holds the job's lease, which is the exclusive right to write the
     /// job's checkpoints. If that host fails, another host resumes from the newest checkpoint.
     Run(run::RunArgs),
+    /// Queue a Flower app on the machines that run `serve --accept-runs`.
+    ///
+    /// Runs take turns in the order of their submission. Nothing is installed: each machine needs the app's
+    /// dependencies.
+    Submit(Box<submit::SubmitArgs>),
     /// Show the state of every host, and whether the cluster is healthy.
     #[command(after_help = "Exit codes: 0 healthy, 1 degraded, 3 unavailable.")]
     Status(operate::StatusArgs),
@@ -77,8 +83,8 @@ enum Command {
     ///
     /// Its trainers keep waiting as standbys.
     Stop(jobs::StopArgs),
-    /// Let a stopped or finished job continue from its newest checkpoint.
-    Resume(checkpoints::JobArgs),
+    /// Let a stopped, failed or finished job continue from its newest checkpoint.
+    Resume(jobs::ResumeArgs),
     /// Mark the job as finished, from a command under `run --explicit-finish`.
     Finish(checkpoints::JobArgs),
     /// List each job's newest checkpoint, or all of one job.
@@ -176,7 +182,8 @@ impl Command {
             Self::Jobs(args) => block_on(args.run()),
             Self::Logs(args) => block_on(args.run()),
             Self::Stop(args) => block_on(args.run()),
-            Self::Resume(args) => block_on(jobs::resume(args)),
+            Self::Resume(args) => block_on(args.run()),
+            Self::Submit(args) => block_on(args.run()),
             Self::Finish(args) => block_on(jobs::finish(args)),
             Self::Keeper { command } => block_on(run::keep(command)),
             Self::Backup(args) => block_on(args.run()),

@@ -20,8 +20,8 @@ use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
 use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, StoreOptions, TrainerFile, Trainers};
 use crate::daemon::{Daemon, REJOIN, store_file};
-use crate::flower::App;
 use crate::flower::trainer::Trainer;
+use crate::flower::{App, Apps};
 use crate::http::{DEFAULT_PORT, Endpoint};
 
 const CLUSTER_FILE: &str = "cluster.toml";
@@ -205,12 +205,12 @@ impl ServeArgs {
     pub fn run(&self, configure: impl FnOnce(&mut Daemon) -> anyhow::Result<()>) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
-            return self.flower.app(&dir)?.map_or(Ok(()), |app| block_on(train(app, file.clone())));
+            return self.flower.apps(&dir)?.map_or(Ok(()), |app| block_on(train(app, file.clone())));
         }
         let (mut daemon, writes_file) = self.prepare()?;
         configure(&mut daemon)?;
         check(&daemon)?;
-        block_on(serve(&daemon, writes_file, self.flower.app(&daemon.store_dir)?))
+        block_on(serve(&daemon, writes_file, self.flower.apps(&daemon.store_dir)?))
     }
 
     /// Reads the cluster file and checks the options against it. If there is no file, configures a new
@@ -359,7 +359,7 @@ fn create_store_dir(dir: &Path) -> Result<(), BadInput> {
     })
 }
 
-async fn serve(daemon: &Daemon, writes_file: bool, app: Option<App>) -> anyhow::Result<()> {
+async fn serve(daemon: &Daemon, writes_file: bool, app: Option<Apps<App>>) -> anyhow::Result<()> {
     let mut stop = pin!(stop_signal()?.map(drop));
     let app = match app {
         Some(app) => tokio::select! {
@@ -379,17 +379,14 @@ async fn serve(daemon: &Daemon, writes_file: bool, app: Option<App>) -> anyhow::
         ));
     }
     let runtime = OnceLock::new();
-    let application = async |running| match app {
-        Some(app) => Box::pin(run_beside(running, app, &runtime)).await,
-        None => std::future::pending().await,
-    };
+    let application = async |running| Box::pin(run_beside(running, app, &runtime)).await;
     daemon.run(stop, say, application).await?;
     let failure = runtime.get().and_then(|runtime| runtime.failure());
     failure.map_or(Ok(()), |reason| Err(anyhow!("the ServerApp failed permanently: {reason}")))
 }
 
-async fn train(app: App, file: PathBuf) -> anyhow::Result<()> {
-    let (mut stop, dir) = (pin!(stop_signal()?.map(drop)), app.state_dir.clone());
+async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
+    let (mut stop, dir) = (pin!(stop_signal()?.map(drop)), app.environment().state_dir.clone());
     let trainer = tokio::select! {
         loaded = Trainer::load(app, file) => loaded?,
         () = &mut stop => return Ok(()),

@@ -219,7 +219,7 @@ impl Handler for Cluster {
             (jobs::REQUEST_TAG, Ok(jobs), _) => jobs.handle(from, request).await,
             (_, Err(error), _) => Err(Refusal(error.to_string())),
             (_, _, Some(application)) => application.handle(from, request).await,
-            _ => Err(Refusal("it runs without --flower".into())),
+            _ => Err(Refusal("it is starting".into())),
         }
     }
 }

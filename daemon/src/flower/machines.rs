@@ -7,7 +7,7 @@ use replication::NodeId;
 
 use super::delivery::Contacts;
 use super::name_of;
-use super::protocol::Presence;
+use super::protocol::{DECLINES, Presence};
 use crate::jobs::{Machine, MachineState};
 use crate::lock;
 
@@ -35,11 +35,13 @@ impl Training {
                 Ok(Presence::Ready) if contacts.is_awaited(*node) => {
                     (MachineState::Unreachable, Some("the server is waiting for it to reconnect".into()))
                 }
+                Ok(Presence::Loading) => (MachineState::Loading, None),
                 Ok(Presence::Ready) if is_training => (MachineState::Training, None),
                 Ok(Presence::Ready) => (MachineState::Ready, None),
                 Ok(Presence::Differs(what)) => {
                     (MachineState::Rejected, Some(format!("its {what} differs from the server's")))
                 }
+                Ok(Presence::Declines) => (MachineState::Rejected, Some(DECLINES.into())),
                 Ok(Presence::Broken(reason)) => (MachineState::Broken, Some(reason.clone())),
                 Err(reason) => (MachineState::Unreachable, Some(reason.clone())),
             };

@@ -13,17 +13,25 @@
 //!   process   a Python process and its socket                         protocol  the messages between them
 //!   delivery  repeats a message to a machine that was cut off
 //!   output    copies what the ServerApp prints                        machines  their states, for operators
+//!   app       an app in a folder, with its config and files           inputs    what a job was started with
+//!   runs      runs submitted apps in turn                             package   packs and installs them
 //! ```
 //!
 //! This module only transports messages and checkpoints. The Python package `checkpoint_store.flower`
 //! interprets them.
 
+mod app;
 mod archive;
+mod config;
 mod delivery;
+mod files;
+mod inputs;
 mod machines;
 mod output;
+pub(crate) mod package;
 mod process;
 pub mod protocol;
+mod runs;
 mod server;
 mod session;
 mod settings;
@@ -31,45 +39,53 @@ pub(crate) mod trainer;
 mod worker;
 
 use std::convert::Infallible;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
 use replication::transport::{Frame, Handler, Refusal};
 use replication::{Courier, NodeId};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+pub use self::app::{App, Environment, Options};
+pub use self::config::RunConfig;
+pub(crate) use self::inputs::Inputs;
 use self::process::{Process, Role};
+pub(crate) use self::runs::{Bystander, Dispatcher};
 use self::server::Server;
+use self::session::Host;
 pub use self::settings::{Replay, Settings};
 use self::worker::Worker;
+use crate::BadInput;
 use crate::cluster::{Directory, Log, Trainers};
-use crate::jobs::{JobName, Jobs};
-use crate::{BadInput, rpc};
+use crate::jobs::Jobs;
 
 /// The name of the file that holds the global model, inside the checkpoint folder of a Flower app.
 pub const MODEL_FILE: &str = "model.safetensors";
 
-/// A Flower app, and how one host runs it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct App {
-    /// The folder that contains the app's `pyproject.toml`.
-    pub dir: PathBuf,
-    /// The Python interpreter, which must have the packages `flwr` and `checkpoint_store`.
-    pub python: PathBuf,
-    /// The job name under which the app's checkpoints are stored. Defaults to the project name.
-    pub job: Option<JobName>,
-    /// Overrides of the app's run config, in the format of `flwr run --run-config`.
-    pub run_config: Vec<String>,
-    /// How the runtime runs the app.
-    pub settings: Settings,
-    /// This host's node config, as `flower-supernode --node-config` takes it.
-    pub node_config: Vec<String>,
-    /// Whether this host runs the ClientApp.
-    pub trains: bool,
-    /// The folder in which this host keeps the ClientApp's `Context.state`. It must exist when the first
-    /// message arrives.
-    pub state_dir: PathBuf,
+/// The apps that a machine runs.
+#[derive(Debug)]
+pub(crate) enum Apps<T> {
+    /// The one that it was started with.
+    Own(T),
+    /// Those that are submitted to the cluster.
+    Submitted(Environment),
+}
+
+impl Apps<App> {
+    pub(crate) fn environment(&self) -> &Environment {
+        match self {
+            Self::Own(App { environment, .. }) | Self::Submitted(environment) => environment,
+        }
+    }
+
+    /// Prepares a host; see [`App::load`].
+    pub(crate) async fn load(self) -> Result<Apps<Loaded>, BadInput> {
+        match self {
+            Self::Own(app) => app.load().await.map(Apps::Own),
+            Self::Submitted(environment) => environment.checked().await.map(Apps::Submitted),
+        }
+    }
 }
 
 /// The hosts and trainers that take part in a Flower app.
@@ -106,12 +122,15 @@ fn name_of(node: NodeId) -> String {
     Trainers::number(node).map_or_else(|| format!("node {node}"), |number| format!("trainer {number}"))
 }
 
-/// A Flower app that is ready to run: its Python processes have started and imported the app's code.
+/// A Flower app that is ready to run.
 #[derive(Debug)]
 pub struct Loaded {
     app: App,
-    server: Process,
+    /// The Python processes that have imported the app. The runtime starts those that are missing.
+    server: Option<Process>,
     client: Option<Process>,
+    /// When this host started.
+    started: Instant,
 }
 
 impl App {
@@ -122,12 +141,16 @@ impl App {
     /// The app cannot run on this host. The message says why, and how to fix it.
     pub async fn load(self) -> Result<Loaded, BadInput> {
         let client = async {
-            if self.trains { Process::start(&self, Role::Client).await.map(Some) } else { Ok(None) }
+            if self.environment.trains {
+                Process::start(&self, Role::Client).await.map(Some)
+            } else {
+                Ok(None)
+            }
         };
         // Wait for both processes instead of using `try_join`, so that if both fail, the reported error does
         // not depend on which failed first.
         let (server, client) = tokio::join!(Process::start(&self, Role::Server), client);
-        Ok(Loaded { server: server?, client: client?, app: self })
+        Ok(Loaded { server: Some(server?), client: client?, app: self, started: Instant::now() })
     }
 }
 
@@ -155,19 +178,24 @@ impl Loaded {
         log: Log,
         observer: Observer,
     ) -> (Arc<Runtime>, impl Future<Output = Infallible> + Send) {
-        let Self { app, server: process, client } = self;
-        let courier = Arc::new(jobs.node().courier(process.code.job.slot()));
-        let (code, run_config) = (process.code.clone(), Some(process.run_config.clone()));
-        let (worker, working) = Worker::new(
-            app.clone(),
-            code,
-            run_config,
-            client,
-            courier.clone(),
-            log.clone(),
-            observer.clone(),
-        );
-        let server = Server::new(app, jobs, courier.clone(), worker.clone(), participants, log, observer);
+        let Self { app, server: process, client, started } = self;
+        let courier = Arc::new(jobs.node().courier(app.job().slot()));
+        let (worker, working) =
+            Worker::new(app.clone(), true, client, courier.clone(), log.clone(), observer.clone());
+        let (trains, settings, sent) = (app.environment.trains, app.options.settings, Default::default());
+        let host = Host {
+            app,
+            jobs,
+            courier: courier.clone(),
+            worker: worker.clone(),
+            participants,
+            log,
+            observer,
+            trains,
+            settings,
+            sent,
+        };
+        let server = Server::new(host, started);
         let runtime = Arc::new(Runtime { courier: courier.clone(), worker, server: server.clone() });
         let running = async move {
             tokio::select! {
@@ -183,8 +211,8 @@ impl Loaded {
 impl Runtime {
     /// If this host has given up restarting the ServerApp, returns the reason.
     #[must_use]
-    pub fn failure(&self) -> Option<&str> {
-        self.server.failure.get().map(String::as_str)
+    pub fn failure(&self) -> Option<String> {
+        self.server.failure.borrow().clone()
     }
 }
 
@@ -199,6 +227,6 @@ impl Handler for Runtime {
         } else if Courier::takes(&request) {
             return self.courier.handle(from, request).await;
         }
-        Ok(rpc::encode(protocol::REQUEST_TAG, &self.worker.answer(from, rpc::decode(request)?).await))
+        self.worker.handle(from, request).await
     }
 }

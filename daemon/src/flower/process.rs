@@ -4,6 +4,7 @@
 //! listed files. The socket is passed as the process's standard input, so no other program can connect to it.
 //! The Python process exits when the socket is closed.
 
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
@@ -20,9 +21,9 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::App;
+use super::app::{App, Environment};
 use super::output::Output;
-use super::protocol::{Code, FromPython, ToPython, VERSION};
+use super::protocol::{FromPython, ToPython, VERSION};
 use crate::BadInput;
 
 /// Maximum size of the JSON line of a frame. One line can contain the headers of all messages of a broadcast.
@@ -46,6 +47,8 @@ main()";
 pub(super) enum Role {
     Server,
     Client,
+    /// Imports only the runtime.
+    Check,
 }
 
 /// The process group of a Python process and its descendants. Dropping this value kills them all.
@@ -75,35 +78,46 @@ pub(super) struct Process {
     pub(super) group: Group,
     pub(super) reader: Reader,
     pub(super) writer: Writer,
-    pub(super) code: Code,
-    pub(super) run_config: String,
     pub(super) output: Output,
 }
 
 impl Process {
+    /// Like [`start`](Self::start), but refuses code that has changed since the app was read.
+    pub(super) async fn restart(app: &App, role: Role) -> Result<Self, BadInput> {
+        let process = Self::start(app, role).await?;
+        let changed = || BadInput("the app's code has changed since this machine started; restart it".into());
+        app.has_same_code().await.then_some(process).ok_or_else(changed)
+    }
+
     /// Starts Python, and waits until it has imported the app.
     pub(super) async fn start(app: &App, role: Role) -> Result<Self, BadInput> {
+        let dir = std::path::absolute(&app.dir).unwrap_or_else(|_| app.dir.clone());
+        let arguments = [dir.into(), app.job().to_string().into(), app.options.overrides.to_json().into()];
+        Self::launch(&app.environment, role, &arguments).await
+    }
+
+    /// `app` is the app's folder, its job and the overrides of its run config.
+    async fn launch(environment: &Environment, role: Role, app: &[OsString]) -> Result<Self, BadInput> {
         let refuse = |wrong: &dyn std::fmt::Display| {
             let remedy = "install the package checkpoint-store[flower] there, or name another one";
-            BadInput(format!("--python {}: {wrong}; {remedy}", app.python.display()))
+            BadInput(format!("--python {}: {wrong}; {remedy}", environment.python.display()))
         };
-        let (mut group, socket, output) = spawn(app, role).map_err(|error| refuse(&error))?;
+        let (mut group, socket, output) = spawn(environment, role, app).map_err(|error| refuse(&error))?;
         let (reader, writer) = socket.into_split();
         let mut reader = Reader(BufReader::with_capacity(READ_BUFFER_BYTES, reader));
         let first = reader.read(&Blobs::default()).await;
         output.catch_up().await;
         match first {
-            Ok((FromPython::Ready { protocol: VERSION, code, run_config }, _)) => {
-                Ok(Self { group, reader, writer: Writer(writer), code, run_config, output })
+            Ok((FromPython::Ready { protocol: VERSION }, _)) => {
+                Ok(Self { group, reader, writer: Writer(writer), output })
             }
             Ok((FromPython::Failed { reason, details }, _)) => {
                 Err(BadInput(format!("{reason}\n{details}").trim_end().into()))
             }
             Err(error) if is_closed(&error) => Err(match group.exit().await {
-                Some(status) if status.code() != Some(NOT_INSTALLED) => BadInput(format!(
-                    "Python exited while importing the app in {} ({status}); its output is above",
-                    app.dir.display()
-                )),
+                Some(status) if status.code() != Some(NOT_INSTALLED) => {
+                    BadInput(format!("Python exited while importing the app ({status}); its output is above"))
+                }
                 _ => refuse(&"it lacks checkpoint_store or flwr"),
             }),
             _ => Err(refuse(&"its checkpoint_store version differs from that of this program")),
@@ -111,26 +125,31 @@ impl Process {
     }
 }
 
-fn spawn(app: &App, role: Role) -> io::Result<(Group, UnixStream, Output)> {
+impl Environment {
+    /// Checks that the interpreter has the runtime's packages, and that the node config is valid.
+    pub(super) async fn checked(self) -> Result<Self, BadInput> {
+        Process::launch(&self, Role::Check, &[]).await.map(|_| self)
+    }
+}
+
+fn spawn(environment: &Environment, role: Role, app: &[OsString]) -> io::Result<(Group, UnixStream, Output)> {
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
-    let mut command = Command::new(&app.python);
+    let mut command = Command::new(&environment.python);
     // Python's output goes to standard error: under `harness run`, this node's standard output carries messages
     // to the controller.
     let (output, pipe) = Output::new()?;
     match role {
         Role::Server => command.stdout(pipe.try_clone()?).stderr(pipe),
-        Role::Client => command.stdout(io::stderr()),
+        Role::Client | Role::Check => command.stdout(io::stderr()),
     };
     let role = match role {
         Role::Server => "server",
         Role::Client => "client",
+        Role::Check => "check",
     };
-    command.args(["-u", "-c", BOOTSTRAP, role]).arg(std::path::absolute(&app.dir)?);
-    command.arg(std::path::absolute(&app.state_dir)?);
-    command.args(app.job.iter().map(|job| format!("--job={job}")));
-    command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
-    command.args(app.node_config.iter().map(|change| format!("--node-config={change}")));
+    command.args(["-u", "-c", BOOTSTRAP, role]).arg(std::path::absolute(&environment.state_dir)?).args(app);
+    command.args(environment.node_config.iter().map(|change| format!("--node-config={change}")));
     command.env("FLWR_TELEMETRY_ENABLED", "0");
     let child = command.stdin(OwnedFd::from(theirs)).process_group(0).spawn()?;
     let id = child.id().and_then(|id| Pid::from_raw(id as i32));

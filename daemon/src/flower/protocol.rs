@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use replication::{BlobRef, NodeId};
+use replication::{BlobRef, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::Settings;
+use super::{RunConfig, Settings};
 use crate::cluster::Directory;
-use crate::jobs::{JobName, Source};
+use crate::jobs::{JobName, Run, Source};
 
 /// The byte that marks a message as a Flower [`Request`]. Flower, job and cluster requests share the
 /// connections for training traffic (the learning plane), and the receiver uses this tag to pick the handler.
@@ -19,6 +19,9 @@ pub(super) const VERSION: u32 = 2;
 
 /// Maximum total size of the arrays in one message. The limit exists because Python holds them all in memory.
 pub(super) const MAX_ARRAY_BYTES: u64 = 16 << 30;
+
+/// Explains [`Presence::Declines`].
+pub(super) const DECLINES: &str = "it was started without --flower or --accept-runs";
 
 /// Identifies a Flower app. A worker accepts a server's messages only if both have the same `Code`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +44,10 @@ pub enum Request {
         /// The server's app.
         code: Code,
         /// The server's run config.
-        run_config: String,
+        run_config: RunConfig,
+        /// The run, if the app was submitted, and the epoch of the server's leader.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        run: Option<(Run, Epoch)>,
         /// The current hosts, for trainers.
         directory: Directory,
         /// The worker's answer to the previous `Watch` request, if any.
@@ -59,6 +65,13 @@ pub enum Request {
         /// The message.
         letter: Letter,
     },
+    /// Asks for the fingerprints of the app's files. A trainer does not reveal those of its data.
+    Files,
+    /// The job has finished or was stopped, so no reply is needed any more.
+    End {
+        /// The job.
+        job: JobName,
+    },
 }
 
 /// Whether a worker accepts messages for its ClientApp, and if not, why.
@@ -66,8 +79,12 @@ pub enum Request {
 pub enum Presence {
     /// The worker accepts messages.
     Ready,
+    /// The machine is downloading or importing a submitted app.
+    Loading,
     /// The host was started with `--no-train`, so it runs no ClientApp.
     ServesOnly,
+    /// The host was started without `--flower` and `--accept-runs`.
+    Declines,
     /// The worker has a different app or run config than the server. The string describes the difference.
     Differs(String),
     /// The worker cannot start its ClientApp. The string gives the reason.
@@ -98,7 +115,7 @@ pub(super) struct Outgoing {
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(super) enum FromPython {
     /// The process has imported the app and is ready.
-    Ready { protocol: u32, code: Code, run_config: String },
+    Ready { protocol: u32 },
     /// The app cannot be imported, or the ServerApp has raised an exception. `details` is the traceback.
     Failed { reason: String, details: String },
     /// The ServerApp had to abandon the current round for a reason other than an error in the app.
@@ -117,8 +134,8 @@ pub(super) enum FromPython {
     Load { paths: Vec<String> },
     /// Metrics of `round`, for the status page. `None` stands for NaN or infinity.
     Metrics { round: u64, source: Source, values: Vec<(String, Option<f64>)> },
-    /// The ClientApp's reply.
-    Reply { header: String },
+    /// The ClientApp's reply. It has a `traceback` if the ClientApp has raised an exception.
+    Reply { header: String, traceback: Option<String> },
 }
 
 /// A message from the daemon to a Python process. Files may follow it on the socket.

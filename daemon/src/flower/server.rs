@@ -2,19 +2,20 @@
 //! with the app imported, so that a failover is fast.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use replication::{Courier, Digest, NodeId};
+use futures_util::future::join_all;
+use replication::{Digest, NodeId};
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::process::{Process, Role};
+use super::protocol::Request;
 use super::session::{self, Ending, Failures, Host};
-use super::worker::Worker;
-use super::{App, Event, Observer, Participants};
-use crate::cluster::Log;
-use crate::jobs::{JobName, Jobs, LeaseClaim, LeaseState, Terms};
+use super::{Event, inputs};
+use crate::jobs::{JobName, JobState, LeaseClaim, LeaseState, Release, Terms};
 use crate::{BadInput, lock};
 
 /// How long a newly started host waits for the other machines to connect before it runs the ServerApp without
@@ -28,8 +29,10 @@ const START_UP: Duration = Duration::from_secs(30);
 const FOLLOWER_CLAIM_DELAY: Duration = Duration::from_secs(5);
 /// Pause after this host could not run the ServerApp, so that another host can get the lease.
 const UNFIT_PAUSE: Duration = Duration::from_secs(15);
-/// How often a finished job is checked for a rollback or a deletion.
-const FINISHED_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a job that has finished or failed is checked for a resume, a rollback or a deletion.
+const ENDED_INTERVAL: Duration = Duration::from_secs(2);
+/// How long each step after a session may take: telling the machines, and releasing the lease.
+const CLOSING_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many times the ServerApp may fail with the same error, without a new checkpoint, before this host
 /// stops restarting it.
 const MAX_IDENTICAL_FAILURES: usize = 3;
@@ -39,107 +42,126 @@ const MAX_IDENTICAL_FAILURES: usize = 3;
 const MAX_FAILURES: usize = 10;
 
 pub(super) struct Server {
-    app: App,
     host: Arc<Host>,
     started: Instant,
-    /// Set to the reason once this host has given up restarting the ServerApp.
-    pub(super) failure: OnceLock<String>,
+    /// The reason, while this host has given up the ServerApp.
+    pub(super) failure: watch::Sender<Option<String>>,
+    /// Whether this host holds the job's lease.
+    is_serving: watch::Sender<bool>,
 }
 
 impl Server {
-    pub(super) fn new(
-        app: App,
-        jobs: Arc<Jobs>,
-        courier: Arc<Courier>,
-        worker: Arc<Worker>,
-        participants: watch::Receiver<Participants>,
-        log: Log,
-        observer: Observer,
-    ) -> Arc<Self> {
-        let sent = Mutex::default();
-        let host = Arc::new(Host {
-            jobs,
-            courier,
-            worker,
-            participants,
-            log,
-            observer,
-            trains: app.trains,
-            settings: app.settings,
-            sent,
-        });
-        Arc::new(Self { app, host, started: Instant::now(), failure: OnceLock::new() })
+    /// `started` is the time at which this host started.
+    pub(super) fn new(host: Host, started: Instant) -> Arc<Self> {
+        let (failure, is_serving) = Default::default();
+        Arc::new(Self { host: Arc::new(host), started, failure, is_serving })
     }
 
-    /// Returns whether this host recently sent `node` a message whose arrays have the hash `digest`.
+    /// Returns whether `node` may read the blob `digest`: the submitted app, or the arrays of a message that this
+    /// host has recently sent to it.
     pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {
-        lock(&self.host.sent).get(&node).is_some_and(|digests| digests.contains(&digest))
+        self.host.app.run.as_ref().is_some_and(|run| run.app.digest == digest)
+            || lock(&self.host.sent).get(&node).is_some_and(|digests| digests.contains(&digest))
     }
 
-    pub(super) async fn run(&self, process: Process) -> Infallible {
-        let job = process.code.job.clone();
-        let reason = self.keep_running(process).await;
-        (self.host.log)(format!(
-            "giving up on the ServerApp of job {job}: {reason}. The store keeps running and has every finished round; correct the cause and restart"
-        ));
-        self.failure.get_or_init(|| reason);
-        (self.host.observer)(Event::GaveUp);
-        std::future::pending().await
+    /// Waits until this host gives up the ServerApp, and returns the reason.
+    pub(super) async fn until_failed(&self) -> String {
+        let mut failure = self.failure.subscribe();
+        failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
-    /// Runs and restarts the ServerApp. Returns the reason when it gives up.
-    async fn keep_running(&self, mut process: Process) -> String {
-        let (code, log) = (process.code.clone(), &self.host.log);
-        let _standby = self.host.jobs.stand_by(code.job.clone());
-        let mut failures = Failures::default();
+    /// Waits until this host does not hold the job's lease.
+    pub(super) async fn until_idle(&self) {
+        let _ = self.is_serving.subscribe().wait_for(|is_serving| !is_serving).await;
+    }
+
+    /// Runs the ServerApp whenever the job needs it, first in `process`.
+    pub(super) async fn run(&self, mut process: Option<Process>) -> Infallible {
+        let (jobs, job) = (&self.host.jobs, self.host.app.job());
+        loop {
+            let mut attempt = None;
+            let reason = self.keep_running(process.take(), &mut attempt).await;
+            (self.host.log)(format!("giving up on the ServerApp of job {job}: {reason}"));
+            self.failure.send_replace(Some(reason));
+            (self.host.observer)(Event::GaveUp);
+            while !jobs.attempt(job).await.is_ok_and(|now| *attempt.get_or_insert(now) != now) {
+                sleep(ENDED_INTERVAL).await;
+            }
+            self.failure.send_replace(None);
+        }
+    }
+
+    /// Runs and restarts the ServerApp. Returns the reason when it gives up. `attempt` is set to the job's
+    /// attempt at the start of each session.
+    async fn keep_running(&self, mut process: Option<Process>, attempt: &mut Option<u64>) -> String {
+        let Host { app, jobs, log, .. } = &*self.host;
+        let (job, _standby) = (app.job(), jobs.stand_by(app.job().clone()));
+        let (mut failures, mut pause) = (Failures::default(), Duration::ZERO);
         // Whether this host has seen the ServerApp run anywhere. Until then, it waits longer for absent
         // machines, because they are probably still starting.
         let mut has_run = false;
         loop {
-            let (mut claim, token) = self.acquire(&code.job, &mut has_run).await;
+            let process = match process.take() {
+                Some(process) => process,
+                None => match tokio::join!(Process::restart(app, Role::Server), sleep(pause)).0 {
+                    Ok(process) => process,
+                    Err(BadInput(reason)) => return reason,
+                },
+            };
+            let (mut claim, token) = self.acquire(job, &mut has_run).await;
+            self.is_serving.send_replace(true);
             let start_up = Some(self.started + START_UP).filter(|_| !std::mem::replace(&mut has_run, true));
-
+            let mut lease = claim.state.clone();
+            let stopped = async move {
+                drop(lease.wait_for(|state| matches!(state, LeaseState::Held { stop: true, .. })).await)
+            };
+            let session = async {
+                *attempt = jobs.attempt(job).await.ok();
+                Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures, stopped))
+                    .await
+            };
             let ending = tokio::select! {
                 biased;
-                state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. } | LeaseState::Held { stop: true, .. })) => match state.as_deref() {
+                state = claim.state.wait_for(|state| matches!(state, LeaseState::Lost { .. })) => match state.as_deref() {
                     Ok(LeaseState::Lost { reason }) => Ending::LeaseLost(reason.clone()),
-                    Ok(_) => Ending::LeaseLost("the job was stopped".into()),
-                    Err(_) => Ending::LeaseLost("the claim has ended".into()),
+                    _ => Ending::LeaseLost("the claim has ended".into()),
                 },
-                ending = Box::pin(session::run(self.host.clone(), process, token, start_up, &mut failures)) => ending,
+                ending = session => ending,
             };
-            // Release the lease, so that another host can run the ServerApp while this host imports the app
-            // again.
-            drop(claim);
-            let mut pause = Duration::ZERO;
-            match ending {
-                Ending::Finished => {}
-                Ending::LeaseLost(reason) => {
-                    log(format!("stopping the ServerApp because its lease was lost: {reason}"))
-                }
-                Ending::Interrupted(reason) => {
-                    log(format!("{reason}; resuming the ServerApp from the last checkpoint"))
-                }
-                Ending::Unfit(reason) => {
-                    log(format!("this host cannot run the ServerApp: {reason}"));
-                    pause = UNFIT_PAUSE;
-                }
-                Ending::Failed { reason, details } => match failures.record(&reason) {
-                    (identical, all) if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
-                        return format!("it failed {all} times in a row: {reason}");
-                    }
-                    (1, _) => log(format!("the ServerApp failed and will be restarted: {reason}\n{details}")
-                        .trim_end()
-                        .into()),
-                    _ => log("the ServerApp failed again with the same error and will be restarted".into()),
-                },
+            pause = if matches!(ending, Ending::Unfit(_)) { UNFIT_PAUSE } else { Duration::ZERO };
+            if matches!(ending, Ending::Finished | Ending::Stopped | Ending::LeaseLost(_)) {
+                self.dismiss_machines().await;
             }
-            process = match tokio::join!(Process::start(&self.app, Role::Server), sleep(pause)).0 {
-                Ok(process) if process.code == code => process,
-                Ok(_) => return "the app's code has changed since this host started".into(),
-                Err(BadInput(reason)) => return reason,
-            };
+            let (release, is_final) = conclude(ending, job, &mut failures, &**log);
+            // Release the lease, so that another host can run the ServerApp while this host imports the app
+            // again. If that takes long, dropping the claim does it.
+            if let Some(release) = release.clone() {
+                let _ = timeout(CLOSING_TIMEOUT, jobs.release(job, token, release)).await;
+            }
+            drop(claim);
+            self.is_serving.send_replace(false);
+            if let (Some(Release::Failed(reason)), true) = (release, is_final) {
+                return reason;
+            }
         }
+    }
+
+    /// If the job needs no more replies, tells the machines to stop training. They continue if another host
+    /// takes over, because that host will ask for the same replies.
+    async fn dismiss_machines(&self) {
+        let (host, job) = (&self.host, self.host.app.job());
+        let dismiss = async {
+            let status = host.jobs.statuses().await.ok()?.into_iter().find(|status| status.job == *job);
+            if status.is_none_or(|status| status.lasting_state() != JobState::Waiting) {
+                let nodes = host.participants.borrow().nodes.clone();
+                join_all(
+                    nodes.into_iter().map(|node| host.ask::<Value>(node, Request::End { job: job.clone() })),
+                )
+                .await;
+            }
+            Some(())
+        };
+        let _ = timeout(CLOSING_TIMEOUT, dismiss).await;
     }
 
     /// Waits until this host gets the job's lease. If the job is finished, keeps waiting in case it is rolled
@@ -158,11 +180,16 @@ impl Server {
                 Some(LeaseState::Held { token, .. }) => return (claim, token),
                 Some(LeaseState::Finished) => {
                     if !std::mem::replace(&mut is_finished, true) {
-                        (self.host.log)(format!(
-                            "job {job} is finished; `checkpoint-store get --job {job} DIR` downloads its model, and `resume` or `rm` allows it to run again"
-                        ));
+                        (self.host.log)(match inputs::read(&self.host).await.ok().flatten() {
+                            Some(inputs) if let Some(refusal) = inputs::refusal(&self.host, &inputs) => {
+                                format!("job {job} is finished. {refusal}")
+                            }
+                            _ => format!(
+                                "job {job} is finished; `checkpoint-store get --job {job} DIR` downloads its model, and `resume` or `rm` allows it to run again"
+                            ),
+                        });
                     }
-                    sleep(FINISHED_INTERVAL).await;
+                    sleep(ENDED_INTERVAL).await;
                 }
                 _ => {}
             }
@@ -177,7 +204,8 @@ impl Server {
             loop {
                 *has_run |= !watchers.borrow().is_empty();
                 let _ = watchers.wait_for(Vec::is_empty).await;
-                let patience = if *has_run { FOLLOWER_CLAIM_DELAY } else { START_UP };
+                let start_up = (self.started + START_UP).saturating_duration_since(Instant::now());
+                let patience = FOLLOWER_CLAIM_DELAY.max(if *has_run { Duration::ZERO } else { start_up });
                 if timeout(patience, watchers.wait_for(|tokens| !tokens.is_empty())).await.is_err() {
                     return;
                 }
@@ -202,4 +230,48 @@ impl Server {
             }
         }
     }
+}
+
+/// Logs why a session has ended. Returns how to release the lease, if it is still held, and whether this host
+/// gives up.
+fn conclude(
+    ending: Ending,
+    job: &JobName,
+    failures: &mut Failures,
+    log: &dyn Fn(String),
+) -> (Option<Release>, bool) {
+    let (reason, line) = match ending {
+        Ending::Finished => {
+            log(format!("the ServerApp of job {job} has finished"));
+            return (None, false);
+        }
+        Ending::Stopped => {
+            log(format!("stopped the ServerApp of job {job}"));
+            return (Some(Release::Stopped), false);
+        }
+        Ending::LeaseLost(reason) => {
+            log(format!("stopping the ServerApp because its lease was lost: {reason}"));
+            return (None, false);
+        }
+        Ending::Changed(refusal) => return (Some(Release::Failed(refusal)), true),
+        Ending::Interrupted(reason) => {
+            (reason.clone(), format!("{reason}; resuming the ServerApp from the last checkpoint"))
+        }
+        Ending::Unfit(reason) => (reason.clone(), format!("this host cannot run the ServerApp: {reason}")),
+        Ending::Failed { reason, details } => match failures.record(&reason) {
+            (identical, all) if identical >= MAX_IDENTICAL_FAILURES || all >= MAX_FAILURES => {
+                let remedy = format!("Correct the cause, then run `checkpoint-store resume --job {job}`");
+                return (
+                    Some(Release::Failed(format!("it failed {all} times in a row: {reason}. {remedy}"))),
+                    true,
+                );
+            }
+            (1, _) => {
+                (reason.clone(), format!("the ServerApp failed and will be restarted: {reason}\n{details}"))
+            }
+            _ => (reason, "the ServerApp failed again with the same error and will be restarted".into()),
+        },
+    };
+    log(line.trim_end().into());
+    (Some(Release::Failed(reason)), false)
 }

@@ -20,9 +20,11 @@ use super::delivery::{Absence, Contacts};
 use super::machines::Training;
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
-use super::protocol::{Code, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
+use super::protocol::{
+    Code, DECLINES, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython,
+};
 use super::worker::{Worker, fetch};
-use super::{Event, Observer, Participants, Settings, name_of};
+use super::{App, Event, Observer, Participants, Settings, inputs, name_of};
 use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{Fence, Jobs, Release};
 use crate::{Error, lock, rpc};
@@ -33,6 +35,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Once the other nodes have answered, how long a session still waits for the host that ran the previous
 /// ServerApp. The wait is short because that host has probably failed.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long the first session of a submitted app waits for machines that are still downloading or importing it.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(300);
 /// Pause before a node that did not answer is polled again. The pause ends early if a connection opens or
 /// closes.
 const ABSENT_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,6 +53,7 @@ const KEPT_MESSAGES: usize = 2;
 
 /// The state that all runs of the ServerApp on this host share.
 pub(super) struct Host {
+    pub(super) app: App,
     pub(super) jobs: Arc<Jobs>,
     pub(super) courier: Arc<Courier>,
     pub(super) worker: Arc<Worker>,
@@ -62,9 +67,25 @@ pub(super) struct Host {
     pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
 }
 
+impl Host {
+    /// Sends `request` to the worker of `node`.
+    pub(super) async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Result<T, Error> {
+        let own = self.jobs.node();
+        rpc::typed(if node == own.id() {
+            self.worker.answer(node, request).await
+        } else {
+            rpc::send(&*own.planes.learning, node, rpc::encode(REQUEST_TAG, &request)).await?
+        })
+    }
+}
+
 /// Why a session has ended.
 pub(super) enum Ending {
     Finished,
+    /// An operator has stopped the job, or this daemon is about to exit.
+    Stopped,
+    /// The job was started with another run config or other files. The text names them and the remedy.
+    Changed(String),
     LeaseLost(String),
     /// The session was interrupted by a cause outside the app and this host.
     Interrupted(String),
@@ -111,13 +132,12 @@ impl Failures {
 
 /// For each node, whether its ClientApp is ready, or the error if the node did not answer. A node has no
 /// entry until the first request to it completes.
-type Presences = BTreeMap<NodeId, Result<Presence, String>>;
+pub(super) type Presences = BTreeMap<NodeId, Result<Presence, String>>;
 
 struct Session {
     host: Arc<Host>,
     token: u64,
     code: Code,
-    run_config: String,
     predecessor: Option<NodeId>,
     /// The free space on the fullest disk of the hosts.
     free_bytes: Mutex<Option<u64>>,
@@ -128,7 +148,7 @@ struct Session {
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
-/// Runs the ServerApp in `process` until the session ends. If `start_up` is given, first waits for absent
+/// Runs the ServerApp in `process` until the session ends or `stopped` completes. If `start_up` is given, first waits for absent
 /// machines to connect, with `start_up` as the deadline.
 pub(super) async fn run(
     host: Arc<Host>,
@@ -136,8 +156,10 @@ pub(super) async fn run(
     token: u64,
     start_up: Option<Instant>,
     failures: &mut Failures,
+    stopped: impl Future<Output = ()>,
 ) -> Ending {
-    let Process { mut group, reader, writer, code, run_config, output } = process;
+    let Process { mut group, reader, writer, output } = process;
+    let code = host.app.project.code.clone();
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
     let predecessor = *lock(&host.worker.last_server);
     let reconnect_timeout = Duration::from_secs(host.settings.reconnect_timeout_s.into());
@@ -148,7 +170,6 @@ pub(super) async fn run(
         host,
         token,
         code,
-        run_config,
         predecessor,
         presences: watch::Sender::default(),
         training: Training::default(),
@@ -164,6 +185,7 @@ pub(super) async fn run(
             .unwrap_or_default()
     });
     let ended = tokio::select! {
+        () = stopped => Ok(Ending::Stopped),
         never = session.watch_nodes() => match never {},
         never = jobs.store_history(job, token, &session.output.journal) => match never {},
         ended = session.serve(reader, start_up, failures) => ended,
@@ -181,7 +203,8 @@ pub(super) async fn run(
     };
     match &ending {
         Ending::Finished | Ending::LeaseLost(_) => {}
-        Ending::Interrupted(reason) => session.close_log(reason).await,
+        Ending::Stopped => session.close_log("the ServerApp was stopped").await,
+        Ending::Interrupted(reason) | Ending::Changed(reason) => session.close_log(reason).await,
         Ending::Unfit(reason) => {
             session.close_log(&format!("this host cannot run the ServerApp: {reason}")).await
         }
@@ -217,15 +240,6 @@ impl Session {
         let _ = self.to_python.send((message, files)).await;
     }
 
-    async fn ask<T: DeserializeOwned>(&self, node: NodeId, request: Request) -> Result<T, Error> {
-        let own = self.host.jobs.node();
-        rpc::typed(if node == own.id() {
-            self.host.worker.answer(node, request).await
-        } else {
-            rpc::send(&*own.planes.learning, node, rpc::encode(REQUEST_TAG, &request)).await?
-        })
-    }
-
     async fn watch_nodes(&self) -> Infallible {
         let mut participants = self.host.participants.clone();
         loop {
@@ -247,7 +261,8 @@ impl Session {
             let request = Request::Watch {
                 token: self.token,
                 code: self.code.clone(),
-                run_config: self.run_config.clone(),
+                run_config: self.host.app.project.run_config.clone(),
+                run: self.host.app.run.clone().map(|run| (run, self.host.jobs.leader().unwrap_or_default())),
                 directory: if Trainers::number(node).is_some() {
                     directory.clone()
                 } else {
@@ -255,7 +270,7 @@ impl Session {
                 },
                 known,
             };
-            let answer = self.ask(node, request).await.map_err(|error| error.to_string());
+            let answer = self.host.ask(node, request).await.map_err(|error| error.to_string());
             known = answer.clone().ok();
             let (name, now) = (name_of(node), Instant::now());
             let Err(reason) = &answer else {
@@ -292,6 +307,7 @@ impl Session {
                 ));
             }
             (_, Ok(Presence::Broken(reason))) => self.log(format!("{name} cannot train: {reason}")),
+            (_, Ok(Presence::Declines)) => self.log(format!("{name} takes no part: {DECLINES}")),
             (Some(_), Ok(Presence::Ready)) => self.log(format!("{name} is ready to train")),
             (Some(Ok(Presence::Ready)), Err(reason)) => {
                 self.log(format!("{name} is unreachable and was excluded from training: {reason}"))
@@ -307,8 +323,8 @@ impl Session {
         let (presences, mut trainers) =
             (self.presences.borrow(), self.host.participants.borrow().nodes.clone());
         trainers.retain(|node| match presences.get(node) {
-            Some(Ok(Presence::ServesOnly)) => false,
-            Some(Ok(Presence::Ready | Presence::Broken(_))) => true,
+            Some(Ok(Presence::ServesOnly | Presence::Declines)) => false,
+            Some(Ok(Presence::Ready | Presence::Loading | Presence::Broken(_))) => true,
             // For a host whose state is unknown, assume that it has the same `--no-train` setting as this
             // host.
             _ => self.host.trains || Trainers::number(*node).is_some(),
@@ -346,6 +362,12 @@ impl Session {
             self.log(format!("waiting up to {seconds} s for {}", awaited.join(", ")));
             let _ = timeout_at(deadline, presences.wait_for(|all| absent(all).is_empty())).await.map(drop);
         }
+        if start_up.is_some() {
+            let have_loaded =
+                |all: &Presences| all.values().all(|presence| *presence != Ok(Presence::Loading));
+            let _ =
+                timeout_at(Instant::now() + LOAD_TIMEOUT, presences.wait_for(have_loaded)).await.map(drop);
+        }
         let all = presences.borrow();
         for (node, reason) in all.iter().filter_map(|(node, presence)| Some((node, presence.as_ref().err()?)))
         {
@@ -354,7 +376,8 @@ impl Session {
         let hosts = all
             .iter()
             .filter(|(node, _)| Trainers::number(**node).is_none())
-            .flat_map(|(_, presence)| presence);
+            .flat_map(|(_, presence)| presence)
+            .filter(|presence| **presence != Presence::Declines);
         let (differ, agree): (Vec<_>, Vec<_>) =
             hosts.partition(|presence| matches!(presence, Presence::Differs(_)));
         match differ.first() {
@@ -406,6 +429,7 @@ impl Session {
         }
         failures.reached(checkpoint.as_ref().map(|(stored, _)| stored.round));
         self.output.journal.resume(checkpoint.as_ref().map_or(0, |(stored, _)| stored.round));
+        let resumes = checkpoint.is_some();
         let archive = match checkpoint {
             Some((stored, newest)) => self.open_archive(stored.round, &newest).await?,
             None => Archive::default(),
@@ -413,6 +437,13 @@ impl Session {
         let stored = archive.sizes();
         let small: Vec<String> = stored.keys().filter(|path| path.contains(".json")).cloned().collect();
         let small = archive.select(self.host.courier.blobs(), &small).await?;
+        let inputs = match self.patiently(|| inputs::admit(&self.host, self.token, resumes)).await? {
+            Ok(inputs) => inputs,
+            Err(refusal) => return Ok(Ending::Changed(refusal)),
+        };
+        let warn = |line| self.log(line);
+        let compare =
+            inputs::compare_machines(&self.host, self.token, inputs, self.presences.subscribe(), &warn);
         let mut presences = self.presences.subscribe();
         let mut nodes = self.nodes();
         let (trainers, ready) = nodes.clone();
@@ -441,6 +472,7 @@ impl Session {
             ended = self.obey(reader, archive, failures) => ended,
             never = self.watch_disks() => match never {},
             never = updates => never,
+            never = Box::pin(compare) => match never {},
         }
     }
 
@@ -526,7 +558,7 @@ impl Session {
         let letter = Letter { header, arrays: arrays.as_ref().map(BlobRef::from) };
         let request = Request::Deliver { token: self.token, code: self.code.clone(), trains, letter };
         let attempt = || async {
-            let reply: Letter = self.ask(node, request.clone()).await?;
+            let reply: Letter = self.host.ask(node, request.clone()).await?;
             Ok((reply.header, fetch(&self.host.courier, node, reply.arrays, arrays.as_ref()).await?))
         };
         match self.contacts.persist(node, attempt).await {

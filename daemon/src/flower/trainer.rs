@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use async_trait::async_trait;
+use futures_util::FutureExt as _;
 use replication::transport::identity::Plane;
 use replication::transport::quic::{ConnectFailure, QuicConfig, QuicTransport};
 use replication::transport::{Frame, Handler, Refusal, Transport as _};
@@ -19,9 +20,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::process::{Process, Role};
-use super::protocol::{REQUEST_TAG, Request};
+use super::protocol::Request;
 use super::worker::Worker;
-use super::{App, name_of};
+use super::{App, Apps, Dispatcher, name_of};
 use crate::cluster::network::{any_interface, resolve};
 use crate::cluster::{Directory, Log, TrainerFile};
 use crate::{BadInput, rpc};
@@ -31,10 +32,10 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum size of a message, not counting its arrays. The hosts have the same limit.
 const MAX_BODY_BYTES: u64 = 32 * 1024 * 1024;
 
-/// A trainer whose ClientApp is imported and idle.
+/// A trainer that is ready to connect. If it has its own app, the ClientApp is imported and idle.
 pub(crate) struct Trainer {
-    app: App,
-    process: Process,
+    apps: Apps<(App, Process)>,
+    state_dir: PathBuf,
     file: TrainerFile,
     path: PathBuf,
 }
@@ -42,7 +43,7 @@ pub(crate) struct Trainer {
 /// Answers the requests that the cluster's hosts send to this trainer. A trainer has no other peers.
 struct Endpoint {
     courier: Arc<Courier>,
-    worker: Arc<Worker>,
+    worker: Arc<dyn Handler>,
     directory: watch::Sender<Directory>,
 }
 
@@ -52,38 +53,55 @@ impl Handler for Endpoint {
         if Courier::takes(&request) {
             return self.courier.handle(from, request).await;
         }
-        let request = rpc::decode(request)?;
-        if let Request::Watch { directory, .. } = &request
+        if let Request::Watch { directory, .. } = rpc::decode(request.clone())?
             && directory.position > self.directory.borrow().position
         {
-            self.directory.send_replace(directory.clone());
+            self.directory.send_replace(directory);
         }
-        Ok(rpc::encode(REQUEST_TAG, &self.worker.answer(from, request).await))
+        self.worker.handle(from, request).await
     }
 }
 
 impl Trainer {
     /// Reads the trainer's file at `path`, and imports the app. Nothing is written.
-    pub(crate) async fn load(app: App, path: PathBuf) -> Result<Self, BadInput> {
-        let file = TrainerFile::read(&path)?;
-        Ok(Self { process: Process::start(&app, Role::Client).await?, app, file, path })
+    pub(crate) async fn load(apps: Apps<App>, path: PathBuf) -> Result<Self, BadInput> {
+        let (file, state_dir) = (TrainerFile::read(&path)?, apps.environment().state_dir.clone());
+        let apps = match apps {
+            Apps::Own(app) => {
+                Process::start(&app, Role::Client).await.map(|process| Apps::Own((app, process)))?
+            }
+            Apps::Submitted(environment) => Apps::Submitted(environment.checked().await?),
+        };
+        Ok(Self { apps, state_dir, file, path })
     }
 
     /// Trains until `stop` completes.
     pub(crate) async fn run(self, stop: impl Future<Output = ()>, log: Log) -> anyhow::Result<()> {
-        let Self { app, process, file, path } = self;
+        let Self { apps, state_dir, file, path } = self;
         let (node, bind) = (file.identity.node(), SocketAddr::new(any_interface(), 0));
         let transport = QuicTransport::bind(QuicConfig {
             max_body_bytes: MAX_BODY_BYTES,
             keeps_bulk: true,
             ..QuicConfig::new(file.identity.clone(), Plane::Learning, bind)
         })?;
-        let courier = Courier::standalone(transport.clone(), app.state_dir.join("messages.redb")).await;
-        let courier = Arc::new(courier.with_context(|| format!("cannot use {}", app.state_dir.display()))?);
-        let code = process.code.clone();
-        log(format!("{} of job {}: connecting to the hosts", name_of(node), code.job));
-        let (worker, working) =
-            Worker::new(app, code, None, Some(process), courier.clone(), log.clone(), Arc::new(|_| ()));
+        let courier = Courier::standalone(transport.clone(), state_dir.join("messages.redb")).await;
+        let courier = Arc::new(courier.with_context(|| format!("cannot use {}", state_dir.display()))?);
+        let dispatcher = Arc::<Dispatcher>::default();
+        let (worker, working): (Arc<dyn Handler>, _) = match apps {
+            Apps::Own((app, process)) => {
+                log(format!("{} of job {}: connecting to the hosts", name_of(node), app.job()));
+                let (worker, working) = Worker::of_trainer(app, Some(process), courier.clone(), log.clone());
+                (worker, working.boxed())
+            }
+            Apps::Submitted(environment) => {
+                log(format!("{} accepts submitted apps: connecting to the hosts", name_of(node)));
+                let (follower, courier, log) = (dispatcher.clone(), courier.clone(), log.clone());
+                (
+                    dispatcher,
+                    async move { follower.follow_offers(&environment, &courier, &log).await }.boxed(),
+                )
+            }
+        };
         let directory = watch::Sender::new(file.directory.clone());
         let dialling = dial(&transport, file, path, directory.subscribe(), log);
         transport.serve(Arc::new(Endpoint { courier: courier.clone(), worker, directory }));
@@ -91,7 +109,7 @@ impl Trainer {
             () = stop => Ok(()),
             Err(error) = dialling => Err(error),
             never = courier.maintain() => match never {},
-            never = Box::pin(working) => match never {},
+            never = working => match never {},
         };
         transport.close().await;
         ended

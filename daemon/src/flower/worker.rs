@@ -6,17 +6,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::bail;
+use async_trait::async_trait;
 use futures_util::future::{FutureExt as _, Shared};
+use replication::transport::{Frame, Handler, Refusal};
 use replication::{BlobRef, Courier, NodeId, PinnedBlob};
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use super::files::is_source;
+use super::inputs::summarize;
 use super::process::{Process, Role, is_closed};
-use super::protocol::{Code, FromPython, Letter, MAX_ARRAY_BYTES, Presence, Request, ToPython};
-use super::{App, Event, Observer, name_of};
+use super::protocol::{Code, FromPython, Letter, MAX_ARRAY_BYTES, Presence, REQUEST_TAG, Request, ToPython};
+use super::{App, Event, Observer, RunConfig, name_of};
 use crate::cluster::Log;
-use crate::rpc::{Reply, reply};
+use crate::rpc::{self, Reply, reply};
 use crate::{BadInput, Error, lock};
 
 /// Capacity of the ClientApp's message queue. It can be small, because a ServerApp sends a node only one
@@ -52,10 +56,9 @@ struct Received {
 
 pub(super) struct Worker {
     app: App,
-    code: Code,
-    /// This host's run config, which must equal the server's because any host may become the server. `None`
-    /// on a trainer, which uses the server's run config.
-    run_config: Option<String>,
+    /// Whether this machine is a host. Any host may become the server, so its run config must equal the server's.
+    /// A trainer uses the server's run config.
+    is_host: bool,
     courier: Arc<Courier>,
     log: Log,
     observer: Observer,
@@ -68,6 +71,10 @@ pub(super) struct Worker {
     announced: Mutex<String>,
     /// Locked during a download, so that a repeated request does not download or queue its message twice.
     received: tokio::sync::Mutex<Received>,
+    /// The last exception of the ClientApp, kept so that its traceback is logged only once.
+    last_traceback: Mutex<String>,
+    /// Notified when the job needs no more replies.
+    ended: Notify,
     tasks: mpsc::Sender<Queued>,
 }
 
@@ -86,24 +93,25 @@ impl Drop for Watcher<'_> {
 
 impl Worker {
     /// Creates a worker, and the future that runs its ClientApp in `process`. If `process` is `None`, the
-    /// worker accepts no messages.
+    /// future starts one, unless this machine does not train.
     pub(super) fn new(
         app: App,
-        code: Code,
-        run_config: Option<String>,
+        is_host: bool,
         process: Option<Process>,
         courier: Arc<Courier>,
         log: Log,
         observer: Observer,
     ) -> (Arc<Self>, impl Future<Output = Infallible> + Send) {
         let (tasks, queue) = mpsc::channel(QUEUED_MESSAGES);
-        let presence =
-            watch::Sender::new(if process.is_some() { Presence::Ready } else { Presence::ServesOnly });
-        let (watchers, last_server, announced, received) = Default::default();
+        let presence = watch::Sender::new(match process {
+            Some(_) => Presence::Ready,
+            None if app.environment.trains => Presence::Loading,
+            None => Presence::ServesOnly,
+        });
+        let (watchers, last_server, announced, received, last_traceback, ended) = Default::default();
         let worker = Arc::new(Self {
             app,
-            code,
-            run_config,
+            is_host,
             courier,
             log,
             observer,
@@ -112,14 +120,26 @@ impl Worker {
             last_server,
             announced,
             received,
+            last_traceback,
+            ended,
             tasks,
         });
         (worker.clone(), async move {
-            if process.is_some() {
+            if worker.app.environment.trains {
                 worker.work(process, queue).await;
             }
             std::future::pending().await
         })
+    }
+
+    /// Like [`new`](Self::new), on a machine that only trains.
+    pub(super) fn of_trainer(
+        app: App,
+        process: Option<Process>,
+        courier: Arc<Courier>,
+        log: Log,
+    ) -> (Arc<Self>, impl Future<Output = Infallible> + Send) {
+        Self::new(app, false, process, courier, log, Arc::new(drop))
     }
 
     /// Answers a request from the ServerApp's host, `from`.
@@ -130,15 +150,17 @@ impl Worker {
                 *lock(&self.last_server) = Some(from);
                 let _watcher = Watcher(&self.watchers, token);
                 let difference = self.difference(&code, &run_config);
-                self.announce(from, difference);
-                let differs = difference.map(|what| Presence::Differs(what.into()));
+                self.announce(from, difference.as_deref());
+                let differs = difference.map(Presence::Differs);
                 let mut presence = self.presence.subscribe();
                 let is_news = |own: &Presence| Some(differs.as_ref().unwrap_or(own)) != known.as_ref();
                 let _ = presence.wait_for(is_news).await;
                 reply(differs.unwrap_or_else(|| presence.borrow().clone()))
             }
+            Request::Files => reply(self.app.rescan(|path| self.is_host || is_source(path)).await),
+            Request::End { job } => reply((job == *self.app.job()).then(|| self.ended.notify_waiters())),
             Request::Deliver { token, code, trains, letter } => {
-                if code != self.code || *self.presence.borrow() != Presence::Ready {
+                if code != self.app.project.code || *self.presence.borrow() != Presence::Ready {
                     return Err(Error::Unavailable("it is not accepting messages".into()));
                 }
                 tokio::select! {
@@ -156,18 +178,20 @@ impl Worker {
         let _ = self.watchers.subscribe().wait_for(|tokens| tokens.iter().any(|other| *other > token)).await;
     }
 
-    fn difference(&self, code: &Code, run_config: &str) -> Option<&'static str> {
-        if code.digest != self.code.digest {
-            Some("app code")
-        } else if code.job != self.code.job {
-            Some("--job")
+    fn difference(&self, code: &Code, run_config: &RunConfig) -> Option<String> {
+        let own = &self.app.project;
+        if code.digest != own.code.digest {
+            Some("app code".into())
+        } else if code.job != own.code.job {
+            Some("--job".into())
         } else {
-            self.run_config.as_ref().is_some_and(|own| own != run_config).then_some("--run-config")
+            let changes = summarize(own.run_config.changes_from(run_config)).filter(|_| self.is_host)?;
+            Some(format!("--run-config ({changes})"))
         }
     }
 
     fn announce(&self, server: NodeId, difference: Option<&str>) {
-        let (server, job) = (name_of(server), &self.code.job);
+        let (server, job) = (name_of(server), self.app.job());
         let line = match difference {
             Some(what) => format!(
                 "this machine was rejected: its {what} differs from that of {server}, which runs the ServerApp; update it to match and restart"
@@ -232,6 +256,10 @@ impl Worker {
                     (self.log)("restarting the ClientApp: it is still processing a message that timed out".into());
                     continue;
                 }
+                () = self.ended.notified() => {
+                    (self.log)("interrupted the ClientApp, because its job has ended or was stopped".into());
+                    continue;
+                }
             };
             let _ = reply.send(outcome.map(|(header, blob)| {
                 let arrays = blob.as_ref().map(BlobRef::from);
@@ -260,11 +288,7 @@ impl Worker {
     }
 
     async fn reload(&self) -> Option<Process> {
-        let process = Process::start(&self.app, Role::Client).await.and_then(|process| {
-            let changed =
-                || BadInput("the app's code has changed since this machine started; restart it".into());
-            (process.code == self.code).then_some(process).ok_or_else(changed)
-        });
+        let process = Process::restart(&self.app, Role::Client).await;
         let presence = match &process {
             Ok(_) => Presence::Ready,
             Err(BadInput(reason)) => Presence::Broken(reason.lines().next().unwrap_or_default().into()),
@@ -272,13 +296,13 @@ impl Worker {
         if self.presence.send_replace(presence.clone()) != presence
             && let Err(reason) = &process
         {
-            (self.log)(format!("the ClientApp cannot be restarted: {reason}"));
+            (self.log)(format!("the ClientApp cannot be started: {reason}"));
         }
         process.ok()
     }
 
-    /// Executes `task`. Drops the process if that fails or is cancelled. [`Error::Refused`] means that the
-    /// process crashed.
+    /// Executes `task`. Drops the process if that fails or is cancelled, or if the ClientApp raises an exception.
+    /// [`Error::Refused`] means that the process crashed.
     async fn execute(
         &self,
         process: &mut Option<Process>,
@@ -292,13 +316,23 @@ impl Worker {
                 .write(&ToPython::Execute { header: task.header.clone() }, task.arrays.as_ref())
                 .await?;
             match running.reader.read(self.courier.blobs()).await? {
-                (FromPython::Reply { header }, arrays) => Ok((header, arrays)),
+                (FromPython::Reply { header, traceback }, arrays) => Ok(((header, arrays), traceback)),
                 _ => bail!("the ClientApp's process sent no reply"),
             }
         };
         match exchange.await {
-            Ok(reply) => {
+            Ok((reply, None)) => {
                 *process = Some(running);
+                Ok(reply)
+            }
+            // The exception may have left the process unusable, as a CUDA error does.
+            Ok((reply, Some(traceback))) => {
+                let is_new =
+                    std::mem::replace(&mut *lock(&self.last_traceback), traceback.clone()) != traceback;
+                (self.log)(match is_new {
+                    true => format!("the ClientApp failed, and gets a new process:\n{traceback}"),
+                    false => "the ClientApp failed again with the same error, and gets a new process".into(),
+                });
                 Ok(reply)
             }
             Err(error) if is_closed(&error) => {
@@ -308,6 +342,13 @@ impl Worker {
             }
             Err(error) => Err(Error::Unavailable(format!("{error:#}"))),
         }
+    }
+}
+
+#[async_trait]
+impl Handler for Worker {
+    async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
+        Ok(rpc::encode(REQUEST_TAG, &self.answer(from, rpc::decode(request)?).await))
     }
 }
 

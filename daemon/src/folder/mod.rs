@@ -15,7 +15,7 @@ use std::io::{self, Read};
 use replication::FileEntry;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::exclude::{Exclude, OWN_FILES};
+pub(crate) use self::exclude::{Exclude, Ignored, OWN_FILES};
 pub(crate) use self::source::Source;
 pub(crate) use self::unpack::{unpack, write_file};
 

@@ -211,8 +211,8 @@ async fn list(Ready(jobs): Ready) -> Answer<Vec<CheckpointInfo>> {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
-struct OfJob {
-    job: JobName,
+pub(super) struct OfJob {
+    pub(super) job: JobName,
 }
 
 /// Delete a job's checkpoints and end its lease. The name may be used again.
@@ -404,7 +404,7 @@ async fn stop(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Let a stopped or finished job run again, from its newest checkpoint.
+/// Let a stopped, failed or finished job run again, from its newest checkpoint.
 #[utoipa::path(post, path = "/v1/jobs/{job}/resume", params(OfJob), request_body = Empty, responses((status = 204), (status = "default", body = Problem)))]
 async fn resume(
     Ready(jobs): Ready,

@@ -4,7 +4,8 @@
 //!   jobs      checkpoints, leases and leadership     cluster   status, members, metrics
 //!   extract   request parsing and error responses    archive   folders as tar streams
 //!   server    TCP and Unix socket listeners          page      the status page
-//!   plot      the page's plots of metrics
+//!   plot      the page's plots of metrics            runs      submitted Flower apps
+//!   peer      which user has sent a request
 //! ```
 //!
 //! The interface is meant for processes on the same host, and must not be usable by websites that are open in
@@ -16,7 +17,9 @@ mod cluster;
 mod extract;
 mod jobs;
 mod page;
+mod peer;
 mod plot;
+mod runs;
 pub mod server;
 
 use std::net::IpAddr;
@@ -59,6 +62,7 @@ pub fn openapi() -> serde_json::Value {
         Some("Replicated checkpoints of training jobs. Every host serves this to its own processes.".into());
     let mut document = OpenApi::new(info, Paths::new());
     document.merge(jobs::routes().into_openapi());
+    document.merge(runs::routes().into_openapi());
     document.merge(cluster::read_only_routes().into_openapi());
     document.merge(cluster::changing_routes().into_openapi());
     // Rewrite the wildcard `{*path}` as `{path}`: OpenAPI has no syntax for a path parameter that contains
@@ -92,7 +96,9 @@ pub fn jobs(readiness: Readiness) -> Router {
 
 /// Returns the daemon's router, with both the job routes and the cluster routes.
 pub(crate) fn daemon(readiness: Readiness, cluster: Arc<Cluster>) -> Router {
-    let own = cluster::read_only_routes().merge(cluster::changing_routes()).with_state(cluster);
+    let own: utoipa_axum::router::OpenApiRouter =
+        cluster::read_only_routes().merge(cluster::changing_routes()).with_state(cluster);
+    let own = own.merge(runs::routes().with_state(readiness.clone()));
     local_only(own.into()).reset_fallback().merge(jobs(readiness))
 }
 

@@ -25,6 +25,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt as _;
 
+use super::peer::Peer;
+
 /// How long a client may take to send a request's headers. An idle connection is also closed after this time.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for a request, including its body, in services with only small requests, such as the
@@ -142,16 +144,23 @@ impl Listener {
         self.serve_limited(routes, MAX_CONNECTIONS, Duration::MAX).await;
     }
 
-    async fn accept(&self) -> std::io::Result<Box<dyn Socket>> {
+    async fn accept(&self) -> std::io::Result<(Box<dyn Socket>, Peer)> {
         match self {
-            Self::Tcp(listener) => Ok(Box::new(without_delay(listener.accept().await?.0))),
+            Self::Tcp(listener) => {
+                let (stream, client) = listener.accept().await?;
+                let peer = Peer::Tcp { client, server: stream.local_addr()? };
+                Ok((Box::new(without_delay(stream)), peer))
+            }
             Self::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
                 // Check the peer's user id: any user could have connected between binding the socket and
                 // restricting its permissions.
-                let is_allowed =
-                    [0, rustix::process::geteuid().as_raw()].contains(&stream.peer_cred()?.uid());
-                if is_allowed { Ok(Box::new(stream)) } else { Err(ErrorKind::PermissionDenied.into()) }
+                let peer = Peer::User(stream.peer_cred()?.uid());
+                if peer.is_trusted() {
+                    Ok((Box::new(stream), peer))
+                } else {
+                    Err(ErrorKind::PermissionDenied.into())
+                }
             }
         }
     }
@@ -165,10 +174,10 @@ impl Listener {
         while let Ok(place) = places.clone().acquire_owned().await {
             while served.try_join_next().is_some() {}
             match self.accept().await {
-                Ok(stream) => {
+                Ok((stream, peer)) => {
                     let service = service.clone();
                     served.spawn(async move {
-                        serve_one(stream, service, within).await;
+                        serve_one(stream, peer, service, within).await;
                         drop(place);
                     });
                 }
@@ -181,8 +190,11 @@ impl Listener {
     }
 }
 
-async fn serve_one(stream: Box<dyn Socket>, service: Router, within: Duration) {
-    let answer = service_fn(move |request| respond(service.clone(), request, within));
+async fn serve_one(stream: Box<dyn Socket>, peer: Peer, service: Router, within: Duration) {
+    let answer = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(peer);
+        respond(service.clone(), request, within)
+    });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)

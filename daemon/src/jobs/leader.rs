@@ -6,13 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
+use replication::{BlobRef, Confirmation, Epoch, Node, NodeId, PinnedBlob, StoreError};
 use tokio::time::{Instant, timeout};
 
-use super::catalog::{Catalog, Change};
+use super::catalog::{Catalog, Change, Content};
 use super::history::{self, Batch, Index};
-use super::lease::{Claim, Claims, Control, Holder, JobStatus, Lease, LeaseState, Release, Status};
+use super::lease::{Claim, Claims, Control, Holder, JobState, JobStatus, Lease, LeaseState, Release, Status};
 use super::outage::Outage;
+use super::queue::{self, Attachment, Kind, Submission};
 use super::register::{Register, Versioned as _};
 use super::{JobName, Observer, Use, fetch, read};
 use crate::{Error, lock};
@@ -30,6 +31,8 @@ struct Job {
     catalog: Register<Catalog>,
     lease: Register<Lease>,
     history: Register<Index>,
+    app: Register<Attachment>,
+    inputs: Register<Attachment>,
     /// The last error that a holder's host has reported, with the token of that lease.
     error: Mutex<Option<(u64, String)>>,
 }
@@ -52,6 +55,7 @@ pub(super) struct Leader {
     jobs: Mutex<BTreeMap<JobName, Arc<Job>>>,
     /// The latest list of lease claims from each host, and when it arrived.
     hosts: Mutex<BTreeMap<NodeId, (Claims, Instant)>>,
+    submitting: tokio::sync::Mutex<()>,
 }
 
 impl Leader {
@@ -63,8 +67,19 @@ impl Leader {
         outage: Arc<Mutex<Outage>>,
         observer: Observer,
     ) -> Self {
-        let (jobs, hosts) = Default::default();
-        Self { node, epoch, since: Instant::now(), predecessor, lease_timeout, outage, observer, jobs, hosts }
+        let (jobs, hosts, submitting) = Default::default();
+        Self {
+            node,
+            epoch,
+            since: Instant::now(),
+            predecessor,
+            lease_timeout,
+            outage,
+            observer,
+            jobs,
+            hosts,
+            submitting,
+        }
     }
 
     fn job(&self, name: &JobName) -> Arc<Job> {
@@ -73,7 +88,10 @@ impl Leader {
             let catalog = Register::new(store.clone(), name.slot(), epoch, Catalog::empty(name.clone()));
             let lease = Register::new(store.clone(), name.lease_slot(), epoch, Lease::default());
             let history = Register::new(store.clone(), name.history_slot(), epoch, Index::default());
-            Arc::new(Job { catalog, lease, history, error: Mutex::default() })
+            let attachment =
+                |kind: Kind| Register::new(store.clone(), kind.slot(name), epoch, Attachment::default());
+            let (app, inputs) = (attachment(Kind::App), attachment(Kind::Inputs));
+            Arc::new(Job { catalog, lease, history, app, inputs, error: Mutex::default() })
         };
         lock(&self.jobs).entry(name.clone()).or_insert_with(new).clone()
     }
@@ -117,7 +135,11 @@ impl Leader {
                 ..lease.describe(name, self.is_held(&lease), &claimants, &standing_by, job.error_of(&lease))
             }
         };
-        let statuses = leases.into_iter().map(describe).collect();
+        let mut statuses: Vec<JobStatus> = leases.into_iter().map(describe).collect();
+        for run in queue::queue(queue::submissions(&records)).iter().skip(1) {
+            let waits = |status: &&mut JobStatus| status.job == run.job && status.host.is_none();
+            statuses.iter_mut().filter(waits).for_each(|status| status.state = JobState::Queued);
+        }
         self.node.store.confirm(self.epoch, Confirmation::Index).await?;
         Ok(statuses)
     }
@@ -164,8 +186,92 @@ impl Leader {
         Ok(index)
     }
 
+    /// Queues the `app` that node `from` has; see [`Jobs::submit`](super::Jobs::submit).
+    pub(super) async fn submit(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        id: u64,
+        BlobRef { digest, bytes }: BlobRef,
+        replaces: bool,
+    ) -> Result<(), Error> {
+        let (job, content) = (self.job(name), Content { digest, bytes, is_folder: true });
+        let blob = fetch(&self.node, Kind::App.slot(name), content, &[from]).await?;
+        // One submission at a time, so that each gets its own position.
+        let _submitting = self.submitting.lock().await;
+        let mut writer = job.app.writer().await;
+        let (current, lease) = (writer.read().await?, job.lease.read().await?);
+        if current.submission.as_ref().is_some_and(|submission| submission.id == id) {
+            let is_incomplete = |lease: &Lease| lease.job.is_none() || !lease.may_run();
+            return self
+                .update_lease(&job, |lease| is_incomplete(lease).then(|| lease.submit(name)))
+                .await
+                .map(drop);
+        } else if !replaces && (lease.job.is_some() || job.catalog.read().await?.newest().is_some()) {
+            return Err(Error::Refused(format!("job {name} exists; use another name")));
+        }
+        self.authorize(&job, from, None).await?;
+        let others = queue::submissions(&self.node.store.list().await?);
+        let position = others.iter().map(|(other, ..)| other.position + 1).max().unwrap_or(0);
+        self.detach(&job.inputs).await?;
+        let submission = Some(Submission { job: name.clone(), id, position });
+        writer
+            .write(Attachment { version: current.version + 1, content: Some(content), submission }, blob)
+            .await?;
+        self.update_lease(&job, |lease| Some(lease.submit(name))).await?;
+        tracing::info!(job = %name, "submitted");
+        Ok(())
+    }
+
+    pub(super) async fn abandon(&self, name: &JobName, attempt: u64, error: &str) -> Result<(), Error> {
+        let abandon = |lease: &Lease| lease.abandon(attempt, error, self.is_held(lease));
+        self.update_lease(&self.job(name), abandon).await.map(drop)
+    }
+
+    pub(super) async fn attempt(&self, name: &JobName) -> Result<u64, Error> {
+        Ok(self.job(name).lease.read().await?.attempt)
+    }
+
+    pub(super) async fn inputs(&self, name: &JobName) -> Result<Option<Content>, Error> {
+        Ok(self.job(name).inputs.writer().await.confirm().await?.content)
+    }
+
+    /// Replaces what the job was started with by the file `inputs`, which node `from` has.
+    pub(super) async fn set_inputs(
+        &self,
+        from: NodeId,
+        name: &JobName,
+        token: Option<u64>,
+        inputs: Option<BlobRef>,
+    ) -> Result<(), Error> {
+        let job = self.job(name);
+        let Some(BlobRef { digest, bytes }) = inputs else {
+            self.authorize(&job, from, token).await?;
+            return self.detach(&job.inputs).await;
+        };
+        let content = Content { digest, bytes, is_folder: false };
+        let blob = fetch(&self.node, Kind::Inputs.slot(name), content, &[from]).await?;
+        let mut writer = job.inputs.writer().await;
+        self.authorize(&job, from, token).await?;
+        let version = writer.read().await?.version + 1;
+        writer.write(Attachment { version, content: Some(content), submission: None }, blob).await?;
+        Ok(())
+    }
+
+    async fn detach(&self, register: &Register<Attachment>) -> Result<(), Error> {
+        let mut writer = register.writer().await;
+        if let Attachment { version, content: Some(_), .. } = writer.read().await? {
+            writer
+                .write(Attachment { version: version + 1, ..Attachment::default() }, self.empty_blob().await?)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Deletes all of a job but its catalog.
     async fn delete_history_and_lease(&self, job: &Job) -> Result<(), Error> {
+        self.detach(&job.app).await?;
+        self.detach(&job.inputs).await?;
         // Keep the history locked until the lease has ended, so that its holder cannot write again.
         let mut writer = job.history.writer().await;
         history::clear(&self.node, &mut writer).await?;

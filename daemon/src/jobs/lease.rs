@@ -17,7 +17,7 @@ use super::register::Versioned;
 use super::{JobName, Machine, RELEASED};
 
 const LEASE_KEY: &str = "lease";
-const MAX_ERROR_CHARS: usize = 300;
+const MAX_ERROR_CHARS: usize = 600;
 
 /// The state of a training process's request for a job's lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -56,6 +56,8 @@ impl LeaseState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
+    /// A submitted app waits until those ahead of it have ended.
+    Queued,
     /// No trainer has started yet, or a standby is about to take over.
     Waiting,
     /// A trainer holds the lease.
@@ -70,7 +72,8 @@ pub enum JobState {
 
 impl JobState {
     /// All states.
-    pub const ALL: [Self; 5] = [Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
+    pub const ALL: [Self; 6] =
+        [Self::Queued, Self::Waiting, Self::Running, Self::Stopped, Self::Failed, Self::Finished];
 
     /// Returns the [lasting](JobStatus::lasting_state) state of `job`, given the `records` of a store, oldest first.
     pub(crate) fn recorded(job: &JobName, records: &[&Record]) -> Self {
@@ -84,6 +87,7 @@ impl JobState {
 impl fmt::Display for JobState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
+            Self::Queued => "queued",
             Self::Waiting => "waiting",
             Self::Running => "running",
             Self::Stopped => "stopped",
@@ -100,7 +104,7 @@ pub struct JobStatus {
     pub job: JobName,
     /// What the job is doing.
     pub state: JobState,
-    /// Whether an operator has stopped the job, so that no trainer starts until it is resumed.
+    /// Whether no trainer starts until the job is resumed, because an operator has stopped it or no host can run it.
     pub needs_resume: bool,
     /// The node on which the trainer runs.
     #[schema(value_type = Option<u64>)]
@@ -153,7 +157,7 @@ pub enum Control {
         /// Whether the holder gets no time to save.
         force: bool,
     },
-    /// Lets a stopped or finished job run again.
+    /// Lets a stopped, failed or finished job run again.
     Resume,
     /// Marks a stopped job whose trainer has ended as finished.
     Finish,
@@ -218,6 +222,8 @@ pub(super) enum Status {
     Granted(Holder, Epoch),
     Stopped,
     Failed,
+    /// No host can run the submitted app.
+    Abandoned,
     Finished,
 }
 
@@ -234,6 +240,8 @@ pub(super) struct Lease {
     is_stopped: bool,
     /// The number of trainers that have held the lease.
     starts: u64,
+    /// The token with which an operator last let the job run: by submitting, resuming, rolling back or deleting it.
+    pub(super) attempt: u64,
     last_error: Option<String>,
 }
 
@@ -261,11 +269,37 @@ impl Lease {
         Self { token: self.version() + 1, amendments: 0, status, ..self.clone() }
     }
 
+    /// Returns the record that ends the current lease, and starts a new attempt.
+    fn reopened(&self) -> Self {
+        let next = self.next(Status::Free);
+        Self { attempt: next.token, ..next }
+    }
+
     pub(super) fn holder(&self) -> Option<Holder> {
         match self.status {
             Status::Granted(holder, _) => Some(holder),
-            Status::Free | Status::Stopped | Status::Failed | Status::Finished => None,
+            _ => None,
         }
+    }
+
+    /// Returns whether the job still needs a trainer.
+    pub(super) fn may_run(&self) -> bool {
+        self.status != Status::Finished && !self.is_stopped
+    }
+
+    /// Returns the record that lets `job` run with a newly submitted app.
+    pub(super) fn submit(&self, job: &JobName) -> Self {
+        Self { job: Some(job.clone()), is_stopped: false, last_error: None, ..self.reopened() }
+    }
+
+    /// Returns the record that ends `attempt` with `error`, or `None` if that attempt is running or over.
+    pub(super) fn abandon(&self, attempt: u64, error: &str, is_alive: bool) -> Option<Self> {
+        let last_error = Some(error_line(error));
+        (self.attempt == attempt && self.may_run() && !is_alive).then(|| Self {
+            is_stopped: true,
+            last_error,
+            ..self.next(Status::Abandoned)
+        })
     }
 
     pub(super) fn is_held_by(&self, node: NodeId, token: u64) -> bool {
@@ -315,8 +349,10 @@ impl Lease {
             (Control::Stop { force }, Status::Granted(..)) if force || !is_alive => {
                 self.next(Status::Stopped)
             }
-            (Control::Resume, Status::Stopped | Status::Finished) => self.next(Status::Free),
-            (Control::Resume, Status::Granted(..)) if self.is_stopped && !is_alive => self.next(Status::Free),
+            (Control::Resume, Status::Stopped | Status::Failed | Status::Abandoned | Status::Finished) => {
+                self.reopened()
+            }
+            (Control::Resume, Status::Granted(..)) if self.is_stopped && !is_alive => self.reopened(),
             _ if self.is_stopped == (control != Control::Resume) => return None,
             _ => amended,
         };
@@ -325,13 +361,13 @@ impl Lease {
 
     /// Returns the record that ends the lease for a rollback, or `None` if nothing changes.
     pub(super) fn revoke(&self) -> Option<Self> {
-        (self.status != Status::Free).then(|| self.next(Status::Free))
+        (self.status != Status::Free).then(|| self.reopened())
     }
 
     /// Returns the record of a deleted job, or `None` if nothing changes. The tokens keep growing.
     pub(super) fn delete(&self) -> Option<Self> {
         let exists = self.job.is_some() || self.status != Status::Free;
-        exists.then(|| Self { token: self.version() + 1, ..Self::default() })
+        exists.then(|| Self { token: self.version() + 1, attempt: self.version() + 1, ..Self::default() })
     }
 
     /// Returns the status of `job`, without its checkpoints. `claimants` are all who claim its lease, and
@@ -359,6 +395,7 @@ impl Lease {
         let state = match self.status {
             Status::Finished => JobState::Finished,
             Status::Granted(..) if is_alive => JobState::Running,
+            Status::Abandoned => JobState::Failed,
             _ if self.is_stopped => JobState::Stopped,
             _ if !standbys.is_empty() => JobState::Waiting,
             Status::Free => JobState::Waiting,
@@ -399,14 +436,14 @@ impl Lease {
             }
             (_, Some(_)) if self.is_stopped => lost("the job was stopped".into()),
             (Status::Free, Some(_)) => lost("the job was rolled back or deleted".into()),
-            (Status::Stopped | Status::Failed, Some(_)) => lost(RELEASED.into()),
+            (Status::Stopped | Status::Failed | Status::Abandoned, Some(_)) => lost(RELEASED.into()),
             // If an earlier leader wrote the grant, write it again: that write may never have been committed.
             (Status::Granted(holder, granted), None) if holder == claim.holder(node) => {
                 (granted == epoch).then_some(held)
             }
             (_, None) if self.is_stopped => Some(LeaseState::Waiting),
             (Status::Granted(holder, _), None) => is_alive(holder).then_some(LeaseState::Waiting),
-            (Status::Free | Status::Stopped | Status::Failed, None) => None,
+            (Status::Free | Status::Stopped | Status::Failed | Status::Abandoned, None) => None,
         }
     }
 }

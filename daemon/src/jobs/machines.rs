@@ -19,6 +19,8 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MachineState {
+    /// It is downloading or importing the app.
+    Loading,
     /// It accepts work.
     Ready,
     /// It has been asked to train, and has not replied yet.
@@ -33,12 +35,14 @@ pub enum MachineState {
 
 impl MachineState {
     /// All states.
-    pub const ALL: [Self; 5] = [Self::Ready, Self::Training, Self::Unreachable, Self::Rejected, Self::Broken];
+    pub const ALL: [Self; 6] =
+        [Self::Loading, Self::Ready, Self::Training, Self::Unreachable, Self::Rejected, Self::Broken];
 }
 
 impl fmt::Display for MachineState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
+            Self::Loading => "loading",
             Self::Ready => "ready",
             Self::Training => "training",
             Self::Unreachable => "unreachable",

@@ -15,6 +15,7 @@
 //!   copies    which hosts have a checkpoint's data      outage     when the cluster last had no quorum
 //!   holder    a lease holder's writes, which may wait for a quorum
 //!   history   a job's log, metrics and failovers        machines   who trains for a Flower app
+//!   queue     the order of submitted apps               runs       a host's requests about them
 //! ```
 
 mod catalog;
@@ -29,8 +30,10 @@ mod machines;
 mod monitor;
 mod name;
 mod outage;
+mod queue;
 mod readiness;
 mod register;
+mod runs;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -42,7 +45,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use replication::transport::{Frame, Handler, Refusal};
 use replication::{
-    AnyStore, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, HeldCheckpoint, Node, NodeId,
+    AnyStore, BlobRef, CheckpointId, CheckpointStore, Digest, Epoch, Guarantee, HeldCheckpoint, Node, NodeId,
     PinnedBlob, Query, Receipt, Record, Slot, StoreError, Timers,
 };
 use serde::de::DeserializeOwned;
@@ -68,8 +71,11 @@ pub use self::lease::{Control, JobState, JobStatus, LeaseState, Release};
 pub use self::machines::{Machine, MachineState};
 pub use self::name::{JobName, MAX_NAME_BYTES};
 use self::outage::Outage;
+pub(crate) use self::queue::hopeless;
+pub use self::queue::{Run, Standing};
 pub use self::readiness::Readiness;
 use self::register::Versioned as _;
+pub use self::runs::MAX_APP_BYTES;
 use crate::rpc::{self, Reply, reply};
 use crate::{Error, lock};
 
@@ -126,7 +132,7 @@ pub enum Fence {
     Unleased,
 }
 
-/// A request to the leader, except for `Condition`, `FreeBytes`, `Holds` and `Machines`.
+/// A request to the leader, except for `Condition`, `FreeBytes`, `Holds`, `Machines` and `Standing`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Request {
     /// Transfer leadership to the sender.
@@ -159,6 +165,30 @@ enum Request {
         control: Control,
     },
     Statuses,
+    Submit {
+        job: JobName,
+        id: u64,
+        app: BlobRef,
+        replaces: bool,
+    },
+    Abandon {
+        job: JobName,
+        attempt: u64,
+        error: String,
+    },
+    Attempt {
+        job: JobName,
+    },
+    Inputs {
+        job: JobName,
+    },
+    SetInputs {
+        job: JobName,
+        token: Option<u64>,
+        inputs: Option<BlobRef>,
+    },
+    /// Asks any host whether it runs submitted apps.
+    Standing,
     /// Adds to a job's history.
     Append {
         job: JobName,
@@ -240,6 +270,7 @@ pub struct Jobs {
     /// The most recent leader other than this node.
     followed: Mutex<Option<NodeId>>,
     fitness: Mutex<Fitness>,
+    standing: Mutex<Standing>,
     /// The problem in `fitness`, for subscribers.
     problem: watch::Sender<Option<String>>,
 }
@@ -257,6 +288,7 @@ impl Jobs {
     #[must_use]
     pub fn new(node: Node, lease_timeout: Duration, nonce: u64, clock: Clock, observer: Observer) -> Self {
         Self {
+            standing: Mutex::new(Standing { node: node.id(), accepts_runs: false, failure: None }),
             node,
             lease_timeout,
             clock,
@@ -376,6 +408,18 @@ impl Jobs {
             Request::Append { job, token, batch } => {
                 reply(leader()?.append(from, &job, token, batch, (self.clock)()).await?)
             }
+            Request::Submit { job, id, app, replaces } => {
+                reply(Box::pin(leader()?.submit(from, &job, id, app, replaces)).await?)
+            }
+            Request::Abandon { job, attempt, error } => {
+                reply(leader()?.abandon(&job, attempt, &error).await?)
+            }
+            Request::Attempt { job } => reply(leader()?.attempt(&job).await?),
+            Request::Inputs { job } => reply(leader()?.inputs(&job).await?),
+            Request::SetInputs { job, token, inputs } => {
+                reply(Box::pin(leader()?.set_inputs(from, &job, token, inputs)).await?)
+            }
+            Request::Standing => reply(&*lock(&self.standing)),
             Request::History { job } => reply(leader()?.history(&job).await?),
             Request::Machines { job } => reply(self.own_machines(&job)),
         }

@@ -78,12 +78,13 @@ class Client:
         self._app, self._node_config, self._path = app, node_config, path
         self._state = self._read()
         self._replies: deque[_Reply] = deque(maxlen=_CACHED_REPLIES)
-        self._last_error = ""
+        # The traceback, if the app has raised an exception while it processed the last message.
+        self.traceback: str | None = None
         self._collector = Collector()
 
     def answer(self, text: str, files: Files) -> tuple[str, Files]:
         """Return the reply to the message with header `text`. If the app raises, reply with an error and keep the old state."""
-        header = json.loads(text)
+        header, self.traceback = json.loads(text), None
         state = self._state.before(header)
         key = hashlib.blake2b(json.dumps([header[part] for part in ("task", "run_id", "round", "run_config", "node_config")]).encode())
         for file in (*files.values(), state.current):
@@ -100,10 +101,7 @@ class Client:
             reply.token = state.token
             self._write(replace(state, current=reply.state))
         except Exception as error:
-            reason = f"{type(error).__name__}: {error}"
-            if reason != self._last_error:
-                log.error("The ClientApp failed:\n%s", format_traceback(error))
-            self._last_error = reason
+            reason, self.traceback = f"{type(error).__name__}: {error}", format_traceback(error)
             return json.dumps({"error": [compat.CLIENT_APP_RAISED_EXCEPTION, reason]}), {}
         self._collector.after(*files.values(), *reply.files.values(), reply.state)
         return reply.header, reply.files

@@ -32,13 +32,13 @@ def read_project(app_dir: Path) -> dict[str, Any]:
 
 
 def parse_config(changes: list[str]) -> dict[str, Any]:
-    """Parse the values of `--run-config` or `--node-config`."""
+    """Parse the values of `--node-config`."""
     return dict(config.parse_config_args(changes))
 
 
-def run_config(app_dir: Path, changes: list[str]) -> dict[str, Any]:
-    """Return the app's run config with `changes` applied."""
-    return dict(config.get_fused_config_from_dir(app_dir, parse_config(changes)))
+def run_config(app_dir: Path, overrides: dict[str, Any]) -> dict[str, Any]:
+    """Return the app's run config with `overrides` applied."""
+    return dict(config.get_fused_config_from_dir(app_dir, overrides))
 
 
 def set_identity(run_id: int, node_id: int) -> None:

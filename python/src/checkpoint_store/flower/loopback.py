@@ -43,7 +43,7 @@ class Loopback:
         start: Json = {"token": next(self._tokens), "failures": failures, "trainers": list(self.clients), "ready": list(self.clients)}
         start |= {"settings": self.settings, "stored": {path: len(file) for path, file in self._newest().items()}}
         texts = {path: file for path, file in self._newest().items() if ".json" in path}
-        self.server = Server("loopback", "", self._run_config, start, texts, self.send)
+        self.server = Server("loopback", self._run_config, start, texts, self.send)
         self.server.run_app(server_app)
 
     def send(self, message: Json, files: Files) -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import hashlib
 import importlib
+import importlib.metadata
 import json
 import os
 import re
+import shlex
 import sys
 import threading
 from collections.abc import Iterator
@@ -36,11 +37,11 @@ _CLIENT_NICENESS = 10
 def main() -> None:
     """Import the app, tell the daemon whether that worked, and run the ServerApp or the ClientApp."""
     parser = argparse.ArgumentParser()
-    parser.add_argument("role", choices=["server", "client"])
-    parser.add_argument("app_dir", type=Path)
+    parser.add_argument("role", choices=["server", "client", "check"])
     parser.add_argument("state_dir", type=Path)
-    parser.add_argument("--job")
-    parser.add_argument("--run-config", action="append", default=[])
+    parser.add_argument("app_dir", type=Path, nargs="?")
+    parser.add_argument("job", nargs="?")
+    parser.add_argument("overrides", type=json.loads, nargs="?")
     parser.add_argument("--node-config", action="append", default=[])
     given = parser.parse_args()
     # Hide these arguments from the app, which may parse the command line itself.
@@ -48,45 +49,53 @@ def main() -> None:
     channel = Channel(given.state_dir)
     compat.color_only_terminals()
     try:
-        if given.role == "server":
+        if given.role != "client":
             _check_version()
-        with _blaming(f"--flower {given.app_dir}"):
-            project = compat.read_project(given.app_dir)
-        with _blaming("--run-config"):
-            run_config = compat.run_config(given.app_dir, given.run_config)
         with _blaming("--node-config"):
             node_config = compat.parse_config(given.node_config)
-        job = given.job or re.sub(r"[^A-Za-z0-9._-]", "-", project["project"]["name"]).lstrip("._-")[:64] or "flower"
-        code = digest_of(given.app_dir)
-        app = _load(given.app_dir, project["tool"]["flwr"]["app"]["components"], given.role)
+        if given.role != "check":
+            with _blaming(str(given.app_dir)):
+                project = compat.read_project(given.app_dir)
+                run_config = compat.run_config(given.app_dir, given.overrides)
+            _list_outputs(given.app_dir, given.state_dir / f"{given.job}.outputs")
+            app = _load(given.app_dir, project, given.role)
     except (Exception, SystemExit) as error:
         failure = _failure(error)
         if not isinstance(error, Refused):
-            failure["reason"] = f"the app in {given.app_dir} cannot be imported: {failure['reason']}"
+            failure["reason"] = f"the app cannot be imported: {failure['reason']}"
         channel.send(failure, {})
     else:
-        ready = {"protocol": PROTOCOL, "code": {"job": job, "digest": code}, "run_config": json.dumps(run_config, sort_keys=True)}
-        channel.send({"type": "ready", **ready}, {})
+        channel.send({"type": "ready", "protocol": PROTOCOL}, {})
         if given.role == "client":
-            _serve_client(channel, Client(app, node_config, given.state_dir / f"{job}.context"))
-        channel.send(_run_server(channel, app, job, code, run_config), {})
+            _serve_client(channel, Client(app, node_config, given.state_dir / f"{given.job}.context"))
+        if given.role == "server":
+            channel.send(_run_server(channel, app, given.job, run_config), {})
     # Wait until the daemon terminates this process.
     threading.Event().wait()
 
 
-def digest_of(app_dir: Path) -> str:
-    """Hash the app's code, so that hosts can check that they run the same app.
+def _list_outputs(app_dir: Path, listing: Path) -> None:
+    """From now on, add the app's files that this process overwrites to `listing`.
 
-    Covers pyproject.toml and the Python files, except those in hidden folders, virtual environments and build folders.
+    The daemon notices changes of the app's files, and must not mistake the app's own results for one.
     """
-    digest = hashlib.sha256()
-    for folder, folders, names in os.walk(app_dir):
-        is_foreign = (name for name in folders if name.startswith(".") or name == "build" or Path(folder, name, "pyvenv.cfg").exists())
-        folders[:] = sorted(set(folders) - set(is_foreign))
-        for path in (Path(folder, name) for name in sorted(names) if name.endswith(".py") or name == "pyproject.toml"):
-            if not path.name.startswith("."):
-                digest.update(repr((str(path.relative_to(app_dir)), path.read_bytes().splitlines())).encode())
-    return digest.hexdigest()[:16]
+    prefix, listed = os.path.join(os.path.realpath(app_dir), ""), {os.path.realpath(listing)}
+
+    def observe(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.rename":
+            target = arguments[1]
+        elif event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            target = arguments[0]
+        else:
+            return
+        with suppress(OSError, TypeError, ValueError):
+            path = os.path.realpath(os.fsdecode(target))
+            if path.startswith(prefix) and path not in listed and "__pycache__" not in path and os.path.isfile(path):
+                listed.add(path)
+                with listing.open("a") as file:
+                    print(path.removeprefix(prefix), file=file)
+
+    sys.addaudithook(observe)
 
 
 def _check_version() -> None:
@@ -108,9 +117,9 @@ def _blaming(option: str) -> Iterator[None]:
         raise Refused(f"{option}: {error}") from None
 
 
-def _load(app_dir: Path, components: dict[str, str], role: str) -> Any:
+def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
     kind = ServerApp if role == "server" else ClientApp
-    reference = components.get(f"{role}app", "")
+    reference = project["tool"]["flwr"]["app"]["components"].get(f"{role}app", "")
     module, _, attribute = reference.partition(":")
     wrong = Refused(f"{app_dir}/pyproject.toml: {role}app = {reference!r} is not a {kind.__name__}; use the form 'package.module:app'")
     if not (module and attribute):
@@ -118,19 +127,29 @@ def _load(app_dir: Path, components: dict[str, str], role: str) -> Any:
     sys.path.insert(0, str(app_dir))
     try:
         app: Any = importlib.import_module(module)
-    except ModuleNotFoundError as error:
-        if not error.name:
+    except ImportError as error:
+        if (error.name or "").partition(".")[0] == "flwr":
+            raise Refused(
+                f"the app needs another version of flwr than {flwr.__version__}, which has moved or removed a name that it imports "
+                f"({str(error).partition(' (')[0]}); install the version that its pyproject.toml names, or update the app"
+            ) from None
+        if not isinstance(error, ModuleNotFoundError) or not error.name:
             raise
         if f"{module}.".startswith(f"{error.name}."):
             raise wrong from None
-        raise Refused(
-            f"the app imports {error.name}, which {sys.executable} lacks; run `{sys.executable} -m pip install {app_dir}`, or name another --python"
-        ) from None
+        missing = [requirement for requirement in project["project"].get("dependencies", []) if not _is_installed(requirement)]
+        remedy = f"run `{shlex.join([sys.executable, '-m', 'pip', 'install', *missing])}`" if missing else "pyproject.toml does not list it, so install it there by hand"
+        raise Refused(f"the app imports {error.name}, which {sys.executable} lacks; {remedy}, or name another --python") from None
     for name in attribute.split("."):
         app = getattr(app, name, None)
     if not isinstance(app, kind):
         raise wrong
     return app
+
+
+def _is_installed(requirement: str) -> bool:
+    """Whether any version of the distribution that `requirement` names is installed."""
+    return any(importlib.metadata.distributions(name=re.split(r"[^\w.-]", requirement.strip())[0]))
 
 
 def _failure(error: BaseException) -> Json:
@@ -150,16 +169,16 @@ def _serve_client(channel: Channel, client: Client) -> None:
     while True:
         message, files = channel.receive()
         header, files = client.answer(message["header"], files)
-        channel.send({"type": "reply", "header": header}, files)
+        channel.send({"type": "reply", "header": header, "traceback": client.traceback}, files)
 
 
-def _run_server(channel: Channel, app: ServerApp, job: str, code: str, run_config: dict[str, Any]) -> Json:
+def _run_server(channel: Channel, app: ServerApp, job: str, run_config: dict[str, Any]) -> Json:
     def forward() -> None:
         while True:
             server.receive(*channel.receive())
 
     try:
-        server = Server(job, code, run_config, *channel.receive(), channel.send)
+        server = Server(job, run_config, *channel.receive(), channel.send)
         threading.Thread(target=forward, name="checkpoint-store replies", daemon=True).start()
         server.run_app(app)
     except (Exception, SystemExit) as error:

@@ -67,7 +67,7 @@ class Server(Grid):
     `start` is the daemon's first message. Pass every later message from the daemon to `receive()`.
     """
 
-    def __init__(self, job: str, code: str, run_config: dict[str, Any], start: Json, files: Files, send: Port) -> None:
+    def __init__(self, job: str, run_config: dict[str, Any], start: Json, files: Files, send: Port) -> None:
         self._run_config, self._send, self._token = run_config, send, start["token"]
         self._changed = threading.Condition()
         self._sending = threading.Lock()
@@ -85,7 +85,6 @@ class Server(Grid):
         # whose `Context.state` is not empty.
         self._notes = self._recorder.notes = self._recorder.notes or {
             "run_id": secrets.randbits(63),
-            "code": code,
             "lineage": [],
             "stateful": [],
             "partitions": [_flower_id(node) for node in start["trainers"]],
@@ -98,9 +97,6 @@ class Server(Grid):
             log.info("Job %s resumes after round %s", job, self._recorder.stored_round)
         else:
             log.info("Job %s has no checkpoint: starting with round 1", job)
-        if self._notes["code"] != code:
-            log.warning("The app's code has changed since that checkpoint")
-            self._notes["code"] = code
         for line in _GUARANTEES.splitlines():
             log.info("%s", line)
         self._set_nodes(start)

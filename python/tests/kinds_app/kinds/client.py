@@ -16,6 +16,7 @@ from flwr.clientapp import ClientApp
 
 FAULTS = {
     "raise": "every client raises in its second training",
+    "poison": "the second training of partition 0 raises, once, and so does everything else in that process",
     "crash": "the process of partition 0 is killed in its second training, once",
     "hang": "partition 0 hangs in its second training, once; the ServerApp has a timeout",
     "server": "the ServerApp raises in its second round",
@@ -29,6 +30,11 @@ def count_training(context: Context) -> int:
     print(f"partition {partition} of {context.node_config['num-partitions']} trains, call {count}")
     if config["fault"] == "raise" and count == 2:
         raise ValueError("no data")
+    if config["fault"] == "poison" and (count, partition) == (2, 0) and not Path("failed").exists():
+        Path("failed").touch()
+        os.environ["KINDS_POISONED"] = "1"
+    if "KINDS_POISONED" in os.environ:
+        raise RuntimeError("device-side assert triggered")
     if config["fault"] in ("crash", "hang") and (count, partition) == (2, 0) and not Path("failed").exists():
         Path("failed").touch()
         os.kill(os.getpid(), signal.SIGKILL if config["fault"] == "crash" else signal.SIGSTOP)

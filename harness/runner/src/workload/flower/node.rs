@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use async_trait::async_trait;
 use checkpoint_store::daemon::jobs_on;
-use checkpoint_store::flower::{self, App, Participants, Runtime};
+use checkpoint_store::flower::{self, App, Environment, Options, Participants, RunConfig, Runtime};
 use checkpoint_store::http::{self, Endpoint};
 use checkpoint_store::jobs::{self, Jobs, Readiness};
 use replication::NodeId;
@@ -60,17 +60,14 @@ fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<App> {
     let app = &flower.app;
     let dir =
         if app.is_built_in() { write_built_in(home.join("built-in"), is_stock)? } else { app.dir.clone() };
-    let (python, run_config) = (app.python.clone(), app.run_config.clone());
-    Ok(App {
-        dir,
-        python,
-        job: None,
-        run_config,
-        settings: flower::Settings::default(),
+    let environment = Environment {
+        python: app.python.clone(),
         node_config: Vec::new(),
         trains: true,
         state_dir: home.into(),
-    })
+    };
+    let options = Options { overrides: RunConfig::parse(&app.run_config)?, ..Options::default() };
+    Ok(App::read(environment, dir, None, options)?)
 }
 
 /// Handles requests from other nodes.
@@ -125,7 +122,7 @@ pub(crate) async fn run(
                 (stock::loopback(plan, start.node, flower.http_port), Readiness::default());
             readiness.open(jobs);
             tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
-            return stock::run(plan, start.node, &app, http).await;
+            return stock::run(plan, start.node, &app, &flower.app.run_config, http).await;
         };
         let nodes = plan.members.iter().map(|member| member.node).collect();
         let (_participants, watched) = watch::channel(Participants { nodes, ..Participants::default() });

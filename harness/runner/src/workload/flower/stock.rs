@@ -34,24 +34,30 @@ pub(super) fn loopback(plan: &Plan, node: NodeId, port: u16) -> SocketAddr {
 
 /// Runs this node's Flower processes until one fails. The kernel kills them if the thread that started them
 /// exits. The ServerApp reports its rounds to the store at `http`.
-pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) -> anyhow::Result<()> {
+pub(super) async fn run(
+    plan: &Plan,
+    node: NodeId,
+    app: &App,
+    run_config: &[String],
+    http: SocketAddr,
+) -> anyhow::Result<()> {
     let server = plan.members.iter().min_by_key(|member| member.node).context("no members")?;
     // The SuperLink listens on the learning plane's port, so that packet captures count Flower's traffic as
     // learning traffic.
     let superlink = SocketAddr::from((server.ip, plan.learning_port));
     // Put the folder of the Python interpreter first on the PATH, because Flower looks up its own executables
     // there.
-    let folder = app.python.parent().filter(|folder| !folder.as_os_str().is_empty());
+    let folder = app.environment.python.parent().filter(|folder| !folder.as_os_str().is_empty());
     let others = std::env::var_os("PATH").unwrap_or_default();
     let path: OsString = std::env::join_paths(
         folder.map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&others)),
     )?;
     let flower = |script: &str| {
-        let mut command = dependent_command(&app.python, None);
+        let mut command = dependent_command(&app.environment.python, None);
         command
             .args(["-c", script])
             .env("PATH", &path)
-            .env("FLWR_HOME", &app.state_dir)
+            .env("FLWR_HOME", &app.environment.state_dir)
             .env("CHECKPOINT_STORE_URL", format!("http://{http}"))
             .env("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", "1")
             .env("FLWR_DISABLE_UPDATE_CHECK", "1")
@@ -87,13 +93,13 @@ pub(super) async fn run(plan: &Plan, node: NodeId, app: &App, http: SocketAddr) 
     serve.args(["--insecure", "--host", &server.ip.to_string(), "--port", &superlink.port().to_string()]);
     let submit = async {
         let config = format!("[superlink.here]\naddress = \"{superlink}\"\ninsecure = true\n");
-        std::fs::write(app.state_dir.join("config.toml"), config)?;
+        std::fs::write(app.environment.state_dir.join("config.toml"), config)?;
         let mut command = flower("from flwr.cli.app import app; app()");
         command.arg("run").arg(&app.dir).arg("here");
         // Require all nodes. FedAvg decides how many nodes to sample before it waits for them to connect, so
         // the first round would otherwise train on only two.
         command.arg(format!("--run-config=min-nodes={}", plan.initial_members));
-        command.args(app.run_config.iter().map(|change| format!("--run-config={change}")));
+        command.args(run_config.iter().map(|change| format!("--run-config={change}")));
         listening().await;
         ensure!(command.status().await?.success(), "`flwr run` failed; its output is in this node's log");
         Ok(())

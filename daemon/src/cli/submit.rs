@@ -1,0 +1,185 @@
+//! `submit`: queues a Flower app on the machines that accept runs.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::bail;
+use axum::http::Method;
+use clap::Args;
+use tokio::time::{Instant, sleep};
+
+use super::jobs::{status_of, statuses};
+use super::{Connection, PATIENCE, logs, progress_bar, say};
+use crate::BadInput;
+use crate::client::{Client, RETRY_INTERVAL, code_of, patiently};
+use crate::flower::package::Package;
+use crate::flower::{Inputs, Options, RunConfig, Settings};
+use crate::folder::{Exclude, Source};
+use crate::http::{Code, list, size};
+use crate::jobs::{JobName, JobState, JobStatus, MAX_NAME_BYTES, MachineState, Standing};
+
+/// How long the command waits for the machines to import the app. The run does not depend on it.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Args)]
+pub(super) struct SubmitArgs {
+    /// The folder that `flwr run` takes, or a file that `flwr build` has written.
+    ///
+    /// Every machine gets the whole folder, except for hidden files, environments, stores, credentials and what
+    /// its .gitignore lists.
+    #[arg(value_name = "APP_DIR_OR_FAB")]
+    app: PathBuf,
+    /// Override the app's run config, as with `flwr run`. Repeatable.
+    #[arg(long, value_name = "KEY=VALUE")]
+    run_config: Vec<String>,
+    /// The name of the job [default: the project's name, with a number if that is taken].
+    ///
+    /// If the job exists, it continues from its newest checkpoint.
+    #[arg(long, value_name = "NAME")]
+    job: Option<JobName>,
+    /// Continue the job although its run config or its files have changed.
+    #[arg(long, requires = "job")]
+    accept_changes: bool,
+    /// Print the ServerApp's output until the job has finished or failed, like `logs --follow`.
+    #[arg(long, short, visible_alias = "stream")]
+    follow: bool,
+    #[command(flatten)]
+    exclude: Exclude,
+    #[command(flatten)]
+    settings: Settings,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl SubmitArgs {
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let options = Options { overrides: RunConfig::parse(&self.run_config)?, settings: self.settings };
+        let (package, client) = (Package::new(&self.app, &self.exclude, &options)?, self.connection.client());
+        if !standings(&client).await?.iter().any(|host| host.accepts_runs) {
+            bail!(BadInput("no reachable host accepts runs; start them with `serve --accept-runs`".into()));
+        }
+        let source = Arc::new(Source::scan(package.path(), &Exclude::default())?);
+        let job = self.queue(&client, &package, &source).await?;
+        say(format_args!("submitted job {job}: {} files, {}", package.files, size(source.bytes())));
+        report_start(&client, &job).await?;
+        if self.follow {
+            return logs::print(&client, &job, true).await;
+        }
+        say(format_args!("`checkpoint-store logs --job {job} --follow` shows its output"));
+        Ok(())
+    }
+
+    /// Queues the app, and returns the name of its job.
+    async fn queue(
+        &self,
+        client: &Client,
+        package: &Package,
+        source: &Arc<Source>,
+    ) -> anyhow::Result<JobName> {
+        let random = replication::transport::identity::secret()?;
+        let (id, bar) = (u64::from_le_bytes(std::array::from_fn(|index| random[index])), progress_bar());
+        let send = async |job: &JobName, replaces: bool| {
+            let path = format!("/v1/jobs/{job}/app?id={id}&replaces={replaces}");
+            patiently(PATIENCE, async || {
+                client.send_source::<()>(Method::PUT, &path, source.clone(), &bar).await
+            })
+            .await
+        };
+        if let Some(job) = &self.job {
+            let existing = statuses(client).await?.into_iter().find(|status| status.job == *job);
+            if let Some(status) = &existing {
+                self.check_changes(client, status, package).await?;
+            }
+            return send(job, existing.is_some()).await.map(|()| job.clone());
+        }
+        let mut refused = None;
+        loop {
+            let job = free_name(&package.project.code.job, &statuses(client).await?);
+            match send(&job, false).await {
+                // Somebody else has taken the name meanwhile.
+                Err(error) if code_of(&error) == Some(Code::Refused) && refused.as_ref() != Some(&job) => {
+                    refused = Some(job);
+                }
+                outcome => return outcome.map(|()| job),
+            }
+        }
+    }
+
+    async fn check_changes(
+        &self,
+        client: &Client,
+        status: &JobStatus,
+        package: &Package,
+    ) -> anyhow::Result<()> {
+        let (job, Some(round)) = (&status.job, status.round) else { return Ok(()) };
+        let path = format!("/v1/jobs/{job}/inputs");
+        let inputs: Option<Inputs> = patiently(PATIENCE, async || client.get(&path).await).await?;
+        let changes = match inputs {
+            Some(inputs) => inputs.changes(None, &package.project),
+            None => Some("what it was started with is unknown".into()),
+        };
+        match changes {
+            Some(changes) if !self.accept_changes => bail!(BadInput(format!(
+                "job {job} has reached round {round}, but {changes}. To continue it, add --accept-changes. For a new \
+                 run, leave out --job or name another"
+            ))),
+            Some(changes) => say(format_args!("job {job} continues after round {round}, although {changes}")),
+            None => say(format_args!("job {job} continues after round {round}")),
+        }
+        Ok(())
+    }
+}
+
+async fn standings(client: &Client) -> anyhow::Result<Vec<Standing>> {
+    patiently(PATIENCE, async || client.get("/v1/runs/hosts").await).await
+}
+
+/// Returns `project`, or `project-N` with the lowest N from 2 that no job has.
+fn free_name(project: &JobName, jobs: &[JobStatus]) -> JobName {
+    let numbered = |number: usize| {
+        let (name, suffix) = (project.to_string(), format!("-{number}"));
+        format!("{}{suffix}", &name[..name.len().min(MAX_NAME_BYTES - suffix.len())]).parse().ok()
+    };
+    let mut names = std::iter::once(project.clone()).chain((2..).filter_map(numbered));
+    names.find(|name| jobs.iter().all(|status| status.job != *name)).unwrap_or_else(|| project.clone())
+}
+
+/// Waits until `job` runs or has to wait for its turn, and says which machines cannot run it.
+async fn report_start(client: &Client, job: &JobName) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    let status = loop {
+        let status = status_of(client, job).await?;
+        let is_loading = status.machines.iter().any(|machine| machine.state == MachineState::Loading);
+        match status.state {
+            JobState::Waiting if Instant::now() < deadline => {}
+            JobState::Running if Instant::now() < deadline && (is_loading || status.machines.is_empty()) => {}
+            // A host that cannot run the app leaves it to the others.
+            JobState::Failed if Instant::now() < deadline && !status.needs_resume => {}
+            _ => break status,
+        }
+        sleep(RETRY_INTERVAL).await;
+    };
+    match (status.state, status.host) {
+        (JobState::Failed, _) => bail!(
+            "job {job} has failed: {}\nCorrect the cause. Then run `checkpoint-store resume --job {job}`, or submit \
+             the corrected app",
+            status.last_error.unwrap_or_default()
+        ),
+        (JobState::Queued, _) => {
+            say("it is queued behind other runs; see `checkpoint-store jobs`");
+            return Ok(());
+        }
+        (_, Some(host)) => say(format_args!("node {host} runs its ServerApp")),
+        (state, None) => say(format_args!("it is {state}")),
+    }
+    for Standing { node, failure, .. } in standings(client).await? {
+        if let Some((_, reason)) = failure.filter(|(run, _)| run.job == *job) {
+            say(format_args!("warning: node {node} cannot run the ServerApp: {reason}"));
+        }
+    }
+    for machine in status.machines.iter().filter(|machine| machine.reason.is_some()) {
+        say(format_args!("warning: {} does not train: {}", machine.name, list(&machine.reason)));
+    }
+    Ok(())
+}

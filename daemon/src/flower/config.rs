@@ -1,0 +1,144 @@
+//! A Flower app's run config, as `flwr run --run-config` builds it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use toml::{Table, Value};
+
+use crate::BadInput;
+
+/// Keys with their values. A value is JSON text, with `NaN` and `Infinity` as Python's `json` reads them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunConfig(BTreeMap<String, String>);
+
+impl RunConfig {
+    /// Parses the values of `--run-config`: lists of `KEY=VALUE`, or the path of one TOML file.
+    ///
+    /// # Errors
+    /// A value is not a boolean, a number or a quoted string, or the file cannot be read.
+    pub fn parse(options: &[String]) -> Result<Self, BadInput> {
+        let mut config = Self::default();
+        for option in options {
+            let table = if option.ends_with(".toml") && !option.contains('=') {
+                read_toml(Path::new(option))
+            } else {
+                pairs(option)
+            };
+            table
+                .and_then(|table| config.add("", &table))
+                .map_err(|problem| BadInput(format!("--run-config: {problem}")))?;
+        }
+        Ok(config)
+    }
+
+    /// Adds the values of `table`, and joins the keys of nested tables with dots.
+    pub(super) fn add(&mut self, prefix: &str, table: &Table) -> Result<(), String> {
+        for (key, value) in table {
+            let key = format!("{prefix}{key}");
+            let text = match value {
+                Value::Table(nested) => {
+                    self.add(&format!("{key}."), nested)?;
+                    continue;
+                }
+                Value::String(text) => serde_json::Value::from(text.as_str()).to_string(),
+                Value::Float(number) => format!("{number:?}").replace("inf", "Infinity"),
+                Value::Integer(number) => number.to_string(),
+                Value::Boolean(flag) => flag.to_string(),
+                _ => return Err(format!("{key} must be a boolean, a number or a string")),
+            };
+            self.0.insert(key, text);
+        }
+        Ok(())
+    }
+
+    /// Returns this config with the values of `overrides`, which may not add keys.
+    pub(super) fn overridden(mut self, overrides: &Self) -> Result<Self, BadInput> {
+        if let Some(key) = overrides.0.keys().find(|key| !self.0.contains_key(*key)) {
+            let known: Vec<&str> = self.0.keys().map(String::as_str).collect();
+            return Err(BadInput(format!(
+                "--run-config: the app has no key {key}; its pyproject.toml has {}",
+                if known.is_empty() { "none".into() } else { known.join(", ") }
+            )));
+        }
+        self.0.extend(overrides.0.clone());
+        Ok(self)
+    }
+
+    /// Describes each key whose value differs from that in `old`.
+    pub(super) fn changes_from(&self, old: &Self) -> Vec<String> {
+        let describe = |key: &String| {
+            let [was, now] = [old, self].map(|config| config.0.get(key).map_or("unset", String::as_str));
+            (was != now).then(|| format!("{key} is {now} instead of {was}"))
+        };
+        BTreeSet::from_iter(self.0.keys().chain(old.0.keys())).into_iter().filter_map(describe).collect()
+    }
+
+    /// Returns a JSON object for Python.
+    pub(super) fn to_json(&self) -> String {
+        let member =
+            |(key, value): (&String, _)| format!("{}:{value}", serde_json::Value::from(key.as_str()));
+        format!("{{{}}}", self.0.iter().map(member).collect::<Vec<_>>().join(","))
+    }
+}
+
+pub(super) fn read_toml(path: &Path) -> Result<Table, String> {
+    let shown = path.display();
+    let text = std::fs::read_to_string(path).map_err(|error| format!("{shown} cannot be read ({error})"))?;
+    text.parse().map_err(|error: toml::de::Error| format!("{shown} is not valid TOML ({})", error.message()))
+}
+
+/// Parses `KEY=VALUE` pairs that are separated by spaces. The values are written as in TOML.
+fn pairs(mut text: &str) -> Result<Table, String> {
+    let mut lines = String::new();
+    while let Some((key, rest)) = text.split_once('=') {
+        let quote = rest.chars().next().filter(|first| matches!(first, '"' | '\''));
+        let closed = quote.and_then(|quote| Some(rest[1..].find(quote)? + 2));
+        let (value, rest) = rest.split_at(closed.or(rest.find(char::is_whitespace)).unwrap_or(rest.len()));
+        let line = format!("{}={value}", key.trim());
+        if line.parse::<Table>().is_err() {
+            return Err(format!(
+                "{line} is invalid; write a string in quotes, as in \"name='text' rate=0.1\""
+            ));
+        }
+        (lines, text) = (format!("{lines}{line}\n"), rest);
+    }
+    if !text.trim().is_empty() {
+        return Err(format!("{} has no value; use KEY=VALUE", text.trim()));
+    }
+    lines.parse().map_err(|error: toml::de::Error| error.message().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<RunConfig, BadInput> {
+        RunConfig::parse(&[text.into()])
+    }
+
+    #[test]
+    fn values_keep_their_types_and_nested_keys_are_joined() {
+        let config = parse(r#"a=1 b=1.0 c='x = "y"' d.e=true  f=-inf g=1e-5 h="a.toml""#).unwrap();
+        let json = r#"{"a":1,"b":1.0,"c":"x = \"y\"","d.e":true,"f":-Infinity,"g":1e-5,"h":"a.toml"}"#;
+        assert_eq!(config.to_json(), json);
+    }
+
+    #[test]
+    fn what_flower_would_skip_or_reject_is_refused() {
+        for text in ["a=b", "a", "a=1 b", "a b=1", "a=[1]", "a=1 a=2", "a=", "a='é", "absent.toml"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+        let unknown = parse("a=1").unwrap().overridden(&parse("b=1").unwrap()).unwrap_err();
+        assert!(unknown.0.ends_with("no key b; its pyproject.toml has a"), "{unknown}");
+    }
+
+    #[test]
+    fn changes_name_their_keys_and_both_values() {
+        let changes = parse("a=1 b=2 c=3").unwrap().changes_from(&parse("a=1 b=2.0 d=''").unwrap());
+        assert_eq!(
+            changes,
+            ["b is 2 instead of 2.0", "c is 3 instead of unset", "d is unset instead of \"\""]
+        );
+    }
+}

@@ -1,0 +1,178 @@
+"""`checkpoint-store submit`, and jobs whose app changes, on real processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import unittest
+import zipfile
+from pathlib import Path
+
+from daemon import BINARY, wait_until
+from flower_hosts import KINDS_APP, Hosts, uninterrupted
+
+ACCEPT = ["--accept-runs", "--python", sys.executable]
+
+
+class Machines(Hosts):
+    """Hosts and trainers that accept submitted apps, with a copy of the test app in `source`."""
+
+    def __init__(self, size: int, trainers: int = 0, start: bool = True) -> None:
+        super().__init__(size, trainers, start=False)
+        self.source = Path(shutil.copytree(KINDS_APP, self.folder / "app", ignore=shutil.ignore_patterns("__pycache__")))
+        self.app, self.options = ACCEPT, [*ACCEPT, *["--no-train"] * bool(trainers)]
+        for number in range(1, trainers + 1) if start else ():
+            self.start_trainer(number)
+        self.start(*self.nodes if start else (), options=self.options)
+
+    def attempt(self, *arguments: str, node: int = 1) -> tuple[int, str]:
+        """Run the command line, and return its exit code and all its output."""
+        command = [str(BINARY), *arguments, "--url", self.url(node)]
+        ended = subprocess.run(command, cwd=self.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=240)
+        return ended.returncode, ended.stdout
+
+    def until(self, job: str, state: str, node: int = 1) -> None:
+        try:
+            wait_until(lambda: self.status(job, node)["state"] == state, f"job {job} to be {state}")
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}: {self.status(job, node)}\n{self.log()}") from None
+
+
+class SubmitTest(unittest.TestCase):
+    def test_runs_take_turns_and_survive_a_stop_and_the_loss_of_their_host(self) -> None:
+        with Machines(3, trainers=2) as machines:
+            self.assertIn("runs its ServerApp", machines.command(2, "submit", "app", "--run-config", "nodes=2 hold='hold'"))
+            self.assertRegex(machines.command(3, "submit", "app", "--run-config", "nodes=2 size=9"), "job kinds-2: .*\nit is queued")
+            # The machines run what was submitted, not what is in the folder now.
+            shutil.rmtree(machines.source)
+            machines.wait_for("call 3", count=2)
+            self.assertEqual([machines.status(job)["state"] for job in ("kinds", "kinds-2")], ["running", "queued"])
+
+            # The trainers cannot finish round 3, so the next run shows that `stop` has interrupted them.
+            self.assertIn("stopped at round 2", machines.command(1, "stop", "--job", "kinds"))
+            self.assertIn(uninterrupted(nodes=2, size=9), machines.command(1, "logs", "--job", "kinds-2", "--follow"))
+
+            machines.command(1, "resume", "--job", "kinds")
+            machines.wait_for("call 3", count=6)
+            first = machines.status("kinds")["host"]
+            machines.kill(first)
+            machines.wait_for("kinds resumes after round 2", *set(machines.nodes) - {first})
+            machines.hold.unlink()
+            self.assertIn(uninterrupted(nodes=2), machines.command(first % 3 + 1, "logs", "--job", "kinds", "--follow"))
+
+    def test_each_machine_reports_what_it_lacks_and_a_hopeless_run_frees_the_queue(self) -> None:
+        with Machines(2, trainers=1) as machines:
+            project = machines.source / "pyproject.toml"
+            project.write_text(project.read_text().replace("[project]", '[project]\ndependencies = ["flwr", "absent-package>=2"]'))
+            for role in ("server", "client"):
+                path = machines.source / f"kinds/{role}.py"
+                path.write_text(f"{path.read_text()}\nif not __import__('os').path.exists('{role}-installed'): import absent_package\n")
+            code, output = machines.attempt("submit", "app", "--run-config", "nodes=1")
+            self.assertRegex(output, r"job kinds has failed: nodes 1, 2: the app imports absent_package, .* pip install 'absent-package>=2'`")
+            self.assertEqual((code, machines.status("kinds")["state"]), (1, "failed"))
+
+            (machines.folder / "server-installed").touch()
+            self.assertIn("warning: trainer 1 does not train: the app imports absent_package", machines.command(1, "submit", "app", "--job", "second"))
+            machines.command(1, "rm", "--job", "second", "--force")
+
+            (machines.folder / "client-installed").touch()
+            machines.command(2, "resume", "--job", "kinds")
+            self.assertIn(uninterrupted(nodes=1), machines.command(1, "logs", "--job", "kinds", "--follow"))
+
+    def test_a_bundle_runs_only_where_it_is_accepted_and_changes_need_consent(self) -> None:
+        with Machines(2, start=False) as machines:
+            machines.start(1, 2)
+            self.assertRegex("%d %s" % machines.attempt("submit", "app"), "^2 error: no reachable host accepts runs")
+            machines.kill(2)
+            machines.start(2, options=ACCEPT)
+            subprocess.run([sys.executable, "-c", "from flwr.cli.app import app; app()", "build", "--app", "app"], cwd=machines.folder, check=True, capture_output=True)
+            bundle = next(machines.folder.glob("*.fab")).name
+            self.assertIn(uninterrupted(nodes=1), machines.command(1, "submit", bundle, "--run-config", "nodes=1", "--follow"))
+            self.assertEqual([path.parent.name for path in machines.folder.glob("store-*/apps")], ["store-2"])
+
+            again = ["submit", bundle, "--job", "kinds", "--run-config", "nodes=1 hold='other'"]
+            code, output = machines.attempt(*again)
+            self.assertRegex(output, 'job kinds has reached round 4, but hold is "other" instead of "". To continue it, add --accept-changes')
+            self.assertEqual((code, machines.status("kinds")["state"]), (2, "finished"))
+            self.assertIn("resumes after round 4", machines.command(1, *again, "--accept-changes", "--follow"))
+
+    def test_what_is_not_part_of_an_app_is_not_sent(self) -> None:
+        with Machines(1) as machines:
+            app, outside = machines.source, machines.folder / "outside"
+            outside.touch()
+            for name, entry in (("up.fab", "../outside"), ("absolute.fab", str(outside))):
+                with zipfile.ZipFile(machines.folder / name, "w") as bundle:
+                    bundle.writestr(entry, "text")
+            (app / "link").symlink_to(outside)
+            cases = [
+                (["up.fab"], "leaves the app's folder"),
+                (["absolute.fab"], "leaves the app's folder"),
+                (["outside"], "it is not a FAB"),
+                (["store-1"], "it has no pyproject.toml"),
+                (["app"], "link is a link, and not to a file of the app"),
+                (["app", "--exclude", "link", "--run-config", "nods=1"], "the app has no key nods"),
+            ]
+            for arguments, message in cases:
+                self.assertRegex("%d %s" % machines.attempt("submit", *arguments), f"^2 error: .*{message}")
+            self.assertEqual((machines.command(1, "jobs"), outside.read_text()), ("no jobs\n", ""))
+
+            shutil.copy(machines.folder / "cluster.toml", app)
+            for name, text in {".gitignore": "link\n*.csv\n!public.csv", ".env": "", "private.csv": "", "public.csv": ""}.items():
+                (app / name).write_text(text)
+            machines.command(1, "submit", "app", "--run-config", "nodes=1")
+            (installed,) = machines.folder.glob("store-1/apps/*")
+            self.assertEqual(sorted(path.name for path in installed.iterdir()), [".submission.json", "kinds", "public.csv", "pyproject.toml"])
+
+    @unittest.skipUnless(os.geteuid() == 0, "needs root")
+    def test_another_user_of_the_host_cannot_submit(self) -> None:
+        with Machines(1) as machines:
+            host, port = machines.url().removeprefix("http://").split(":")
+            request = r"PUT /v1/jobs/j/app?id=1 HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
+            script = f"exec 3<>/dev/tcp/{host}/{port}; printf '{request}' >&3; cat <&3"
+            answers = [subprocess.check_output(["bash", "-c", script], user=user, cwd="/", text=True) for user in (65534, 0)]
+            self.assertEqual([answer.split()[1] for answer in answers], ["403", "400"])
+
+
+class ChangeTest(unittest.TestCase):
+    def test_a_restart_with_another_config_or_other_files_waits_for_the_user(self) -> None:
+        with Machines(1, start=False) as hosts:
+            for name in ("conf.yaml", "data.csv", "result.json"):
+                (hosts.source / name).write_text("1")
+            with (hosts.source / "kinds/server.py").open("a") as server:
+                server.write("\nopen('app/result.json', 'a').write('the app has started') if __import__('os').path.exists('store-1') else None\n")
+
+            def restart(config: str) -> None:
+                hosts.start(1, options=["--flower", "app", "--python", sys.executable, "--run-config", f"nodes=1 {config}"])
+
+            (hosts.folder / "store-1").mkdir()
+            restart("hold='hold'")
+            hosts.wait_for("call 3")
+            hosts.kill(1)
+            # The app's own result is no change.
+            restart("hold='hold'")
+            hosts.wait_for("resumes after round 2")
+            hosts.kill(1)
+
+            for name in ("conf.yaml", "data.csv"):
+                (hosts.source / name).write_text("2")
+            restart("")
+            hosts.wait_for("giving up")
+            hosts.until("kinds", "failed")
+            changes = 'hold is "" instead of "hold", conf.yaml has changed, data.csv has changed. To continue it, run `checkpoint-store (.*)`'
+            (remedy,) = re.findall(changes, hosts.command(1, "jobs"))
+            hosts.command(1, "resume", "--job", "kinds")
+            hosts.wait_for("giving up", count=2)
+            self.assertEqual(hosts.rounds("kinds")[0], 2)
+            hosts.command(1, *remedy.split())
+            self.assertEqual(hosts.outcome(), uninterrupted(nodes=1))
+
+            hosts.kill(1)
+            restart("size=7")
+            hosts.wait_for("job kinds is finished. Since the job started, size is 7 instead of 6")
+
+
+if __name__ == "__main__":
+    unittest.main()
