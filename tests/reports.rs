@@ -160,6 +160,23 @@ fn copy(dir: &Path, name: &str, to: &str, file: &str, change: impl Fn(String) ->
 }
 
 #[test]
+fn the_peak_memory_of_flower_is_a_table() {
+    let dir = tempfile::tempdir().unwrap();
+    let measured = copy(dir.path(), "traffic", "measured", "trials.csv", |text| {
+        let rows = text.lines().enumerate().map(|(row, line)| match row {
+            0 => format!("{line},flower_server_app_peak_bytes,flower_superlink_peak_bytes\n"),
+            1 => format!("{line},700000000,\n"),
+            _ => format!("{line},80000000,\n"),
+        });
+        rows.collect()
+    });
+    let markdown = String::from_utf8(report(dir.path(), "out", &[&measured])["report.md"].clone()).unwrap();
+    let (_, table) = markdown.split_once("Peak memory of one process").unwrap();
+    let largest: Vec<&str> = table.lines().filter(|line| line.contains("| 700.0 MB | - | - |")).collect();
+    assert!(matches!(largest[..], [row] if row.starts_with("| raft inline")), "{table}");
+}
+
+#[test]
 fn folders_of_one_experiment_have_figures_of_their_own() {
     let dir = tempfile::tempdir().unwrap();
     let again = copy(dir.path(), "traffic", "again", "", |text| text);

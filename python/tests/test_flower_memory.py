@@ -105,7 +105,8 @@ class CopiesTest(SpoolTest):
     def test_spooled_files_are_private_nameless_and_bounded(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             for _round in range(6):
-                grid.send_and_receive([Message(RecordDict({"arrays": large_model()}), 1001, "train")])
+                # Reading `array_records` puts a reply into a reference cycle.
+                self.assertTrue(grid.send_and_receive([Message(RecordDict({"arrays": large_model()}), 1001, "train")])[0].content.array_records)
             # The two cached replies, and the last message.
             self.assertEqual([(file.st_nlink, file.st_mode & 0o077) for file in self.open_files()], [(0, 0)] * 3)
 

@@ -1,10 +1,12 @@
-//! Builds the report's summary tables: recovery time, traffic, CPU time, safety and elections.
+//! Builds the report's summary tables: recovery time, traffic, CPU time, memory, safety and elections.
+
+use std::collections::BTreeMap;
 
 use schema::rows::{Failover, Source};
 use schema::stats::{estimate, median, quantile};
 use schema::units::{show_bytes, show_ns};
 
-use super::cell::{Series, rank};
+use super::cell::{Series, rank, say, varying};
 use super::figures::{CONFIDENCE, Largest, largest};
 use super::keyvalue;
 use super::reference::Reference;
@@ -25,6 +27,7 @@ pub(super) fn tables(study: &Study, reference: &Reference) -> Vec<Table> {
         tables.extend(recovery(experiment, reference));
         tables.extend(traffic(experiment, reference));
         tables.extend(processor_time(experiment));
+        tables.extend(flower_memory(experiment));
         tables.extend(safety(experiment));
     }
     tables.extend(study.key_value.iter().map(keyvalue::table));
@@ -250,6 +253,40 @@ fn bytes_words(bytes: &[(u64, u64)], rounds: u64) -> String {
             format!("{} ({factor:.2}×)", show_bytes(replication / rounds))
         }
     }
+}
+
+fn flower_memory(experiment: &Experiment) -> Option<Table> {
+    const COLUMNS: [(&str, &str); 6] = [
+        ("ServerApp", "flower_server_app_peak_bytes"),
+        ("ClientApp", "flower_client_app_peak_bytes"),
+        ("SuperLink", "flower_superlink_peak_bytes"),
+        ("SuperNode", "flower_supernode_peak_bytes"),
+        ("SuperExec", "flower_superexec_peak_bytes"),
+        ("node", "rss_peak_bytes"),
+    ];
+    let is_measured = |trial: &&Trial| trial.completed() && trial.figure(COLUMNS[0].1).is_some();
+    let trials: Vec<&Trial> = experiment.trials.iter().filter(is_measured).collect();
+    let varied = varying(&trials);
+    let settings: Vec<&String> =
+        varied.iter().filter(|name| *name != "backend" && *name != "payload").collect();
+    let mut groups: BTreeMap<(String, String), Vec<&Trial>> = BTreeMap::new();
+    for trial in trials {
+        groups.entry((say(&trial.cell, &settings), trial.cell.store())).or_default().push(trial);
+    }
+    let row = |((setting, store), trials): ((String, String), Vec<&Trial>)| {
+        let peaks = COLUMNS.map(|(_, name)| trials.iter().filter_map(|trial| trial.figure(name)).max());
+        let label = if setting.is_empty() { store } else { format!("{store}, {setting}") };
+        [label].into_iter().chain(peaks.map(|peak| peak.map_or("-".into(), show_bytes))).collect()
+    };
+    (!groups.is_empty()).then(|| Table {
+        title: format!("Peak memory of one process ({})", experiment.name),
+        head: ["backend"].into_iter().chain(COLUMNS.map(|(title, _)| title)).map(str::to_owned).collect(),
+        rows: groups.into_iter().map(row).collect(),
+        note: "The largest of all trials. The backend none is stock Flower, whose nodes only measure. With \
+            other backends, the node replaces the SuperLink, the SuperNode and their SuperExecs. Its figure \
+            includes its store, unless that is on disk."
+            .into(),
+    })
 }
 
 fn safety(experiment: &Experiment) -> Option<Table> {

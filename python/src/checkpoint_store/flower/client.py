@@ -103,7 +103,8 @@ class Client:
         except Exception as error:
             reason, self.traceback = f"{type(error).__name__}: {error}", format_traceback(error)
             return json.dumps({"error": [compat.CLIENT_APP_RAISED_EXCEPTION, reason]}), {}
-        self._collector.after(*files.values(), *reply.files.values(), reply.state)
+        self._collector.count(*files.values(), *reply.files.values(), reply.state)
+        self._collector.collect()
         return reply.header, reply.files
 
     def _execute(self, header: Json, files: Files, state: bytes) -> tuple[str, Files, bytes]:

@@ -126,6 +126,7 @@ class Server(Grid):
 
         Any thread may call this.
         """
+        self._collector.count(*files.values())
         with self._changed:
             if message["type"] == "nodes":
                 self._set_nodes(message)
@@ -171,6 +172,9 @@ class Server(Grid):
                 files: Files = {MODEL: packer.take_file()} if sources and not is_same else {}
                 self._last_sources = sources or self._last_sources
                 self._send({"type": "send", "messages": outgoing, "same_arrays": is_same}, files)
+                self._collector.count(*files.values())
+        # The server now waits for its clients, so this delays nothing.
+        self._collector.collect()
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
@@ -286,15 +290,13 @@ class Server(Grid):
     def _write(self, server_round: int, pack: Callable[[], Files], keep: dict[str, str], forget: list[str]) -> int:
         earlier = [entry for entry in self._notes["lineage"] if entry[0] != self._token]
         self._notes["lineage"] = [*earlier, [self._token, server_round]][-_LINEAGE:]
-        self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, files := pack())
-        self._collector.after(*files.values())
+        self._send({"type": "save", "round": server_round, "keep": keep, "forget": forget}, pack())
         return int(self._await_answer()[0]["room_bytes"])
 
     def _load(self, paths: list[str]) -> Files:
         self._send({"type": "load", "paths": paths}, {})
-        files = self._await_answer()[1]
-        self._collector.after(*files.values())
-        return files
+        self._collector.collect()
+        return self._await_answer()[1]
 
     def _await_answer(self) -> tuple[Json, Files]:
         with self._changed:

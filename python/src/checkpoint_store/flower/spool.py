@@ -130,9 +130,12 @@ class Collector:
     def __init__(self) -> None:
         self._handled_bytes = 0
 
-    def after(self, *files: File) -> None:
-        """Call this when the arrays of `files` are no longer needed."""
+    def count(self, *files: File) -> None:
+        """Count `files` as handled."""
         self._handled_bytes += sum(map(len, files))
+
+    def collect(self) -> None:
+        """Free unused memory and spooled files, if that is due."""
         if self._handled_bytes >= _COLLECT_AFTER_BYTES:
             self._handled_bytes = 0
             gc.collect()
