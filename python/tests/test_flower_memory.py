@@ -188,6 +188,14 @@ class FormatTest(SpoolTest):
             for name, tensor in tensors.index(theirs)[0].items():
                 np.testing.assert_array_equal(tensor.numpy(), arrays[name].astype(arrays[name].dtype.name), strict=True)
 
+    def test_npy_files_are_stored_as_their_arrays_without_using_ast(self) -> None:
+        arrays = {dtype: Array(np.ones((2, 1, 3), dtype)) for dtype in tensors.DTYPES} | dict(model())
+        with patch("ast.parse", side_effect=SystemError):
+            packed = (packer := Packer()).pack(ArrayRecord(arrays), "")
+        for name, array in safetensors.numpy.load(file := bytes(packer.take_file())).items():
+            np.testing.assert_array_equal(array, arrays[name].numpy(), strict=True)
+        self.assertEqual(dict(Unpacker(file).unpack(packed)), arrays)
+
     def test_a_lying_reply_is_an_error_and_allocates_little(self) -> None:
         def received(file: bytes, references: int = 1) -> Message:
             arrays = {str(at): {"Array": ["float32", [1], "numpy.ndarray", ["npy", "a", "C"]]} for at in range(references)}

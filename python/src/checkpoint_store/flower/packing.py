@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from base64 import b64decode, b64encode
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -32,6 +33,11 @@ _MIN_TENSOR_BYTES = 1024
 # Enough for about 100,000 arrays. Parsing a header takes many times its size in memory.
 _MAX_REPLY_HEADER_BYTES = 16 << 20
 _METADATA_KEY = "checkpoint_store"
+_NPY_HEADER = re.compile(
+    rb"\x93NUMPY\x01\x00(?P<length>..)"
+    rb"\{'descr': '(?P<dtype>[<>|][biuf]\d)', 'fortran_order': (?P<fortran>True|False), 'shape': \((?P<shape>[\d, ]*)\), \} *\n",
+    re.DOTALL,
+)
 _RECORDS: dict[str, Any] = {kind.__name__: kind for kind in (ArrayRecord, ConfigRecord, MetricRecord, RecordDict)}
 
 
@@ -236,14 +242,14 @@ def about_of(file: File) -> Json:
 
 
 def _view_npy(data: bytes) -> NDArray[Any] | None:
-    if not data.startswith(npy.magic(1, 0)):
+    # NumPy's own parser uses `ast`. In some releases of Python 3.11 that fails if two threads use it while garbage, such as
+    # a spooled file, is finalized (CPython issue 106905). Flower's legacy API packs messages on many threads.
+    if (header := _NPY_HEADER.match(data)) is None:
         return None
-    file = io.BytesIO(data)
-    file.seek(npy.MAGIC_LEN)
     try:
-        shape, is_fortran, dtype = npy.read_array_header_1_0(file)
-        if dtype.name not in DTYPES or not dtype.isnative:
+        dtype, shape = np.dtype(header["dtype"].decode()), list(map(int, header["shape"].replace(b",", b" ").split()))
+        if dtype.name not in DTYPES or not dtype.isnative or int.from_bytes(header["length"], "little") != header.end() - header.end("length"):
             return None
-        return np.frombuffer(memoryview(data)[file.tell() :], dtype).reshape(shape, order="F" if is_fortran else "C")
-    except ValueError:
+        return np.frombuffer(memoryview(data)[header.end() :], dtype).reshape(shape, order="F" if header["fortran"] == b"True" else "C")
+    except (TypeError, ValueError):
         return None
