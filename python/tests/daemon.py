@@ -87,15 +87,19 @@ class Cluster:
 
     def start(self, *nodes: int, wait: bool = True, options: Sequence[str] = ()) -> None:
         for node in nodes:
-            own = ["--cluster", f"cluster-{node}.toml", "--node", str(node), "--store", f"store-{node}"]
+            own = ["--cluster", f"{self.folder}/cluster-{node}.toml", "--node", str(node), "--store", f"{self.folder}/store-{node}"]
             self.serve(node, *own, "--listen", self.url(node).removeprefix("http://"), *options)
         for node in nodes if wait else ():
             wait_until(functools.partial(self._is_ready, node), f"node {node} to be ready")
 
     def serve(self, name: int | str, *options: str) -> subprocess.Popen[bytes]:
         with (self.folder / f"{name}.log").open("wb") as log:
-            self._processes[name] = subprocess.Popen([BINARY, "serve", *options], cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self._processes[name] = subprocess.Popen([BINARY, "serve", *options], cwd=self.workdir(name), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         return self._processes[name]
+
+    def workdir(self, name: int | str) -> Path:
+        """The working directory of the process `name`."""
+        return self.folder
 
     def command(self, node: int, *arguments: str) -> str:
         """Run the command line against `node`, and return its output."""

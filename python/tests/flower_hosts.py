@@ -17,7 +17,7 @@ from daemon import Cluster, wait_until
 KINDS_APP = Path(__file__).with_name("kinds_app").absolute()
 sys.path.insert(0, str(KINDS_APP))
 
-from kinds import client, server  # noqa: E402
+from kinds import client, selective, server  # noqa: E402
 
 
 def config(**changes: Any) -> dict[str, Any]:
@@ -30,6 +30,10 @@ def uninterrupted(**changes: Any) -> str:
     with redirect_stdout(io.StringIO()) as output:
         Loopback(client.app, config(**changes)["nodes"], config(**changes)).run(server.app)
     return output.getvalue().splitlines()[-1]
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*") if path.is_file() and "__pycache__" not in path.parts}
 
 
 def agree(kind: str, one: str, other: str) -> bool:
@@ -51,7 +55,7 @@ class Hosts(Cluster):
         self.start(*self.nodes if start else (), wait=False, options=self.options)
 
     def start_trainer(self, number: int) -> None:
-        self.serve(f"trainer-{number}", *self.app, "--trainer", f"trainer-{number}.toml")
+        self.serve(f"trainer-{number}", *self.app, "--trainer", str(self.folder / f"trainer-{number}.toml"))
 
     def wait_for(self, pattern: str, *names: int | str, count: int = 1) -> list[str]:
         """Wait until the output has `count` matches."""

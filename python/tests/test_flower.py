@@ -319,7 +319,7 @@ class RuntimeTest(FlowerTest):
             keeper, shared = Mortal(answer, kill_at=[6]).finish(app)
         self.assertEqual((keeper.folder, shared, list(keeper.seen["rounds"]), list(keeper.seen["new"])), (Path("b"), [1, 2, 3], [2, 3], []))
         self.assertEqual(keeper.order, collections.OrderedDict((at, Best(at, Path("best"))) for at in (1, 2, 3)))
-        self.assertRegex(logs.output[0], "Keeper.lock will not survive a failover: it contains a lock")
+        self.assertRegex(logs.output[0], "Keeper.lock, if any, will not survive a failover: it contains a lock")
 
     def assert_resumes_anywhere(self, app: Callable[[Grid, Context], Any]) -> None:
         expected = (hosts := Mortal(answer)).finish(app)

@@ -11,8 +11,8 @@ on Flower's own server (the SuperLink), wrap its strategy in `Replicated`.
     tensors    the safetensors format, one tensor at a time            spool     keeps large files out of memory
     loopback   runs an app in one process, to check an untested flwr version
 
-The recorder uses `checkpoints` (their files, and the kept rounds), `effects` (what skipped calls do), `fidelity` (the
-warnings about a replay) and `legacy` (replayed rounds of Flower's legacy server).
+The recorder uses `calls` (the app's fits and calls), `checkpoints` (their files, and the kept rounds), `effects` (what
+skipped calls do), `replay` (answers for stored rounds), `replies` (stand-ins for clients) and `fidelity` (warnings).
 """
 
 from .recorder import OtherJob, RoundFailed, restore, save

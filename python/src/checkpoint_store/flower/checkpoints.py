@@ -2,27 +2,28 @@
 
 A checkpoint is a folder:
 
-    model.safetensors   the global model, under its own names
-    state.safetensors   the state of the strategy, and what else a replay needs of the calls since the last checkpoint
-    run.json            what is known about the run as a whole
-    results-N.jsonl     the journal: one line for each call that has ended, with its result but without models
-    .replay/N.*         the model and the state of the earlier checkpoint N, while the budget lasts
+    model.safetensors       the global model, under its own names
+    state.safetensors       the state of the strategy, and what else a replay needs of the calls since the last checkpoint
+    optimizer.safetensors   the part of that state that is needed only to continue the training
+    run.json                what is known about the run as a whole
+    results-N.jsonl         the journal: one line for each call that has ended, with its result but without models
+    .replay/N.*             the model and the state of the earlier checkpoint N, while the budget lasts
 """
 
 from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from typing import Any
 
 from .packing import MODEL, Files, Json, about_of
-from .spool import File
 from .state import StatePacker, StateUnpacker
 
 FORMAT = 3
 STATE = "state.safetensors"
+OPTIMIZER = "optimizer.safetensors"
 RUN = "run.json"
 # `REPLAY_FOLDER` in daemon/src/jobs/catalog.rs.
 KEPT = ".replay/"
@@ -73,32 +74,31 @@ class Checkpoints:
 
     storage: Storage
     budget_bytes: int
-    # The round of the newest checkpoint, and the journal that it had when this process started.
+    # The round of the newest checkpoint.
     round: int = 0
-    entries: dict[Key, Entry] = field(default_factory=dict)
     # What the disks can spare, as of the last checkpoint.
     room_bytes: int | None = None
-    # The size of each checkpoint that can be read, by round.
-    _sizes: dict[int, int] = field(default_factory=dict)
+    # The sizes of the files of each checkpoint that can be read, by round and name.
+    _sizes: dict[int, dict[str, int]] = field(default_factory=dict)
     _results: list[bytes] = field(default_factory=lambda: [b""])
     _open: tuple[int, Json, StateUnpacker] | None = None
 
-    def resume(self, server_round: int) -> None:
-        """Read the journal of the newest checkpoint, which is that of `server_round`."""
+    def resume(self, server_round: int) -> dict[Key, Entry]:
+        """Continue after the newest checkpoint, which is that of `server_round`. Returns its journal."""
         self.round, sizes, texts = server_round, self.storage.sizes, self.storage.texts
         kept = {int(path.removeprefix(KEPT).partition(".")[0]) for path in sizes if path.startswith(KEPT) and path.endswith(MODEL)}
         for at in sorted({*kept, server_round}):
-            if all(path in sizes for path in self._paths(at)):
-                self._sizes[at] = _on_disk(sizes[path] for path in self._paths(at))
+            self._sizes[at] = {name: sizes[self._path(at, name)] for name in (MODEL, STATE, OPTIMIZER) if self._path(at, name) in sizes}
         self._results = [bytes(texts[f"results-{index}.jsonl"]) for index in range(sum(path.startswith("results-") for path in texts))] or [b""]
-        unstored: list[Entry] = []
+        entries, unstored = dict[Key, Entry](), list[Entry]()
         for line in (json.loads(line) for file in self._results for line in file.splitlines()):
             if isinstance(line, int):
                 while unstored:
                     unstored.pop().checkpoint = line
             else:
                 unstored.append(Entry(line[4]))
-                self.entries[line[0], line[1], line[2], line[3]] = unstored[-1]
+                entries[line[0], line[1], line[2], line[3]] = unstored[-1]
+        return entries
 
     def has(self, server_round: int) -> bool:
         """Return whether the checkpoint of `server_round` can be read."""
@@ -108,14 +108,14 @@ class Checkpoints:
         """Return the description and the tensors of a checkpoint. Only the last one that was read is held."""
         if self._open is None or self._open[0] != server_round:
             self._open = None
-            paths = self._paths(server_round)
-            files = self.storage.load(paths)
-            self._open = server_round, about_of(files[paths[1]]), StateUnpacker(*files.values())
+            files = self.storage.load([self._path(server_round, name) for name in self._sizes[server_round]])
+            about = {key: value for path, file in files.items() if not path.endswith(MODEL) for key, value in about_of(file).items()}
+            self._open = server_round, about, StateUnpacker(*files.values())
         return self._open[1:]
 
-    def end_replay(self) -> None:
+    def release(self) -> None:
         """Free what was read."""
-        self._open, self.entries, self.storage.texts = None, {}, {}
+        self._open, self.storage.texts = None, {}
 
     def add(self, key: Key, **values: Any) -> None:
         """Add a call to the journal. Raises `TypeError` if a value cannot be stored."""
@@ -125,28 +125,32 @@ class Checkpoints:
             details["file"] = b64encode(bytes(packer.take_file())).decode()
         self._append([*key, details])
 
-    def write(self, server_round: int, run: Callable[[], Json], model: File, state: File, needed: Container[int], final: Container[int]) -> list[int]:
+    def supersede_optimizer(self) -> None:
+        """Do not keep the optimizer's state of the newest checkpoint, because the next one has its successor."""
+        self._sizes.get(self.round, {}).pop(OPTIMIZER, None)
+
+    def write(self, server_round: int, run: Callable[[], Json], files: Files, needed: Container[int], final: Container[int]) -> list[int]:
         """Store a checkpoint, and return the earlier rounds that are no longer kept.
 
         The oldest rounds are dropped first, but those in `final` last, and those in `needed` never.
         """
         limit = min(self.budget_bytes, self.budget_bytes if self.room_bytes is None else self.room_bytes)
-        used, dropped = sum(self._sizes.values()), []
+        used, dropped, forget = sum(map(_on_disk, self._sizes.values())), [], list[str]()
         if used > limit:
             for at in sorted((at for at in self._sizes if at not in needed), key=lambda at: (at in final, at)):
                 if used > limit * (1 if at in final else _USED_AFTER_DROP):
-                    used -= self._sizes.pop(at)
+                    used -= _on_disk(sizes := self._sizes.pop(at))
                     dropped.append(at)
-        keep = {name: _kept(self.round, name) for name in (MODEL, STATE) if self.has(self.round)}
-        forget = [_kept(at, name) for at in dropped if at != self.round for name in (MODEL, STATE)]
+                    forget += (_kept(at, name) for name in sizes if at != self.round)
+        keep = {name: _kept(self.round, name) for name in self._sizes.get(self.round, ())}
         self._append(server_round)
 
         def pack() -> Files:
             about = json.dumps({"format": FORMAT, "round": server_round, **run()}, separators=(",", ":")).encode()
-            return {MODEL: model, STATE: state, **{f"results-{index}.jsonl": file for index, file in enumerate(self._results)}, RUN: about}
+            return {**files, **{f"results-{index}.jsonl": file for index, file in enumerate(self._results)}, RUN: about}
 
         self.room_bytes = self.storage.save(server_round, pack, keep, forget)
-        self.round, self._sizes[server_round] = server_round, _on_disk([len(model), len(state)])
+        self.round, self._sizes[server_round] = server_round, {name: len(file) for name, file in files.items()}
         return dropped
 
     def _append(self, line: Json) -> None:
@@ -154,13 +158,13 @@ class Checkpoints:
             self._results.append(b"")
         self._results[-1] += json.dumps(line, separators=(",", ":")).encode() + b"\n"
 
-    def _paths(self, server_round: int) -> list[str]:
-        return [name if server_round == self.round else _kept(server_round, name) for name in (MODEL, STATE)]
+    def _path(self, server_round: int, name: str) -> str:
+        return name if server_round == self.round else _kept(server_round, name)
 
 
 def _kept(server_round: int, name: str) -> str:
     return f"{KEPT}{server_round}.{name}"
 
 
-def _on_disk(sizes: Iterable[int]) -> int:
-    return sum(-(-size // _PAGE_BYTES) * _PAGE_BYTES for size in sizes)
+def _on_disk(sizes: dict[str, int]) -> int:
+    return sum(-(-size // _PAGE_BYTES) * _PAGE_BYTES for size in sizes.values())

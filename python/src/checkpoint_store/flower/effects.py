@@ -8,12 +8,13 @@ import inspect
 import itertools
 import linecache
 import os
+import re
 import stat
 import sys
 import threading
 import time
 import types
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Container, Iterator, MutableMapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,8 @@ _MAX_LOGGED_BYTES = 64 * 1024
 _TICK_NS = 10_000_000
 _CODE = (types.FunctionType, types.ModuleType, type, property)
 _CACHES = {"__pycache__", ".cache", ".config"}
+
+Snapshot = tuple[Container[str], dict[str, Any]]
 
 _file_listeners: list[Callable[[str, int], None]] = []
 
@@ -82,16 +85,17 @@ class Variables(MutableMapping[str, Any]):
                 self._changed.pop(name, None)
         self._cells |= cells
 
-    @contextmanager
-    def watching(self) -> Iterator[None]:
-        """Note the variables that the block changes."""
-        scopes, before = _scopes(len(sys.modules)), self._fingerprints()
-        try:
-            yield
-        finally:
-            # The globals of a module that the block has imported are not its work.
-            changed = (name for name, now in self._fingerprints().items() if before.get(name) != now)
-            self._changed |= {name: None for name in changed if name in self._cells or name.rpartition(".")[0] in scopes}
+    def fingerprints(self) -> Snapshot:
+        """Return the names of the app's modules and classes, and the `fingerprint()` of each variable."""
+        values, scopes = {name: self[name] for name in self._cells if name in self}, _scopes(len(sys.modules))
+        for name, scope in scopes.items():
+            values |= {f"{name}.{key}": value for key, value in list(vars(scope).items()) if key[:2] != "__" and not issubclass(type(value), _CODE)}
+        return scopes, {name: fingerprint(value) for name, value in values.items() if not is_stateless(value)}
+
+    def note_changes(self, before: Snapshot) -> None:
+        """Store from now on the variables that have changed since `before`, except those of newly imported modules."""
+        changed = (name for name, now in self.fingerprints()[1].items() if before[1].get(name) != now)
+        self._changed |= {name: None for name in changed if name in self._cells or name.rpartition(".")[0] in before[0]}
 
     def __getitem__(self, name: str) -> Any:
         try:
@@ -117,12 +121,6 @@ class Variables(MutableMapping[str, Any]):
             return self._cells[name], "cell_contents"
         scope, _, attribute = name.rpartition(".")
         return _scopes(len(sys.modules))[scope], attribute
-
-    def _fingerprints(self) -> dict[str, Any]:
-        values = {name: self[name] for name in self._cells if name in self}
-        for name, scope in _scopes(len(sys.modules)).items():
-            values |= {f"{name}.{key}": value for key, value in list(vars(scope).items()) if key[:2] != "__" and not issubclass(type(value), _CODE)}
-        return {name: fingerprint(value) for name, value in values.items() if not is_stateless(value)}
 
 
 @functools.lru_cache(maxsize=1)
@@ -246,6 +244,13 @@ def _modified_files(since_ns: int, max_bytes: int) -> Iterator[str]:
             status = entry.stat()
             if entry.is_file() and status.st_mtime_ns >= since_ns and max_bytes // 100 < status.st_size <= max_bytes and not _is_output(status):
                 yield os.path.abspath(entry.path)
+
+
+@functools.cache
+def is_mentioned(name: str) -> bool:
+    """Return whether the app's source code has the word `name`."""
+    files = (vars(scope).get("__file__", "") for scope in _scopes(len(sys.modules)).values())
+    return any(re.search(rf"\b{name}\b", "".join(linecache.getlines(file))) for file in files)
 
 
 def place_of(code: types.CodeType) -> str:

@@ -11,38 +11,33 @@ A *fit* is one call of a strategy's `start()`, or one run of Flower's legacy API
 
 from __future__ import annotations
 
-import copy
 import functools
 import hashlib
 import inspect
 import json
-import logging
-import math
-import os
 import random
 import sys
 import weakref
-import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from types import FrameType
 from typing import Any, TypeVar
 
-import flwr
 from flwr.app import ArrayRecord, Context
 from flwr.common import Parameters
 from flwr.server.strategy import Strategy as LegacyStrategy
 
 from ..errors import Refused, StoreError
-from . import compat, effects, fidelity, legacy
-from .checkpoints import FORMAT, RUN, STATE, Checkpoints, Entry, Key, Storage
+from . import effects, fidelity
+from .calls import Call, Fit, checksum_of, copy_of, sort_replies
+from .checkpoints import FORMAT, OPTIMIZER, RUN, STATE, Checkpoints, Key, Storage
 from .fidelity import Fidelity
 from .fidelity import log as log
-from .packing import Json
-from .spool import File
-from .state import Generators, StatePacker, StateUnpacker, Tracker, pack_error, unpack_error
+from .packing import MODEL, Files, Json
+from .replay import Options, Replay
+from .replies import SortedClients, describe_replies, replay_workflow, stand_ins
+from .state import OPTIMIZER_ATTRIBUTES, Generators, StatePacker, Tracker, pack_error
 
 _T = TypeVar("_T")
 
@@ -53,22 +48,10 @@ METHODS = frozenset(
 # The entries of `Context.state` in which Flower's legacy workflows keep the model and the round number. They
 # are not saved with the rest of that state, because the replay rebuilds them.
 _WORKFLOW_RECORDS = ("parameters", "config")
-# Two evaluations agree within this relative error, which allows for the rounding of another processor.
-_TOLERANCE = 1e-4
 
 # The recorder of the ServerApp that is running in this process under `checkpoint-store serve --flower`, or
 # None.
 active: Recorder | None = None
-
-
-@dataclass(frozen=True)
-class Options:
-    """How rounds are replayed, and the names under which the user knows these options."""
-
-    budget_bytes: int
-    is_fast: bool
-    budget_name: str = "--replay-budget"
-    faithful_name: str = "--replay faithful"
 
 
 class OtherJob(Refused):
@@ -82,64 +65,6 @@ class RoundFailed(StoreError):
         super().__init__(reason)
         self.is_app_fault = is_app_fault
         self.clients = clients
-
-
-@dataclass
-class _Fit:
-    """A series of consecutive rounds of one strategy: one `start()` call, or one run of the legacy API."""
-
-    index: int
-    name: str
-    strategy: Callable[[], Any]
-    is_legacy: bool
-    tracker: Tracker | None = None
-    round: int = 0
-    # How often each method was called in `round`.
-    calls: Counter[str] = field(default_factory=Counter)
-    # The first checkpoint after the last aggregation.
-    checkpoint: int = 0
-    # The model that the clients are training. It is stored if the aggregation returns none.
-    model: Any = None
-    # Number of messages sent in a round that is not aggregated yet.
-    awaited: int = 0
-    has_initial_model: bool = False
-    has_ended: bool = False
-    # Whether the app's own code receives the results of a legacy round.
-    has_own_server: bool = False
-    # The strategy's changed scalar attributes, such as an early-stop flag. They outlast the kept rounds.
-    flags: Json = None
-    # `is_replayed`: the training of `round` was replayed. `is_exact`: the app has the model that it had originally.
-    is_replayed: bool = False
-    is_exact: bool = True
-
-    def next_key(self, name: str) -> Key:
-        self.calls[name] += 1
-        return self.index, self.round, name, self.calls[name] - 1
-
-
-@dataclass
-class _Call:
-    """An intercepted call of a strategy's method.
-
-    Arguments are looked up by position as well as by name, because a subclass may rename the parameters.
-    """
-
-    name: str
-    method: Callable[..., Any]
-    args: list[Any]
-    kwargs: dict[str, Any]
-
-    def _key(self, position: int, names: tuple[str, ...]) -> str:
-        return next((name for name in names if name in self.kwargs), None) or list(self.kwargs)[position - len(self.args)]
-
-    def get(self, position: int, *names: str) -> Any:
-        return self.args[position] if position < len(self.args) else self.kwargs[self._key(position, names)]
-
-    def set(self, value: Any, position: int, *names: str) -> None:
-        if position < len(self.args):
-            self.args[position] = value
-        else:
-            self.kwargs[self._key(position, names)] = value
 
 
 class Recorder:
@@ -171,25 +96,26 @@ class Recorder:
         self._shared = Tracker(self._warn)
         self._shared.add_mapping("variable", self._variables)
         self._generators: Generators | None = None
-        self._fits: list[_Fit] = []
-        self._current: _Fit | None = None
+        self._fits: list[Fit] = []
+        self._current: Fit | None = None
         self._round = 0
         self._origin: Json = None
         self._deferred: set[int] = set()
-        self._in_start = self._in_call = self._is_manual = False
+        # The fits whose state is in the newest checkpoint.
+        self._last_trained: set[int] = set()
+        self._in_start = self._in_call = self._in_skipped_call = self._is_manual = False
+        self._last_node_ids: tuple[Key, list[int]] | None = None
         self._sampling_seed: bytes | None = None
         self._warned: set[str] = set()
         # What the next checkpoint stores besides the state: models, and the changes that calls have made.
         self._unstored: dict[str, Any] = {}
-        # The model that stands in for rounds that were not kept, and the call that returned it.
-        self._substitute: tuple[Key, Any] | None = None
-        self._until_resumed = ExitStack()
-        # The content of run.json while its rounds are being replayed, and None otherwise.
-        self._saved: Json = self._read_run(storage)
-        self._fidelity = Fidelity(self._saved["foreseen"] if self._saved else {})
-        if self._saved is not None:
-            rounds = range(1, self.stored_round + 1)
-            self._until_resumed.callback(effects.on_repeated_appends(lambda path: self._fidelity.report(fidelity.APPENDS.format(path=path), rounds)))
+        run = self._read_run(storage)
+        self._fidelity = Fidelity(run["foreseen"] if run else {})
+        # None once the stored rounds have been replayed.
+        self._replay: Replay | None = None
+        if run:
+            self.notes = run["notes"]
+            self._replay = Replay(run, self._checkpoints, options, self._fidelity, self._shared, self._run, lambda *given: self.on_result(*given))
 
     @property
     def stored_round(self) -> int:
@@ -208,23 +134,38 @@ class Recorder:
     def close(self) -> None:
         """Call this when the app has returned. Raises `OtherJob` if it returned before the checkpoint's round."""
         self._check_previous_round()
-        if self._saved is not None:
+        if self._replay is not None:
             raise self._other_job(f"the app ends after round {self._round}")
 
     def abandon(self) -> None:
         """Undo what a replay has changed in this process. Call this when the app has exited, even if it failed."""
-        self._until_resumed.close()
+        if self._replay is not None:
+            self._replay.close()
 
     def on_message(self) -> None:
         """Call this from the `Grid` for each message that the app sends."""
-        if self._saved is not None and self._round:
+        if self._replay is not None and self._round:
             self._fidelity.find(fidelity.SENDS_MESSAGES, self._round)
-        elif self._saved is None and self._round and not self._in_call:
+        elif self._replay is None and self._round and not self._in_call:
             caller = sys._getframe(1)
             while caller.f_back and caller.f_globals.get("__package__") == __package__:
                 caller = caller.f_back
             if caller.f_code.co_name in effects.GRID_METHODS and effects.is_app_code(caller.f_code.co_filename):
                 self._foresee(fidelity.READS_MESSAGES.format(place=effects.place_of(caller.f_code)))
+
+    def on_node_ids(self, node_ids: list[int]) -> list[int]:
+        """Return what `Grid.get_node_ids()` should return if `node_ids` are available. A replayed round has its former nodes."""
+        fit = self._current
+        if fit is None or fit.has_ended or self._is_manual or self._in_skipped_call:
+            return node_ids
+        key = fit.index, fit.round, "get_node_ids", 0
+        if self._replay is not None:
+            return entry.get("result") if (entry := self._replay.entries.get(key)) else node_ids
+        # The last answer of a round counts, because the app may be waiting for nodes.
+        if self._last_node_ids != (key, node_ids):
+            self._last_node_ids = key, list(node_ids)
+            self._checkpoints.add(key, result=node_ids)
+        return node_ids
 
     def wrap(self, strategy: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return a wrapper that records or replays calls of `method`, the attribute `name` of `strategy`.
@@ -237,7 +178,7 @@ class Recorder:
             is_unrelated = name in ("start", "initialize_parameters", "evaluate") and isinstance(strategy, LegacyStrategy) == (name == "start")
             if self._in_call or self._is_manual or is_unrelated:
                 return method(*args, **kwargs)
-            call = _Call(name, method, list(args), kwargs)
+            call = Call(name, method, list(args), kwargs)
             if name == "start":
                 return self._start(strategy, call)
             if name == "initialize_parameters":
@@ -252,9 +193,9 @@ class Recorder:
                 return self._configure_evaluate(fit, call, sys._getframe(1))
             if name == "evaluate":
                 return self._evaluate(fit, call)
-            if self._saved is not None:
-                return self._skip(fit, name).get("result")
-            return self._record(fit, name, call, replies=_sort_replies(fit, call))
+            if self._replay is not None:
+                return self._replay.aggregate_evaluate(fit, call)
+            return self._record(fit, name, call, replies=sort_replies(fit, call))
 
         return intercepted
 
@@ -264,13 +205,13 @@ class Recorder:
         """Implement the module-level `restore()`: return the last saved round and its value."""
         self._is_manual = True
         self._generators = self._generators or Generators()
-        if self._saved is None:
+        if self._replay is None:
             return self.stored_round, value
-        if "fits" in self._saved:
+        if "fits" in self._replay.run:
             raise self._other_job("it was not written by save()")
         about, unpacker = self._checkpoints.read(self.stored_round)
-        value = unpacker.unpack(about[0], value)
-        self._resume()
+        value = unpacker.unpack(about["value"], value)
+        self._resume(self._replay)
         return self.stored_round, value
 
     def save(self, server_round: int, value: Any) -> None:
@@ -284,17 +225,17 @@ class Recorder:
             raise Refused(f"save({server_round}, ...): the value contains {error}; implement state_dict() and load_state_dict() on it") from None
         # Such a loop is not replayed, so it needs no earlier rounds.
         self._checkpoints.budget_bytes = 0
-        self._store(server_round, {}, packer.take_file(), packer.take_file([packed]))
+        self._store(server_round, {}, {MODEL: packer.take_file(), STATE: packer.take_file({"value": packed})})
 
     # The intercepted methods.
 
-    def _start(self, strategy: Any, call: _Call) -> Any:
+    def _start(self, strategy: Any, call: Call) -> Any:
         with suppress(TypeError):
             bound = inspect.signature(call.method).bind(*call.args, **call.kwargs)
             for arguments in (bound.arguments, bound.arguments.get("kwargs", {})):
                 if callable(arguments.get("evaluate_fn")):
                     arguments["evaluate_fn"] = self._wrap_evaluation(arguments["evaluate_fn"])
-            call = _Call(call.name, call.method, list(bound.args), bound.kwargs)
+            call = Call(call.name, call.method, list(bound.args), bound.kwargs)
         if self._in_start:
             return call.method(*call.args, **call.kwargs)
         fit = self._begin(strategy)
@@ -313,38 +254,34 @@ class Recorder:
             if self._in_call or self._is_manual or self._current is None:
                 return evaluate_fn(*args, **kwargs)
             self._track(self._current)
-            return self._evaluate(self._current, _Call("evaluate_fn", evaluate_fn, list(args), kwargs))
+            return self._evaluate(self._current, Call("evaluate_fn", evaluate_fn, list(args), kwargs))
 
         return intercepted
 
-    def _initialize(self, fit: _Fit, call: _Call) -> Any:
+    def _initialize(self, fit: Fit, call: Call) -> Any:
         self._track(fit)
-        if self._saved is None:
+        if self._replay is None:
             model = self._run(call)
             self._note_initial_model(fit, model)
             return model
         # Return the model even if a client has provided it, because a replay has no clients.
         fit.has_initial_model = True
-        return self._stored_model(fit, fit.next_key("initial"))
+        return self._replay.model(fit, fit.take_key("initial"))
 
-    def _note_initial_model(self, fit: _Fit, model: Any) -> None:
-        """Store the model from which a fit starts. In a replay, put it into `model`, which the app may have drawn at random."""
+    def _note_initial_model(self, fit: Fit, model: Any) -> None:
+        """Store or replay the model from which a fit starts."""
         if fit.has_initial_model or not isinstance(model, (ArrayRecord, Parameters)):
             return
-        fit.has_initial_model, key = True, fit.next_key("initial")
+        fit.has_initial_model, key = True, fit.take_key("initial")
         if not fit.index and isinstance(model, ArrayRecord):
             self._check_origin(model)
-        if self._saved is None:
-            self._checkpoints.add(key, checksum=_checksum(model))
-            self._unstored[repr(key)] = _copy_of(model)
-        elif (entry := self._checkpoints.entries.get(key)) and entry.get("checksum") != _checksum(model):
-            fit.is_exact = self._checkpoints.has(entry.checkpoint)
-            if fit.is_exact and isinstance(model, ArrayRecord):
-                original = self._stored_model(fit, key)
-                model.clear()
-                model.update(original)
+        if self._replay is None:
+            self._checkpoints.add(key, checksum=checksum_of(model))
+            self._unstored[repr(key)] = copy_of(model)
+        else:
+            self._replay.correct_initial_model(fit, key, model)
 
-    def _configure_train(self, strategy: Any, call: _Call, caller: FrameType) -> list[Any]:
+    def _configure_train(self, strategy: Any, call: Call, caller: FrameType) -> list[Any]:
         fit, server_round, model = self._fit_of(strategy), call.get(0, "server_round"), call.get(1, "arrays", "parameters")
         if fit.round and server_round <= fit.round:
             fit = self._begin(strategy)
@@ -353,36 +290,44 @@ class Recorder:
             tracker.add_mapping("train_config", call.get(2, "config"))
         self._note_initial_model(fit, model)
         self._round += 1
-        fit.round, fit.calls, fit.is_replayed = server_round, Counter(), self._saved is not None
-        if not fit.is_replayed:
+        fit.round, fit.job_round, fit.calls, fit.is_replayed = server_round, self._round, Counter(), self._replay is not None
+        if self._replay is None:
             self.errors.clear()
-            fit.model = _copy_of(model)
-            messages = self._sample(fit, call, caller, "train", checksum=_checksum(model))
+            fit.model = copy_of(model)
+            messages = self._sample(fit, call, caller, "train", checksum=checksum_of(model))
             fit.awaited = len(messages)
             return messages
-        last_round = self._saved["fits"][fit.index]["round"]
+        last_round = self._replay.run["fits"][fit.index]["round"]
         if fit.round > last_round or self._round > self.stored_round:
             raise self._other_job(f"its {fit.name} ended after round {last_round}, but the app's ends after a different round")
-        if self._skip(fit, "configure_train").get("checksum") != _checksum(model) and fit.is_exact:
-            self._fidelity.find(fidelity.OTHER_MODEL, self._round)
-        return self._replay_legacy(fit, "aggregate_train", model)
+        self._replay.configure_train(fit, model)
+        return self._no_messages(fit, self._replay, "aggregate_train", model)
 
-    def _configure_evaluate(self, fit: _Fit, call: _Call, caller: FrameType) -> list[Any]:
+    def _configure_evaluate(self, fit: Fit, call: Call, caller: FrameType) -> list[Any]:
         if not fit.is_legacy:
             self._track(fit).add_mapping("evaluate_config", call.get(2, "config"))
-        if self._saved is None:
+        if self._replay is None:
             return self._sample(fit, call, caller, "evaluate")
-        self._skip(fit, "configure_evaluate")
-        return self._replay_legacy(fit, "aggregate_evaluate", call.get(1, "arrays", "parameters"))
+        self._replay.skip(fit, "configure_evaluate")
+        return self._no_messages(fit, self._replay, "aggregate_evaluate", call.get(1, "arrays", "parameters"))
 
-    def _sample(self, fit: _Fit, call: _Call, caller: FrameType, phase: str, **details: Any) -> list[Any]:
+    def _no_messages(self, fit: Fit, replay: Replay, name: str, model: Any) -> list[Any]:
+        """Return the result of a skipped `configure_*` method, such that the app gets that of the method `name`."""
+        if not fit.is_legacy or (entry := replay.entries.get(fit.key(name))) is None:
+            return []
+        if self.workflow is None or self.workflow.strategy is not fit.strategy():
+            return stand_ins(entry.get("replies"), model, trains=name == "aggregate_train")
+        replay_workflow(self.workflow, fit.round, trains=name == "aggregate_train")
+        return []
+
+    def _sample(self, fit: Fit, call: Call, caller: FrameType, phase: str, **details: Any) -> list[Any]:
         """Call the strategy's `configure_*` method with `random` seeded from the round number.
 
         An app that sets its own seed then samples the same clients after a failover as it would have without one.
         """
         if fit.is_legacy:
             if type(getattr(manager := call.get(2, "client_manager"), "clients", None)) is dict:
-                manager.clients = legacy.SortedClients(manager.clients)
+                manager.clients = SortedClients(manager.clients)
             # `Server.fit()` receives the results from `Server.fit_round()`, which calls the strategy.
             codes = [frame.f_code for frame in (caller, caller.f_back) if frame]
             place = next((effects.place_of(code) for code in codes if effects.is_app_code(code.co_filename)), None)
@@ -396,23 +341,29 @@ class Recorder:
         with _seeded(repr((self._sampling_seed, self._round, phase, self.failures if phase == "train" else 0))):
             return list(self._record(fit, f"configure_{phase}", call, **details) or ())
 
-    def _aggregate_train(self, fit: _Fit, call: _Call) -> Any:
+    def _aggregate_train(self, fit: Fit, call: Call) -> Any:
+        if (replay := self._replay) is not None:
+            if not fit.is_replayed:
+                raise self._other_job("the app aggregates a round that it has not configured")
+            aggregate = replay.aggregate_train(fit)
+            if replay.is_over:
+                self._resume(replay)
+            return aggregate
         if fit.is_replayed:
-            return self._replay_aggregate(fit)
-        if self._saved is not None:
-            raise self._other_job("the app aggregates a round that it has not configured")
-        replies = _sort_replies(fit, call)
+            self._fidelity.report(fidelity.OTHER_CALLS.format(method=call.name), [fit.job_round])
+            return None, None
+        replies = sort_replies(fit, call)
         if not fit.is_legacy:
             for reply in filter(lambda reply: reply.has_error(), replies):
                 self.errors.setdefault(reply.metadata.src_node_id, (reply.error.reason, True))
         if fit.awaited and not any(fit.is_legacy or reply.has_content() for reply in replies):
             raise self._round_failed(fit)
-        fit.awaited, key = 0, (fit.index, fit.round, "aggregate_train", fit.calls["aggregate_train"])
+        fit.awaited, key = 0, fit.key("aggregate_train")
         aggregate = self._record(fit, "aggregate_train", call, replies=replies)
         model, fit.model = aggregate[0] or fit.model, None
         # Rounds that no strategy has configured are not counted, and so never stored.
         if self._round:
-            fit.checkpoint, self._unstored[repr(key)] = 0, _copy_of(aggregate[0])
+            fit.checkpoint, self._unstored[repr(key)] = 0, copy_of(aggregate[0])
         # If another strategy is in the middle of a round, postpone the checkpoint. Postpone it only once per
         # fit, because the other strategy may never finish its round.
         if fit.index not in self._deferred and any(other.awaited and not other.has_ended for other in self._fits):
@@ -422,63 +373,48 @@ class Recorder:
             self._checkpoint(key, model)
         return aggregate
 
-    def _evaluate(self, fit: _Fit, call: _Call) -> Any:
+    def _evaluate(self, fit: Fit, call: Call) -> Any:
         if fit.is_legacy and not fit.round:
             self._note_initial_model(fit, call.get(1, "parameters"))
-        if self._saved is None:
-            return self._record(fit, "evaluate", call)
-        if self._options.is_fast or not fit.is_exact:
-            return self._skip(fit, "evaluate").get("result")
-        entry = self._checkpoints.entries.get(fit.next_key("evaluate"))
-        result = self._run(call)
-        if entry is None or entry.get("is_unstorable"):
-            return result
-        recorded = entry.get("result")
-        self.on_result(self._round, "evaluate", recorded)
-        if differences := ["an exception"] if entry.get("raised") else list(_differences(recorded, result, "the result")):
-            self._fidelity.find(fidelity.OTHER_EVALUATION, self._round, differences)
-            # The earlier outcome makes the app's loop take the same course again.
-            if raised := entry.get("raised"):
-                raise unpack_error(raised)
-        return recorded
+        return self._record(fit, "evaluate", call) if self._replay is None else self._replay.evaluate(fit, call)
 
-    def _run(self, call: _Call) -> Any:
-        self._in_call = True
+    def _run(self, call: Call) -> Any:
+        self._in_call, self._in_skipped_call = True, not call.name.startswith("evaluate")
         try:
             result = call.method(*call.args, **call.kwargs)
             return list(result) if isinstance(result, Iterator) else result
         finally:
-            self._in_call = False
+            self._in_call = self._in_skipped_call = False
 
     # Fits.
 
-    def _begin(self, strategy: Any) -> _Fit:
-        fit = _Fit(len(self._fits), type(strategy).__name__, weakref.ref(strategy), isinstance(strategy, LegacyStrategy))
+    def _begin(self, strategy: Any) -> Fit:
+        fit = Fit(len(self._fits), type(strategy).__name__, weakref.ref(strategy), isinstance(strategy, LegacyStrategy), job_round=self._round)
         if (previous := self._last_fit(strategy)) is not None:
             fit.tracker, previous.has_ended = previous.tracker, True
         # Free the state of the strategies that cannot train again in their fit.
         for other in self._fits:
             if other.tracker is not None and (other is previous or other.strategy() is None):
-                other.flags, other.tracker, other.has_ended = other.tracker.pack_flags(other.name), None, True
-        if self._saved is not None:
-            saved = self._saved.get("fits", [])[fit.index : fit.index + 1]
+                other.flags, other.tracker, other.has_ended = other.pack_flags(), None, True
+        if self._replay is not None:
+            saved = self._replay.run.get("fits", [])[fit.index : fit.index + 1]
             if not saved or saved[0]["name"] != fit.name:
                 raise self._other_job(f"it has {saved[0]['name'] if saved else 'no strategy'} where the app has {fit.name}")
             if not self._fits:
-                self._begin_replay()
+                self._replay.begin()
         self._fits.append(fit)
         self._current = fit
         return fit
 
-    def _last_fit(self, strategy: Any) -> _Fit | None:
+    def _last_fit(self, strategy: Any) -> Fit | None:
         return next((fit for fit in reversed(self._fits) if fit.strategy() is strategy), None)
 
-    def _fit_of(self, strategy: Any) -> _Fit:
+    def _fit_of(self, strategy: Any) -> Fit:
         self._current = self._last_fit(strategy) or self._begin(strategy)
         self._track(self._current)
         return self._current
 
-    def _track(self, fit: _Fit) -> Tracker:
+    def _track(self, fit: Fit) -> Tracker:
         """Return the tracker of the strategy's attributes, creating it on first use.
 
         Tracking starts with the first round, because attributes that a custom `start()` sets before then are
@@ -501,19 +437,19 @@ class Recorder:
         The arrays of later rounds are not compared: averaging changes dtypes, and tree models grow.
         """
         self._origin = hashlib.sha256(repr([(name, tuple(array.shape)) for name, array in model.items()]).encode()).hexdigest()[:16]
-        if self._saved is not None and self._saved["origin"] != self._origin:
+        if self._replay is not None and self._replay.run["origin"] != self._origin:
             raise self._other_job("its initial arrays had other names or shapes")
 
     def _check_previous_round(self) -> None:
         fit = self._current
-        if fit and self._saved is not None and self._saved["last"][:2] == [fit.index, fit.round] and len(self._saved["fits"]) == 1:
+        if fit and self._replay is not None and self._replay.run["last"][:2] == [fit.index, fit.round] and len(self._replay.run["fits"]) == 1:
             raise self._other_job("the app does not aggregate a round without messages; use restore() and save()")
         # Fail if the previous round sent messages but was never aggregated. Flower's secure aggregation
         # (SecAgg+) silently skips the aggregation if too many clients fail.
         if fit and fit.is_legacy and fit.awaited and self.errors:
             raise self._round_failed(fit)
 
-    def _round_failed(self, fit: _Fit) -> RoundFailed:
+    def _round_failed(self, fit: Fit) -> RoundFailed:
         errors = sorted(self.errors.items(), key=lambda entry: (not entry[1][1], entry[0]))
         reason, is_app_fault = errors[0][1] if errors else ("none has replied in time", True)
         return RoundFailed(f"round {self._round} has no result from its clients: {reason}", is_app_fault, fit.awaited)
@@ -535,20 +471,26 @@ class Recorder:
 
     # Recording.
 
-    def _record(self, fit: _Fit, name: str, call: _Call, replies: list[Any] | None = None, **details: Any) -> Any:
+    def _record(self, fit: Fit, name: str, call: Call, replies: list[Any] | None = None, **details: Any) -> Any:
         """Run `call`, and add its outcome and `details` to the journal, under the method `name`."""
-        key = fit.next_key(name)
-        if replies is not None and fit.has_own_server:
-            details["replies"] = legacy.describe(replies)
+        key = fit.take_key(name)
+        described = describe_replies(replies or [], fit.is_legacy) if fit.has_own_server or name == "aggregate_evaluate" else None
         try:
-            with self._watching(fit, key, call.name):
+            with self._watching(fit, key, call.name) as files:
                 result = self._run(call)
         except Exception as error:
             # The exception reaches a checkpoint only if the app catches it and continues, as after an early stop.
             self._checkpoints.add(key, raised=pack_error(error), **details)
             raise
+        if files and name == "aggregate_evaluate" and described is not None:
+            # These replies are small, so a replay can run the call again, and it writes its files on the new host.
+            details["failures"] = len(call.get(2, "failures")) if fit.is_legacy else 0
+        elif files:
+            self._foresee(fidelity.WRITES_FILES.format(method=call.name), files)
+        if replies is not None and (fit.has_own_server or "failures" in details):
+            details["replies"] = described
         stored = None if name.startswith("configure") else list(result[1:]) if name == "aggregate_train" else result
-        self.on_result(self._round, name, stored)
+        self.on_result(fit.job_round, name, stored)
         try:
             self._checkpoints.add(key, result=stored, **details)
         except TypeError:
@@ -558,43 +500,50 @@ class Recorder:
         return result
 
     @contextmanager
-    def _watching(self, fit: _Fit, key: Key, method: str) -> Iterator[None]:
-        """Store what the call `key` changes, for a replay that skips it. Report the changes that cannot be stored."""
+    def _watching(self, fit: Fit, key: Key, method: str) -> Iterator[list[str]]:
+        """Store what the call `key` changes, for a replay that skips it. Yields a list that afterwards has the files that it wrote."""
         name, trackers = key[2], (self._track(fit), self._shared)
-        before, files = [tracker.fingerprints() for tracker in trackers], list[str]()
-        try:
-            with ExitStack() as stack:
-                if name != "evaluate":
-                    stack.enter_context(self._variables.watching())
-                    files = stack.enter_context(effects.watching_files())
-                yield
-        finally:
-            if files:
-                self._foresee(fidelity.WRITES_FILES.format(method=method), files)
-            packer, changes = StatePacker(), []
-            for tracker, old in zip(trackers, before, strict=True):
-                # Only here can the app use arrays long before the next checkpoint has them.
-                packed, lost = tracker.pack_changes(old, packer, with_arrays=name == "aggregate_evaluate")
-                changes.append(packed)
-                for place in lost if name != "evaluate" else ():
-                    self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
-            if any(changes) and name != "aggregate_train" and self._round:
-                # Copy the arrays now, because later calls may change them in place.
-                self._unstored[f"changes of {key}"] = [json.dumps(changes), bytes(packer.take_file()) if packer.sources else None]
+        is_skipped, packer, changes = name != "evaluate", StatePacker(), []
+        # Taking a fingerprint flushes open files, so do that just before their sizes are read, both times.
+        before, variables = [tracker.fingerprints() for tracker in trackers], self._variables.fingerprints() if is_skipped else None
+        with effects.watching_files() if is_skipped else nullcontext(list[str]()) as files:
+            try:
+                yield files
+            finally:
+                if variables is not None:
+                    self._variables.note_changes(variables)
+                for tracker, old in zip(trackers, before, strict=True):
+                    # Only here can the app use arrays long before the next checkpoint has them.
+                    packed, lost = tracker.pack_changes(old, packer, with_arrays=name == "aggregate_evaluate")
+                    changes.append(packed)
+                    for place in lost if is_skipped else ():
+                        self._foresee(fidelity.UNSTORABLE.format(method=method, name=place))
+                if any(changes) and name != "aggregate_train" and self._round:
+                    # Copy the arrays now, because later calls may change them in place.
+                    self._unstored[f"changes of {key}"] = [json.dumps(changes), bytes(packer.take_file()) if packer.sources else None]
 
     def _checkpoint(self, key: Key, model: Any) -> None:
         packer = StatePacker()
         packer.pack(model, "")
-        model_file = packer.take_file()
+        files: Files = {MODEL: packer.take_file()}
         about = {name: packer.pack(value, name) for name, value in self._unstored.items()}
-        for fit in self._fits:
-            if fit.round and not fit.checkpoint:
-                fit.checkpoint = self._round
-                about[f"state of {fit.index}"] = fit.tracker.pack(packer, f"fit-{fit.index}") if fit.tracker else fit.flags
-        about["shared"] = self._shared.pack(packer, "shared")
+        trained = [fit for fit in self._fits if fit.round and not fit.checkpoint]
+        trackers = {fit.index: fit.tracker for fit in trained if fit.tracker}
+        # A replay can do without the earlier states of Flower's optimizers, unless the app refers to them.
+        hidden = {name for name in OPTIMIZER_ATTRIBUTES if not effects.is_mentioned(name)}
+        about |= {f"state of {at}": tracker.pack(packer, f"fit-{at}", lambda key: key not in hidden) for at, tracker in trackers.items()}
+        files[STATE] = packer.take_file(about | {"shared": self._shared.pack(packer, "shared")})
+        about = {f"optimizer of {at}": tracker.pack(packer, f"fit-{at}", hidden.__contains__) for at, tracker in trackers.items()}
+        if any(about.values()):
+            files[OPTIMIZER] = packer.take_file(about)
+        if self._last_trained <= trackers.keys():
+            self._checkpoints.supersede_optimizer()
+        self._last_trained = set(trackers)
+        for fit in trained:
+            fit.checkpoint = self._round
         self._unstored = {}
-        fits = [{"name": fit.name, "round": fit.round, "flags": fit.tracker.pack_flags(fit.name) if fit.tracker else fit.flags} for fit in self._fits]
-        if dropped := self._store(self._round, {"fits": fits, "last": key, "origin": self._origin}, model_file, packer.take_file(about)):
+        fits = [{"name": fit.name, "round": fit.round, "flags": fit.pack_flags()} for fit in self._fits]
+        if dropped := self._store(self._round, {"fits": fits, "last": key, "origin": self._origin}, files):
             room = self._checkpoints.room_bytes
             is_full = room is not None and room < self._options.budget_bytes
             limit = "the disks have too little free space" if is_full else f"{self._options.budget_name} is too small"
@@ -602,15 +551,15 @@ class Recorder:
                 self._warned.add(limit)
                 log.warning("From now on, the oldest models are dropped, because %s. A replay of %s would not be faithful", limit, fidelity.describe_rounds(dropped))
 
-    def _store(self, server_round: int, run: dict[str, Json], model: File, state: File) -> list[int]:
+    def _store(self, server_round: int, run: dict[str, Json], files: Files) -> list[int]:
         run |= {"foreseen": self._fidelity.foreseen, "generators": self._generators.describe() if self._generators else []}
         # A fit that may train again cannot resume without its last round. An app often uses the result of a finished one.
         needed = {fit.checkpoint for fit in self._fits if not fit.has_ended and fit.strategy() is not None}
-        dropped = self._checkpoints.write(server_round, lambda: {"notes": self.notes, **run}, model, state, needed, {fit.checkpoint for fit in self._fits})
+        dropped = self._checkpoints.write(server_round, lambda: {"notes": self.notes, **run}, files, needed, {fit.checkpoint for fit in self._fits})
         self.failures = 0
         return dropped
 
-    # Replaying.
+    # Resuming.
 
     def _read_run(self, storage: Storage) -> Json:
         if not storage.sizes:
@@ -623,104 +572,17 @@ class Recorder:
         if not is_readable:
             writer = "another version of this program" if STATE in storage.sizes else "another program"
             raise OtherJob(f"job {self.job} has checkpoints that {writer} has written; use a different job name")
-        self._checkpoints.resume(run["round"])
-        self.notes = run["notes"]
         return run
 
-    def _begin_replay(self) -> None:
-        self._fidelity.begin_replay()
-        checkpoints = self._checkpoints
-        rounds = [entry.checkpoint for key, entry in checkpoints.entries.items() if key[2] == "configure_train"]
-        missing = (number for number, checkpoint in enumerate(rounds, 1) if not checkpoints.has(checkpoint))
-        self._fidelity.report(fidelity.NOT_KEPT.format(option=self._options.budget_name), missing)
-        if self._options.is_fast and any(key[2] == "evaluate" for key in checkpoints.entries):
-            self._fidelity.report(fidelity.FAST.format(option=self._options.faithful_name), range(self.stored_round))
-        # Flower would report every replayed round as having no clients.
-        logging.getLogger("flwr").addFilter(_is_not_progress)
-        self._until_resumed.callback(logging.getLogger("flwr").removeFilter, _is_not_progress)
-
-    def _skip(self, fit: _Fit, name: str) -> Entry:
-        """Repeat the changes and the exception of the next call of the method `name`, and return its journal entry."""
-        key = fit.next_key(name)
-        if (entry := self._checkpoints.entries.get(key)) is None:
-            self._fidelity.find(fidelity.OTHER_CALLS.format(method=name), self._round)
-            return Entry({})
-        if self._checkpoints.has(entry.checkpoint):
-            about, unpacker = self._checkpoints.read(entry.checkpoint)
-            changes, file = unpacker.unpack(about.get(f"changes of {key}", ["[]", None]))
-            for tracker, packed in zip((self._track(fit), self._shared), json.loads(changes), strict=False):
-                tracker.restore(packed, StateUnpacker(*[file] if file else []))
-        if raised := entry.get("raised"):
-            raise unpack_error(raised)
-        self.on_result(self._round, name, entry.get("result"))
-        return entry
-
-    def _replay_aggregate(self, fit: _Fit) -> tuple[Any, ...]:
-        if self._saved is None:
-            self._fidelity.report(fidelity.OTHER_CALLS.format(method="aggregate_train"), [self._round])
-            return None, None
-        key = fit.index, fit.round, "aggregate_train", fit.calls["aggregate_train"]
-        entry, saved = self._skip(fit, "aggregate_train"), self._saved["fits"][fit.index]
-        aggregate = self._stored_model(fit, key), *(entry.get("result") or [None])
-        fit.checkpoint = entry.checkpoint
-        if fit.is_exact:
-            about, unpacker = self._checkpoints.read(entry.checkpoint)
-            self._track(fit).restore(about[f"state of {fit.index}"], unpacker)
-            self._shared.restore(about["shared"], unpacker)
-        elif fit.round == saved["round"]:
-            # The app may read a flag to decide that the fit is over.
-            self._track(fit).restore(saved["flags"], StateUnpacker())
-        if list(key) == self._saved["last"]:
-            self._resume()
-        return aggregate
-
-    def _stored_model(self, fit: _Fit, key: Key) -> Any:
-        """Return the model of the call `key`. If it was not kept, return the next one that was, of this fit if possible."""
-        checkpoints = self._checkpoints
-
-        def read(key: Key) -> Any:
-            about, unpacker = checkpoints.read(checkpoints.entries[key].checkpoint)
-            return unpacker.unpack(about.get(repr(key)))
-
-        fit.is_exact = key in checkpoints.entries and checkpoints.has(checkpoints.entries[key].checkpoint)
-        if fit.is_exact:
-            self._substitute = None
-            return read(key)
-        if self._substitute is None or not key[0] == self._substitute[0][0] or key[1] > self._substitute[0][1]:
-            kept = [other for other, entry in checkpoints.entries.items() if other[2] == "aggregate_train" and checkpoints.has(entry.checkpoint)]
-            later = min(kept, key=lambda other: (other[:2] < key[:2], other))
-            self._substitute = later, read(later)
-        return _copy_of(self._substitute[1])
-
-    def _replay_legacy(self, fit: _Fit, name: str, model: Any) -> list[Any]:
-        """Return the result of a skipped `configure_*` method, such that the app gets that of the method `name`."""
-        entry = self._checkpoints.entries.get((fit.index, fit.round, name, fit.calls[name]))
-        if not fit.is_legacy or entry is None:
-            return []
-        if self.workflow is None or self.workflow.strategy is not fit.strategy():
-            return legacy.stand_ins(entry.get("replies"), model, trains=name == "aggregate_train")
-        # Workflows send their messages themselves, and SecAgg+ needs real clients. Do their bookkeeping instead.
-        history = self.workflow.history
-        if name == "aggregate_train":
-            model, metrics = self._replay_aggregate(fit)
-            if model:
-                compat.set_workflow_model(self.workflow, model)
-                history.add_metrics_distributed_fit(server_round=fit.round, metrics=metrics)
-        else:
-            loss, metrics = self._skip(fit, name).get("result") or (None, None)
-            if loss is not None:
-                history.add_loss_distributed(server_round=fit.round, loss=loss)
-                history.add_metrics_distributed(server_round=fit.round, metrics=metrics)
-        return []
-
-    def _resume(self) -> None:
+    def _resume(self, replay: Replay) -> None:
         """End the replay."""
-        if self._generators is not None and self._generators.reseed(self._saved["generators"]):
+        if self._generators is not None and self._generators.reseed(replay.run["generators"]):
             self._fidelity.report(fidelity.RESEEDED, range(1, self.stored_round + 1))
-        self._saved = self._substitute = None
-        self._checkpoints.end_replay()
-        self._fidelity.end_replay()
-        self._until_resumed.close()
+        self._last_trained = {fit.index for fit in self._fits if fit.checkpoint == self.stored_round}
+        for fit in self._fits:
+            fit.pack_flags()
+        self._replay = None
+        replay.close()
 
 
 def restore(value: _T) -> tuple[int, _T]:
@@ -751,48 +613,6 @@ def save(server_round: int, value: Any) -> None:
         active.save(server_round, value)
 
 
-def _sort_replies(fit: _Fit, call: _Call) -> list[Any]:
-    """Sort the replies by client, so that the rounding of the aggregate does not depend on their order of arrival."""
-    replies: Iterable[Any] = call.get(1, "replies", "results")
-    ordered = sorted(replies, key=lambda reply: str(reply[0].cid) if fit.is_legacy else reply.metadata.src_node_id)
-    call.set(ordered, 1, "replies", "results")
-    return ordered
-
-
-def _checksum(model: Any) -> int:
-    checksum = 0
-    for data in (array.data for array in model.values()) if isinstance(model, ArrayRecord) else getattr(model, "tensors", ()):
-        checksum = zlib.crc32(data, checksum)
-    return checksum
-
-
-def _differences(old: Any, new: Any, name: str) -> Iterator[str]:
-    """Yield the names of the numbers and texts in which two results of an evaluation differ."""
-    if isinstance(old, Mapping) and isinstance(new, Mapping):
-        for key in {**old, **new}:
-            yield from _differences(old.get(key), new.get(key), repr(key))
-    elif isinstance(old, (list, tuple)) and isinstance(new, (list, tuple)) and len(old) == len(new):
-        for pair in zip(old, new, strict=True):
-            yield from _differences(*pair, name)
-    else:
-        try:
-            is_same = math.isclose(old, new, rel_tol=_TOLERANCE) or math.isnan(old) and math.isnan(new)
-        except (TypeError, ValueError, RuntimeError):
-            is_same = repr(old) == repr(new)
-        if not is_same:
-            yield name
-
-
-def _copy_of(model: Any) -> Any:
-    """Return a shallow copy of a model, which shares the bytes of its arrays.
-
-    The copy is needed because Flower empties records and `Parameters` when it converts them.
-    """
-    if isinstance(model, ArrayRecord):
-        return ArrayRecord({name: copy.copy(array) for name, array in model.items()})
-    return Parameters(list(model.tensors), model.tensor_type) if isinstance(model, Parameters) else model
-
-
 @contextmanager
 def _seeded(seed: str) -> Iterator[None]:
     state = random.getstate()
@@ -801,8 +621,3 @@ def _seeded(seed: str) -> Iterator[None]:
         yield
     finally:
         random.setstate(state)
-
-
-def _is_not_progress(record: logging.LogRecord) -> bool:
-    """Return whether `record` is anything but Flower's own report of progress. Apps log through Flower's logger too."""
-    return record.levelno >= logging.WARNING or not record.pathname.startswith(os.path.dirname(flwr.__file__) + os.sep)

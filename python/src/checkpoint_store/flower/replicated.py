@@ -18,7 +18,8 @@ from ..store import Store
 from . import recorder
 from .checkpoints import KEPT, Storage
 from .packing import Files
-from .recorder import METHODS, Options, OtherJob, Recorder, log
+from .recorder import METHODS, OtherJob, Recorder, log
+from .replay import Options
 from .spool import parts_of
 
 DISK_FULL_PAUSE_S = 10.0

@@ -7,6 +7,7 @@ import itertools
 import json
 import math
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -19,8 +20,10 @@ from flwr.serverapp import Grid
 from . import compat, metrics, recorder
 from .channel import Port
 from .checkpoints import Storage
+from .effects import is_app_code
 from .packing import MODEL, Files, Json, Packer, Unpacker
-from .recorder import METHODS, Options, Recorder, RoundFailed, log
+from .recorder import METHODS, Recorder, RoundFailed, log
+from .replay import Options
 from .spool import Collector
 from .state import STRATEGIES
 
@@ -149,7 +152,9 @@ class Server(Grid):
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> list[int]:
-        return list(self._ready)
+        # Flower's legacy server polls this in a thread, and always needs the present nodes.
+        is_app = is_app_code(sys._getframe(1).f_code.co_filename)
+        return self._recorder.on_node_ids(list(self._ready)) if is_app else list(self._ready)
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
         ids: list[str] = []

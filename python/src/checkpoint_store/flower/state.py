@@ -40,6 +40,8 @@ STRATEGIES = (Strategy, LegacyStrategy)
 _COLLECTIONS: dict[str, Any] = {kind.__name__: kind for kind in (tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, collections.OrderedDict, collections.Counter)}
 _DELETED = {"deleted": None}
+# The attributes in which Flower's own strategies keep the state of their optimizer, which is as large as the model or larger.
+OPTIMIZER_ATTRIBUTES = ("m_t", "v_t", "momentum_vector")
 # A fingerprint covers this many of a value's parts, and this many elements of each array.
 _FINGERPRINT_PARTS = 2000
 _FINGERPRINT_ELEMENTS = 1000
@@ -220,12 +222,13 @@ class Tracker:
             self._settings = {place: packed for place, packed in self._settings.items() if place[0] != name}
             self._add(name, ignore)
 
-    def pack(self, packer: StatePacker, name: str) -> Json:
-        """Pack the values that have changed."""
+    def pack(self, packer: StatePacker, name: str, is_wanted: Callable[[str], bool] = bool) -> Json:
+        """Pack the values that have changed, of those whose key `is_wanted`."""
         state: dict[str, dict[str, Json]] = {}
         packer.originals = self._originals
         for namespace, key, value in self._changed():
-            state.setdefault(namespace, {})[key] = self._pack_value(namespace, key, value, packer, f"{name}/{namespace}/{key}")
+            if is_wanted(key):
+                state.setdefault(namespace, {})[key] = self._pack_value(namespace, key, value, packer, f"{name}/{namespace}/{key}")
         for namespace, mapping in self._namespaces.items():
             for key in self._first_keys[namespace]:
                 if key not in mapping:
@@ -290,7 +293,7 @@ class Tracker:
     def _add(self, name: str, ignore: Iterable[str]) -> None:
         self._ignored.update((name, key) for key in ignore)
         self._first_keys[name] = []
-        for key, value, packed, arrays in self._values(name):
+        for key, value, packed, arrays in self._values(name, warns=False):
             self._identities[name, key] = id(value)
             self._first_keys[name].append(key)
             self._originals.update({id(array): array for array in arrays if not isinstance(array, bytes)})
@@ -317,7 +320,7 @@ class Tracker:
                     self._settings.pop((namespace, key), None)
                     yield namespace, key, value
 
-    def _values(self, namespace: str) -> Iterator[tuple[str, Any, Json, list[Any]]]:
+    def _values(self, namespace: str, warns: bool = True) -> Iterator[tuple[str, Any, Json, list[Any]]]:
         """Yield the key, value, packed form and arrays of each entry of `namespace`. Warn about entries that cannot be
         saved.
         """
@@ -332,7 +335,8 @@ class Tracker:
                 packed = packer.pack(value, "")
             except (TypeError, RecursionError) as error:
                 what = error if isinstance(error, TypeError) else "a cycle"
-                self._warn(f"{namespace}.{key} will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it")
+                if warns:
+                    self._warn(f"Changes inside {namespace}.{key}, if any, will not survive a failover: it contains {what}. Add state_dict() and load_state_dict() to it")
             else:
                 yield key, value, packed, list(packer.sources.values())
 

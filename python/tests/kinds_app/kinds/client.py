@@ -14,6 +14,8 @@ from flwr.client import NumPyClient
 from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
 
+from . import selective
+
 FAULTS = {
     "raise": "every client raises in its second training",
     "poison": "the second training of partition 0 raises, once, and so does everything else in that process",
@@ -38,7 +40,7 @@ def count_training(context: Context) -> int:
     if config["fault"] in ("crash", "hang") and (count, partition) == (2, 0) and not Path("failed").exists():
         Path("failed").touch()
         os.kill(os.getpid(), signal.SIGKILL if config["fault"] == "crash" else signal.SIGSTOP)
-    while count == 3 and config["hold"] and Path(str(config["hold"])).exists():
+    while count == config["hold-call"] and config["hold"] and Path(str(config["hold"])).exists():
         time.sleep(0.02)
     return count
 
@@ -46,6 +48,8 @@ def count_training(context: Context) -> int:
 def train(arrays: list[Any], context: Context) -> tuple[list[Any], int]:
     """The new arrays, and the number of examples."""
     count, place = count_training(context), int(context.node_config["partition-id"]) + 1
+    if context.run_config["kind"] in selective.KINDS:
+        return [array + 1 for array in arrays], place
     return [(array - 0.1 * np.sin(array * place + count)).astype(array.dtype) for array in arrays], place
 
 

@@ -16,16 +16,14 @@ from flwr.server import strategy as legacy
 from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
 from flwr.serverapp import Grid, ServerApp, strategy
 
+from . import selective
+from .selective import Outcome, minimum
+
 ROUNDS = 4
-Outcome = tuple[list[Any], Any]
 
 
 def initial(context: Context) -> ArrayRecord:
     return ArrayRecord([np.random.default_rng(0).uniform(-1, 1, int(context.run_config["size"])).astype(np.float32)])
-
-
-def minimum(context: Context, *names: str) -> dict[str, Any]:
-    return dict.fromkeys(names or ("min_train_nodes", "min_evaluate_nodes", "min_available_nodes"), int(context.run_config["nodes"]))
 
 
 def legacy_minimum(context: Context) -> dict[str, Any]:
@@ -131,4 +129,4 @@ def summary(arrays: list[Any], metrics: Any) -> str:
 
 @app.main()
 def main(grid: Grid, context: Context) -> None:
-    print(summary(*KINDS[str(context.run_config["kind"])](grid, context)))
+    print(summary(*(KINDS | selective.KINDS)[str(context.run_config["kind"])](grid, context)))

@@ -1,0 +1,199 @@
+"""Answers the app's calls in the stored rounds, from the journal and the kept checkpoints."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from json import loads
+from typing import Any
+
+import flwr
+from flwr.app import ArrayRecord
+
+from . import effects, fidelity
+from .calls import Call, Fit, checksum_of, copy_of
+from .checkpoints import Checkpoints, Entry, Key
+from .fidelity import Fidelity
+from .packing import Json
+from .replies import rebuild_replies
+from .state import StateUnpacker, Tracker, unpack_error
+
+# Two evaluations agree within this relative error, which allows for the rounding of another processor.
+_TOLERANCE = 1e-4
+
+
+@dataclass(frozen=True)
+class Options:
+    """How rounds are replayed, and the names under which the user knows these options."""
+
+    budget_bytes: int
+    is_fast: bool
+    budget_name: str = "--replay-budget"
+    faithful_name: str = "--replay faithful"
+
+
+class Replay:
+    """The replay of the rounds up to the newest of `checkpoints`, whose run.json is `run`.
+
+    `shared` tracks the state outside the strategies. `execute` runs a call of the app, and `on_result` gets each call's result.
+    """
+
+    def __init__(
+        self,
+        run: Json,
+        checkpoints: Checkpoints,
+        options: Options,
+        report: Fidelity,
+        shared: Tracker,
+        execute: Callable[[Call], Any],
+        on_result: Callable[[int, str, Any], None],
+    ) -> None:
+        self.run = run
+        self.entries = checkpoints.resume(run["round"])
+        # Whether the last stored aggregation has been replayed.
+        self.is_over = False
+        self._checkpoints, self._options, self._fidelity = checkpoints, options, report
+        self._shared, self._execute, self._on_result = shared, execute, on_result
+        # The model that stands in for rounds that were not kept, and the call that returned it.
+        self._substitute: tuple[Key, Any] | None = None
+        rounds = range(1, checkpoints.round + 1)
+        self._stop_watching = effects.on_repeated_appends(lambda path: report.report(fidelity.APPENDS.format(path=path), rounds))
+
+    def begin(self) -> None:
+        """Call this when the app's first fit begins. Reports what is known not to be faithful."""
+        self._fidelity.begin_replay()
+        rounds = (entry for key, entry in self.entries.items() if key[2] == "configure_train")
+        missing = (number for number, entry in enumerate(rounds, 1) if not self._is_kept(entry))
+        self._fidelity.report(fidelity.NOT_KEPT.format(option=self._options.budget_name), missing)
+        if self._options.is_fast and any(key[2] == "evaluate" for key in self.entries):
+            self._fidelity.report(fidelity.FAST.format(option=self._options.faithful_name), range(self._checkpoints.round))
+        # Flower would report every replayed round as having no clients.
+        logging.getLogger("flwr").addFilter(_is_not_progress)
+
+    def close(self) -> None:
+        """Undo what the replay has changed in this process."""
+        logging.getLogger("flwr").removeFilter(_is_not_progress)
+        self._stop_watching()
+        self._checkpoints.release()
+        self._fidelity.end_replay()
+
+    def skip(self, fit: Fit, name: str) -> Entry:
+        """Repeat the changes and the exception of the next call of the method `name`, and return its journal entry."""
+        key = fit.take_key(name)
+        if (entry := self.entries.get(key)) is None:
+            self._fidelity.find(fidelity.OTHER_CALLS.format(method=name), fit.job_round)
+            return Entry({})
+        if self._is_kept(entry):
+            about, unpacker = self._checkpoints.read(entry.checkpoint)
+            changes, file = unpacker.unpack(about.get(f"changes of {key}", ["[]", None]))
+            for restore, packed in zip((fit.restore, self._shared.restore), json.loads(changes), strict=False):
+                restore(packed, StateUnpacker(*[file] if file else []))
+        if raised := entry.get("raised"):
+            raise unpack_error(raised)
+        self._on_result(fit.job_round, name, entry.get("result"))
+        return entry
+
+    def correct_initial_model(self, fit: Fit, key: Key, model: Any) -> None:
+        """Put the stored initial model into `model`, which the app may have drawn at random."""
+        if (entry := self.entries.get(key)) and entry.get("checksum") != checksum_of(model):
+            fit.is_exact = self._is_kept(entry)
+            if fit.is_exact and isinstance(model, ArrayRecord):
+                model.clear()
+                model.update(self.model(fit, key))
+
+    def configure_train(self, fit: Fit, model: Any) -> None:
+        """Skip the configuration of a round in which the app wants to train `model`."""
+        if self.skip(fit, "configure_train").get("checksum") != checksum_of(model) and fit.is_exact:
+            self._fidelity.find(fidelity.OTHER_MODEL, fit.job_round)
+
+    def aggregate_train(self, fit: Fit) -> tuple[Any, ...]:
+        """Return the round's aggregate and metrics, and restore the state after its aggregation."""
+        key, saved = fit.key("aggregate_train"), self.run["fits"][fit.index]
+        entry = self.skip(fit, "aggregate_train")
+        aggregate = self.model(fit, key), *(entry.get("result") or [None])
+        fit.checkpoint, self.is_over = entry.checkpoint, list(key) == self.run["last"]
+        if fit.is_exact:
+            about, unpacker = self._checkpoints.read(entry.checkpoint)
+            for part in ("state", "optimizer"):
+                fit.restore(about.get(f"{part} of {fit.index}", {}), unpacker)
+            self._shared.restore(about["shared"], unpacker)
+        elif fit.round == saved["round"]:
+            # The app may read a flag to decide that the fit is over.
+            fit.restore(saved["flags"], StateUnpacker())
+        return aggregate
+
+    def aggregate_evaluate(self, fit: Fit, call: Call) -> Any:
+        """Return the call's recorded result. If it has written files, first run it again on its stored replies."""
+        entry = self.entries.get(fit.key(call.name))
+        if entry is not None and (failures := entry.get("failures")) is not None:
+            if fit.is_exact and not self._options.is_fast:
+                lost = [[ConnectionError("this client failed in the original round")] * failures] if fit.is_legacy else []
+                # The call fails if it needs the real clients. The job can continue without its files.
+                with suppress(Exception):
+                    self._execute(Call(call.name, call.method, [fit.round, rebuild_replies(entry.get("replies"), fit.is_legacy), *lost], {}))
+                    fit.take_key(call.name)
+                    self._on_result(fit.job_round, call.name, entry.get("result"))
+                    return entry.get("result")
+            self._fidelity.find(fidelity.WRITES_FILES.format(method=call.name), fit.job_round)
+        return self.skip(fit, call.name).get("result")
+
+    def evaluate(self, fit: Fit, call: Call) -> Any:
+        """Run the app's evaluation again if possible. Its recorded outcome counts, so that the app takes the same course."""
+        if self._options.is_fast or not fit.is_exact:
+            return self.skip(fit, "evaluate").get("result")
+        entry, result = self.entries.get(fit.take_key("evaluate")), self._execute(call)
+        if entry is None or entry.get("is_unstorable"):
+            return result
+        recorded, raised = entry.get("result"), entry.get("raised")
+        if differences := ["an exception"] if raised else list(_differences(recorded, result, "the result")):
+            self._fidelity.find(fidelity.OTHER_EVALUATION, fit.job_round, differences)
+        if raised:
+            raise unpack_error(raised)
+        self._on_result(fit.job_round, "evaluate", recorded)
+        return recorded
+
+    def model(self, fit: Fit, key: Key) -> Any:
+        """Return the model of the call `key`. If it was not kept, return the next one that was."""
+        fit.is_exact = key in self.entries and self._is_kept(self.entries[key])
+        if fit.is_exact:
+            self._substitute = None
+            return self._read_model(key)
+        if self._substitute is None or key[0] != self._substitute[0][0] or key[1] > self._substitute[0][1]:
+            kept = [other for other, entry in self.entries.items() if other[2] == "aggregate_train" and self._is_kept(entry)]
+            later = min(kept, key=lambda other: (other[:2] < key[:2], other))
+            self._substitute = later, self._read_model(later)
+        return copy_of(self._substitute[1])
+
+    def _read_model(self, key: Key) -> Any:
+        about, unpacker = self._checkpoints.read(self.entries[key].checkpoint)
+        return unpacker.unpack(about.get(repr(key)))
+
+    def _is_kept(self, entry: Entry) -> bool:
+        return self._checkpoints.has(entry.checkpoint)
+
+
+def _differences(old: Any, new: Any, name: str) -> Iterator[str]:
+    """Yield the names of the numbers and texts in which two results of an evaluation differ."""
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        for key in {**old, **new}:
+            yield from _differences(old.get(key), new.get(key), repr(key))
+    elif isinstance(old, (list, tuple)) and isinstance(new, (list, tuple)) and len(old) == len(new):
+        for pair in zip(old, new, strict=True):
+            yield from _differences(*pair, name)
+    else:
+        try:
+            is_same = math.isclose(old, new, rel_tol=_TOLERANCE) or math.isnan(old) and math.isnan(new)
+        except (TypeError, ValueError, RuntimeError):
+            is_same = repr(old) == repr(new)
+        if not is_same:
+            yield name
+
+
+def _is_not_progress(record: logging.LogRecord) -> bool:
+    """Return whether `record` is anything but Flower's own report of progress. Apps log through Flower's logger too."""
+    return record.levelno >= logging.WARNING or not record.pathname.startswith(os.path.dirname(flwr.__file__) + os.sep)

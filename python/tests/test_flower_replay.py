@@ -1,0 +1,442 @@
+"""A replay is faithful, or says where it is not."""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import random
+import re
+import tempfile
+import threading
+import tracemalloc
+import unittest
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import chdir, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import flwr.server
+import numpy as np
+import safetensors.numpy
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
+from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.serverapp import Grid, ServerApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from checkpoint_store.flower import Replicated, effects, fidelity, replicated
+from checkpoint_store.flower.checkpoints import KEPT
+from checkpoint_store.flower.loopback import Loopback
+from compatibility import try_kind
+from daemon import DaemonTest
+from flower_hosts import Hosts, client, config, files_in, selective, server, uninterrupted
+from test_flower import FlowerTest, Killed, Mortal, Plain, answer, model
+from test_flower_memory import COLLECT, MODEL_BYTES, SpoolTest, add_one, large_model
+
+App = Callable[[Grid, Context], Any]
+# With the default strategy, a round takes three requests: training, the checkpoint and the evaluation.
+AFTER_ROUND_4 = 12
+# The model and the state of a small round each take one page.
+ROUND_BYTES = 8192
+
+SEEN: list[int] = []
+
+
+@contextmanager
+def new_host() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        yield Path(folder)
+
+
+@contextmanager
+def logged() -> Iterator[io.StringIO]:
+    logger, handler = logging.getLogger("flwr"), logging.StreamHandler(text := io.StringIO())
+    level = logger.level
+    logger.setLevel(logging.INFO)
+    try:
+        with patch.object(logger, "handlers", [handler]):
+            yield text
+    finally:
+        logger.setLevel(level)
+
+
+def unfaithful(text: io.StringIO) -> str:
+    return "\n".join(re.findall("The replay of (.*)", text.getvalue()))
+
+
+def small() -> ArrayRecord:
+    return ArrayRecord([np.zeros(2)])
+
+
+def watch_models(grid: Grid, _: Any = None, make: Callable[[], Any] = FedAvg) -> list[tuple[int, float]]:
+    """An app that returns what its evaluation has seen."""
+    seen: list[tuple[int, float]] = []
+    make().start(grid, small(), 6, evaluate_fn=lambda at, arrays: seen.append((at, float(arrays["0"].numpy()[0]))))
+    return seen
+
+
+class ReplayTest(FlowerTest):
+    def fail_over(self, app: App, kill_at: int = AFTER_ROUND_4, hosts: Mortal | None = None, **settings: Any) -> Any:
+        """Kill `app`, and return its result on another host. Sets `files` and `warnings` to those of that host."""
+        self.hosts = hosts = hosts or Mortal(add_one, 2)
+        hosts.kill_at, hosts.settings = {kill_at}, hosts.settings | settings
+        with new_host(), logged() as self.first_log, suppress(Exception, Killed):
+            hosts.run(app)
+        self.assertTrue(hosts.is_dead)
+        with new_host() as folder, logged() as self.log:
+            result = hosts.finish(app)
+            self.files, self.warnings = files_in(folder), unfaithful(self.log)
+        return result
+
+    def kept(self) -> list[str]:
+        return sorted(path.removeprefix(KEPT) for path in self.hosts.checkpoints[max(self.hosts.checkpoints)] if path.startswith(KEPT))
+
+
+class FaithfulTest(ReplayTest):
+    def test_apps_that_depend_on_every_round_return_and_write_the_same(self) -> None:
+        for kind, result, files in [
+            ("early-stopping", {"best": 3, "stopped": 6}, []),
+            ("best-model", {"best": 3}, []),
+            ("best-model-files", [2, 1, 0, 1, 2, 3], ["best-1.npy", "best-2.npy", "best-3.npy", "losses.json"]),
+            ("legacy-results", [12 * at**2 for at in range(1, 7)], ["central.csv", "clients.csv"]),
+        ]:
+            with new_host() as folder:
+                expected = (whole := Mortal(client.app, 3, config(kind=kind))).finish(selective.KINDS[kind])
+                expected_files = files_in(folder)
+            self.assertEqual((np.round(expected[1], 3).tolist() if files else expected[1], sorted(expected_files)), (result, files))
+            for kill_at in (whole.requests * 2 // 3, whole.requests * 5 // 6, whole.requests):
+                with self.subTest(kind, kill_at=kill_at):
+                    got = self.fail_over(selective.KINDS[kind], kill_at, Mortal(client.app, 3, config(kind=kind)))
+                    self.assertEqual((server.summary(*got), self.files, self.warnings), (server.summary(*expected), expected_files, ""))
+
+    def test_a_replay_needs_no_clients_and_sees_the_former_nodes(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+                seen.append((len(list(grid.get_node_ids())), arrays["0"].numpy()[0]))
+                if server_round == 3 and not hosts.clients:
+                    raise Killed
+
+            FedAvg().start(grid, small(), 4, evaluate_fn=evaluate)
+
+        seen: list[Any] = []
+        (hosts := Mortal(add_one, 2)).finish(app)
+        hosts.clients.clear()
+        with suppress(Killed):
+            hosts.run(app)
+        self.assertEqual(seen[5:], [(2, 0), (2, 1), (2, 2), (2, 3)])
+
+    def test_an_unseeded_initial_model_is_replaced_by_the_original(self) -> None:
+        def app(grid: Grid, _: Context) -> Any:
+            FedAvg().start(grid, ArrayRecord([np.full(2, next(draws))]), 5, evaluate_fn=lambda _, arrays: seen.append(arrays["0"].numpy()[0]))
+
+        draws, seen = iter([10.0, 50.0]), list[float]()
+        self.fail_over(app)
+        self.assertEqual((seen[-6:], self.warnings), ([10, 11, 12, 13, 14, 15], ""))
+
+    def test_the_loop_and_the_evaluation_see_each_rounds_state_and_change_it_once(self) -> None:
+        class Diary(FedAvg):
+            def __init__(self) -> None:
+                super().__init__()
+                self.events: list[str] = []
+                self.latest: dict[str, Any] = {}
+
+            def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                self.events.append(f"trained {server_round}")
+                self.latest = {"round": server_round}
+                return super().aggregate_train(server_round, replies)
+
+            def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
+                self.events.append(f"tested {server_round}")
+                self.scores = np.full(2, server_round)
+
+        def app(grid: Grid, _: Context) -> Any:
+            def evaluate(server_round: int, _: ArrayRecord) -> None:
+                diary.events.append(f"evaluated {server_round}")
+                seen.append((list(diary.events), diary.latest, str(getattr(diary, "scores", None))))
+
+            diary, seen = Diary(), list[Any]()
+            diary.start(grid, small(), 5, evaluate_fn=evaluate)
+            return seen
+
+        self.assertEqual((self.fail_over(app), self.warnings), (Mortal(add_one, 2).finish(app), ""))
+
+    def test_globals_and_closures_that_a_skipped_call_changes_are_restored(self) -> None:
+        def app(grid: Grid, _: Context) -> Any:
+            def count(records: list[RecordDict], _: str) -> MetricRecord:
+                nonlocal total
+                total += sum(record["arrays"].count_bytes() for record in records)
+                SEEN.append(total)
+                return MetricRecord()
+
+            total = 0
+            SEEN.clear()
+            FedAvg(train_metrics_aggr_fn=count).start(grid, small(), 5)
+            return total, list(SEEN)
+
+        self.assertEqual((self.fail_over(app), self.warnings), (Mortal(add_one, 2).finish(app), ""))
+        self.assertEqual(len(set(SEEN)), 5)
+
+    def test_an_aggregation_of_evaluations_writes_its_files_again(self) -> None:
+        class Reports(FedAvg):
+            def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
+                with open("report", "a") as file:
+                    print([(reply.metadata.src_node_id, reply.content["metrics"].pop("loss")) for reply in replies], file=file)
+
+        def app(grid: Grid, _: Context) -> Any:
+            Reports().start(grid, model(), 5)
+            return Path("report").read_text()
+
+        with new_host():
+            expected = Mortal(answer).finish(app)
+        self.assertEqual((self.fail_over(app, hosts=Mortal(answer)), self.warnings), (expected, ""))
+        self.fail_over(app, hosts=Mortal(answer), replay="fast")
+        self.assertRegex(self.warnings, r"rounds 1 to 3 is not faithful: aggregate_evaluate\(\) writes files")
+
+    def test_a_legacy_server_of_the_app_gets_each_rounds_numbers(self) -> None:
+        class Damping(flwr.server.Server):
+            def fit_round(self, server_round: int, timeout: Any) -> Any:
+                result: Any = super().fit_round(server_round, timeout)
+                share = sum(one.num_examples for _, one in result[2][0]) / 10
+                old, new = (parameters_to_ndarrays(parameters)[0] for parameters in (self.parameters, result[0]))
+                return ndarrays_to_parameters([old + share * (new - old)]), *result[1:]
+
+        def app(grid: Grid, context: Context) -> Any:
+            own = Damping(client_manager=flwr.server.SimpleClientManager(), strategy=flwr.server.strategy.FedAvg(**server.legacy_minimum(context)))
+            ServerApp(server_fn=lambda _: flwr.server.ServerAppComponents(server=own, config=flwr.server.ServerConfig(4)))(grid, context)
+            return own.parameters.tensors
+
+        hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
+        self.assertEqual(self.fail_over(app, 19, hosts[0]), hosts[1].finish(app))
+        self.assertRegex(self.warnings, r"^rounds 1 to 3 is not faithful: fit_round\(\) in test_flower_replay.py handles[^\n]*$")
+
+    def test_a_seeded_generator_continues_if_the_replay_has_repeated_its_draws(self) -> None:
+        def app(grid: Grid, _: Context) -> list[float]:
+            own, draws = random.Random(7), []
+            FedAvg().start(grid, small(), 6, evaluate_fn=lambda *_: draws.append(own.random()))
+            return draws
+
+        with patch("gc.collect", COLLECT):
+            expected = Mortal(add_one, 2).finish(app)
+            self.assertEqual((self.fail_over(lambda *given: (COLLECT(), app(*given))[1]), self.warnings), (expected, ""))
+
+    def test_the_apps_own_log_is_not_muted(self) -> None:
+        self.fail_over(lambda grid, _: FedAvg().start(grid, small(), 5, evaluate_fn=lambda at, _: log(logging.INFO, "own line %s", at)))
+        self.assertEqual((re.findall(r"own line (\d)", self.log.getvalue()), re.findall(r"ROUND (\d)", self.log.getvalue())), (list("012345"), ["5"]))
+
+
+class WarningTest(ReplayTest):
+    def test_an_app_that_sums_the_bytes_of_its_messages_is_warned_before_and_at_the_replay(self) -> None:
+        self.fail_over(selective.byte_counter, 8, Mortal(client.app, 3, config(kind="byte-counter")))
+        self.assertRegex(self.first_log.getvalue(), r"After a failover, a replay would not be faithful: start\(\) in selective.py")
+        self.assertRegex(self.warnings, r"^rounds 1 to 4 is not faithful: start\(\) in selective.py .* keep the result in an attribute$")
+
+    def test_a_wrapper_of_the_grid(self) -> None:
+        class Meter:
+            def __init__(self, grid: Grid) -> None:
+                self.grid, self.get_node_ids = grid, grid.get_node_ids
+
+            def send_and_receive(self, messages: Iterable[Message], timeout: Any = None) -> Any:
+                return self.grid.send_and_receive(messages)
+
+        def only_for_sending(grid: Any, _: Context) -> None:
+            averaging, meter = FedAvg(), Meter(grid)
+            for at in range(1, 8):
+                averaging.aggregate_train(at, meter.send_and_receive(averaging.configure_train(at, small(), ConfigRecord(), grid)))
+
+        for app in (lambda grid, _: watch_models(Meter(grid)), only_for_sending):  # type: ignore[arg-type]
+            self.fail_over(app)
+            self.assertRegex(self.warnings, r"^rounds 1 to \d is not faithful: send_and_receive\(\) in test_flower_replay.py[^\n]*$")
+
+    def test_any_use_of_the_messages_or_replies_is_noticed(self) -> None:
+        clean = "def start(self):\n m = self.configure_train(1)\n r: list = list(grid.send_and_receive(messages=m))\n self.aggregate_train(1, r)\n "
+        with new_host() as folder:
+            for at, use in enumerate(["pass", "print(len(r))", "if m: pass", "self.last = r", "n = r; meter(n)", "return r[0]"]):
+                (file := folder / f"{at}.py").write_text(clean + use)
+                self.assertEqual(effects.uses_messages(str(file), 2), use != "pass", use)
+
+    def test_files_that_a_skipped_call_writes_are_named(self) -> None:
+        def writing(write: Callable[[int, Any], Any]) -> App:
+            class Writes(FedAvg):
+                def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                    write(server_round, self.file)
+                    return super().aggregate_train(server_round, replies)
+
+                file: Any
+
+            def app(grid: Grid, _: Context) -> None:
+                with open("open.csv", "w") as (writes := Writes()).file:
+                    writes.start(grid, small(), 5)
+
+            return app
+
+        for write, files in [
+            (lambda at, _: at > 1 and Path(f"model-{at}").write_text("1"), r"rounds 2 to 4 .*/model-2, \S*/model-3, \S*/model-4$"),
+            (lambda at, file: file.write("row"), r"rounds 1 to 4 .*/open.csv$"),
+            (lambda at, _: safetensors.numpy.save_file({"a": np.zeros(500)}, "native"), r"rounds 1 to 4 .*/native"),
+        ]:
+            self.fail_over(writing(write))
+            self.assertRegex(self.warnings, files)
+            self.assertIn("aggregate_train() writes files", self.warnings)
+
+    def test_an_append_that_is_repeated_on_the_same_host(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            def evaluate(server_round: int, _: ArrayRecord) -> None:
+                for name in ("kept.csv", "emptied.csv"):
+                    with open(name, "a") as file:
+                        print(server_round, file=file)
+                Path("rewritten").write_text(Path("rewritten").read_text() + "row" if os.path.exists("rewritten") else "row")
+
+            Path("emptied.csv").write_text("round\n")
+            FedAvg().start(grid, small(), 5, evaluate_fn=evaluate)
+
+        with new_host(), logged() as text:
+            Mortal(add_one, 2, kill_at=[AFTER_ROUND_4]).finish(app)
+        self.assertEqual(re.findall(r"rounds 1 to 4 is not faithful: the app adds to \S*/(\S+),", unfaithful(text)), ["kept.csv", "rewritten"])
+
+    def test_an_evaluation_with_other_results_returns_the_recorded_ones(self) -> None:
+        def app(grid: Grid, _: Context) -> Any:
+            host = next(hosts)
+            metrics = FedAvg().start(grid, small(), 5, evaluate_fn=lambda at, _: MetricRecord({"same": 1 + host / 1e9, "loss": host * (at > 1)}))
+            return [record["loss"] for record in metrics.evaluate_metrics_serverapp.values()]
+
+        hosts = iter([1, 2])
+        self.assertEqual(self.fail_over(app), [0, 0, 1, 1, 2, 2])
+        self.assertRegex(self.warnings, r"^round 2 is not faithful: the app's evaluation .* concerns 'loss'\nrounds 2 to 3 is not")
+
+    def test_a_loop_that_computes_another_model_or_asks_the_clients(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            averaging, arrays, host = FedAvg(), small(), next(hosts)
+            for at in range(1, 6):
+                average: Any = averaging.aggregate_train(at, grid.send_and_receive(averaging.configure_train(at, arrays, ConfigRecord(), grid)))[0]
+                arrays = ArrayRecord([average["0"].numpy() + host])
+                grid.send_and_receive([Message(RecordDict({"arrays": arrays}), 1001, "query")])
+
+        hosts = iter([1, 2])
+        self.fail_over(app)
+        self.assertIn("rounds 2 to 4 is not faithful: the app's loop computes another model", self.warnings)
+        self.assertIn("rounds 1 to 3 is not faithful: the app sends messages of its own", self.warnings)
+
+    def test_state_that_cannot_be_stored_and_a_seeded_generator_that_is_reseeded(self) -> None:
+        class Opaque(FedAvg):
+            def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+                self.booster = threading.Lock()
+                np.random.normal()
+                return super().aggregate_train(server_round, replies)
+
+        def app(grid: Grid, _: Context) -> None:
+            np.random.seed(0)
+            Opaque().start(grid, small(), 5)
+
+        self.fail_over(app)
+        self.assertIn("rounds 1 to 4 is not faithful: aggregate_train() changes Opaque.booster, which cannot be stored", self.warnings)
+        self.assertIn("rounds 1 to 4 is not faithful: the app has drawn from a seeded random generator", self.warnings)
+
+    def test_rounds_are_described_briefly(self) -> None:
+        described = [fidelity.describe_rounds(rounds) for rounds in ([], [2], [3, 1, 2, 7], range(1, 100, 2))]
+        self.assertEqual(described, ["", "round 2", "rounds 1 to 3, 7", "rounds 1, 3, 5, ..., 95, 97, 99"])
+
+
+class BudgetTest(ReplayTest):
+    def test_beyond_the_budget_the_oldest_rounds_are_dropped_and_named(self) -> None:
+        seen = self.fail_over(watch_models, replay_budget_bytes=ROUND_BYTES * 3 // 2)
+        self.assertEqual(seen, [(0, 0), (3, 3), (4, 4), (5, 5), (6, 6)])
+        self.assertRegex(self.first_log.getvalue(), "because --replay-budget is too small. A replay of round 1 would")
+        self.assertRegex(self.warnings, "^rounds 1 to 2 is not faithful: their models were not kept.* raise --replay-budget")
+        self.assertEqual(self.kept(), ["5.model.safetensors", "5.state.safetensors"])
+
+    def test_the_kept_rounds_give_way_to_a_filling_disk(self) -> None:
+        (hosts := Mortal(add_one, 2)).room_bytes = 0
+        self.fail_over(watch_models, hosts=hosts)
+        self.assertIn("the disks have too little free space", self.first_log.getvalue())
+        self.assertEqual(self.kept(), [])
+
+    def test_the_last_round_of_a_fit_is_dropped_last_and_never_if_it_continues(self) -> None:
+        def two_fits(grid: Grid, _: Context) -> Any:
+            return [FedAvg().start(grid, small(), rounds).arrays["0"].numpy()[0] for rounds in (2, 4)]
+
+        def alternating(grid: Grid, _: Context) -> Any:
+            strategies, models = [FedAdam(), FedAdam(eta=0.5)], [small(), small()]
+            for at in range(1, 5):
+                for index, one in enumerate(strategies):
+                    models[index] = one.aggregate_train(at, grid.send_and_receive(one.configure_train(at, models[index], ConfigRecord(), grid)))[0] or small()
+            return [arrays["0"].numpy()[0] for arrays in models]
+
+        self.assertEqual(self.fail_over(two_fits, 15, replay_budget_bytes=ROUND_BYTES), [2, 4])
+        self.assertEqual(self.fail_over(alternating, 10, replay_budget_bytes=0), Mortal(add_one, 2).finish(alternating))
+
+    def test_earlier_states_of_flowers_optimizers_are_kept_only_if_the_app_mentions_them(self) -> None:
+        for is_mentioned, size in [(False, 1), (True, 3)]:
+            with patch.object(effects, "is_mentioned", Mock(return_value=is_mentioned)):
+                self.fail_over(lambda grid, _: FedAdam().start(grid, ArrayRecord([np.zeros(10_000)]), 5))
+            files = self.hosts.checkpoints[5]
+            self.assertEqual(sum(len(file) for path, file in files.items() if path.startswith(f"{KEPT}3.")) // 80_000, size)
+        self.assertEqual([effects.is_mentioned(name) for name in ("ROUND_BYTES", "ROUND_" + "BYTE")], [True, False])
+
+    def test_a_fast_replay_has_the_models_but_evaluates_nothing(self) -> None:
+        self.assertEqual(self.fail_over(watch_models, replay="fast"), [(4, 4), (5, 5), (6, 6)])
+        self.assertRegex(self.warnings, "^rounds 0 to 3 is not faithful: the replay is fast.* --replay faithful")
+        self.assertEqual(self.fail_over(selective.best_model, 10, Mortal(client.app, 3, config(kind="best-model")), replay="fast")[1], {"best": 3})
+
+
+class MemoryTest(SpoolTest):
+    def test_a_replay_takes_no_more_memory_than_a_round(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            def evaluate(server_round: int, arrays: ArrayRecord) -> None:
+                peaks.append(tracemalloc.get_traced_memory()[1])
+                tracemalloc.reset_peak()
+
+            FedAvg(fraction_evaluate=0).start(grid, large_model(), 6, evaluate_fn=evaluate)
+
+        hosts, peaks = Loopback(add_one, 2, {}, self.folder), list[int]()
+        self.enterContext(patch("gc.collect", COLLECT))
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for _ in range(2):
+            COLLECT()
+            hosts.run(app)
+        self.assertLessEqual(max(peaks[8:]), min(peaks[2:7]), [peak / MODEL_BYTES for peak in peaks])
+
+
+class ReplicatedTest(ReplayTest, DaemonTest):
+    def test_it_is_faithful_within_its_budget_and_says_so_beyond(self) -> None:
+        self.addCleanup(replicated._jobs.clear)
+        expected = watch_models(Plain())
+        for budget, seen in [(10 * ROUND_BYTES, expected), (0, expected[:1] + expected[4:])]:
+
+            def make() -> Replicated:
+                return Replicated(FedAvg(), f"{self.job}-{budget}", self.proxy.url, replay_budget_bytes=budget)
+
+            with suppress(Killed):
+                watch_models(Plain(kill_at=9), make=make)
+            with logged() as text:
+                self.assertEqual(watch_models(Plain(), make=make), seen)
+            self.assertEqual(bool(re.search("rounds 1 to 3 is not faithful: .* raise replay_budget_bytes", text.getvalue())), not budget)
+
+
+class ProcessTest(unittest.TestCase):
+    def test_another_host_returns_and_writes_the_same(self) -> None:
+        self.assertEqual(try_kind("best-model-files"), "resumed after round 4, same bits, 4 identical files")
+
+    def test_a_long_history_survives_a_restore_from_a_backup_and_is_not_downloaded(self) -> None:
+        with Hosts(1, run_config="kind='long' nodes=1") as hosts:
+            self.assertEqual(hosts.outcome(), uninterrupted(kind="long", nodes=1))
+            # The oldest checkpoint is the base of the others.
+            self.assertEqual(len(hosts.rounds("kinds")), 3)
+            hosts.command(1, "get", "--job", "kinds", "model")
+            self.assertEqual(sorted(os.listdir(hosts.folder / "model")), ["model.safetensors", "results-0.jsonl", "run.json", "state.safetensors"])
+            hosts.command(1, "backup", "copy")
+            with Hosts(1, run_config="kind='long' nodes=1", start=False) as other:
+                other.start(1)
+                other.command(1, "restore", str(hosts.folder / "copy"))
+                other.command(1, "rollback", "--job", "kinds", str(selective.LONG_ROUNDS - 1))
+                other.command(1, "resume", "--job", "kinds")
+                other.kill(1)
+                other.start(1, options=other.options)
+                self.assertEqual(other.outcome(), hosts.outcome())
+                self.assertIn(f"resumes after round {selective.LONG_ROUNDS - 1}", other.log())
+                self.assertNotIn("not faithful", other.log())
+
+
+if __name__ == "__main__":
+    unittest.main()
