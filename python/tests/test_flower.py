@@ -45,7 +45,7 @@ class Killed(BaseException):
 
 
 class Mortal(Loopback):
-    """A loopback that kills the server after each request whose number is in `kill_at`. Reads are not counted."""
+    """A loopback that kills the server after each request whose number is in `kill_at`. Only messages and checkpoints count."""
 
     def __init__(
         self, app: Any, nodes: int = NODES, run_config: dict[str, Any] | None = None, kill_at: Iterable[int] = (), folder: Path | None = None
@@ -57,8 +57,9 @@ class Mortal(Loopback):
         # The legacy server's threads turn any exception into a failed client, and continue.
         if not self.is_dead:
             super().send(message, files)
-            self.requests += message["type"] != "load"
-            self.is_dead = self.requests in self.kill_at and message["type"] != "load"
+            if message["type"] in ("send", "save"):
+                self.requests += 1
+                self.is_dead = self.requests in self.kill_at
         if self.is_dead:
             raise Killed
 

@@ -273,7 +273,7 @@ class WarningTest(ReplayTest):
         for write, files in [
             (lambda at, _: at > 1 and Path(f"model-{at}").write_text("1"), r"rounds 2 to 4 .*/model-2, \S*/model-3, \S*/model-4$"),
             (lambda at, file: file.write("row"), r"rounds 1 to 4 .*/open.csv$"),
-            (lambda at, _: safetensors.numpy.save_file({"a": np.zeros(500)}, "native"), r"rounds 1 to 4 .*/native"),
+            (lambda at, _: (Path("plain").write_text("1"), safetensors.numpy.save_file({"a": np.zeros(500)}, "native")), r"rounds 1 to 4 .*/plain, .*/native"),
         ]:
             self.fail_over(writing(write))
             self.assertRegex(self.warnings, files)
@@ -288,6 +288,7 @@ class WarningTest(ReplayTest):
                 Path("rewritten").write_text(Path("rewritten").read_text() + "row" if os.path.exists("rewritten") else "row")
 
             Path("emptied.csv").write_text("round\n")
+            Path("settings").write_text(Path("settings").read_text() if os.path.exists("settings") else "1")
             FedAvg().start(grid, small(), 5, evaluate_fn=evaluate)
 
         with new_host(), logged() as text:

@@ -28,8 +28,8 @@ GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
 _MIN_UNSEEN_BYTES = 1024
 _MAX_SCANNED_FILES = 5000
 _MAX_LOGGED_BYTES = 64 * 1024
-# File times come from a clock that lags by up to one tick of the kernel.
-_TICK_NS = 10_000_000
+# CLOCK_REALTIME_COARSE, from which Linux takes the times of files.
+_FILE_CLOCK = 5
 _CODE = (types.FunctionType, types.ModuleType, type, property)
 _CACHES = {"__pycache__", ".cache", ".config"}
 
@@ -137,7 +137,7 @@ def watching_files() -> Iterator[list[str]]:
     """Yield a list that afterwards has the files that the block has written."""
     written: list[str] = []
     opened: list[str] = []
-    thread, started_ns, sizes, start_bytes = threading.get_ident(), time.time_ns(), _open_files(), _written_bytes()
+    thread, started_ns, sizes, start_bytes = threading.get_ident(), time.clock_gettime_ns(_FILE_CLOCK), _open_files(), _written_bytes()
 
     def listen(path: str, flags: int) -> None:
         if flags & os.O_ACCMODE != os.O_RDONLY and threading.get_ident() == thread:
@@ -152,14 +152,14 @@ def watching_files() -> Iterator[list[str]]:
         written += (path for path, size in _open_files().items() if sizes.get(path, size) != size)
         # Compiled code, such as that of torch.save(), opens files without telling Python.
         unseen_bytes = _written_bytes() - start_bytes
-        if not written and unseen_bytes >= _MIN_UNSEEN_BYTES:
-            written += _modified_files(started_ns - _TICK_NS, unseen_bytes)
+        if unseen_bytes >= _MIN_UNSEEN_BYTES:
+            written += _modified_files(started_ns, unseen_bytes)
             if not written and not opened and unseen_bytes > _MAX_LOGGED_BYTES:
                 written.append("a file outside the working directory")
 
 
-def on_repeated_appends(report: Callable[[str], None]) -> Callable[[], None]:
-    """Report each file that exists already when this process appends to it, or reads and rewrites it.
+def on_repeated_appends(report: Callable[[str], None], has_begun: Callable[[], bool]) -> Callable[[], None]:
+    """Report each file that exists already when this process appends to it, or reads and rewrites it once the rounds `has_begun`.
 
     Returns a function that ends the reports.
     """
@@ -170,6 +170,8 @@ def on_repeated_appends(report: Callable[[str], None]) -> Callable[[], None]:
             return
         if flags & os.O_ACCMODE == os.O_RDONLY:
             read.add(path)
+            return
+        if path in read and not flags & os.O_APPEND and not has_begun():
             return
         written.add(path)
         if (flags & os.O_APPEND or path in read) and os.path.isfile(path) and os.path.getsize(path):

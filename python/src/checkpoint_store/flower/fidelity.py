@@ -28,14 +28,17 @@ SENDS_MESSAGES = (
     "Send them in the strategy's configure_* or aggregate_* methods, and keep the result in an attribute"
 )
 WRITES_FILES = (
-    "{method}() writes files, but is not run again, so what it wrote is only on the host that ran these rounds. "
-    "Write them in evaluate_fn or after the training, or to a folder that the hosts share"
+    "{method}() writes files, but is not run again, so what it wrote is only in the files of the earlier run, on its host. "
+    "Write them in evaluate_fn or after the training"
 )
 APPENDS = (
     "the app adds to {path}, which exists already, so this file may have these rounds twice. "
     "Let the app empty the file when it starts, or write a file per round"
 )
-UNSTORABLE = "{method}() changes {name}, which cannot be stored. Keep only numbers, text, arrays and collections in it, or give it state_dict() and load_state_dict()"
+UNSTORABLE = (
+    "{method}() changes {name}, which cannot be stored, so it has its initial value again, and later rounds may give another model. "
+    "Keep only numbers, text, arrays and collections in it, or give it state_dict() and load_state_dict()"
+)
 OTHER_EVALUATION = (
     "the app's evaluation gives other results than it did before. It returns the earlier ones, but its files and "
     "variables have the new ones. Give all hosts the same test data, and seed the evaluation from the round number"

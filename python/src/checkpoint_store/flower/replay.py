@@ -57,15 +57,17 @@ class Replay:
         self.entries = checkpoints.resume(run["round"])
         # Whether the last stored aggregation has been replayed.
         self.is_over = False
+        self._has_begun = False
         self._checkpoints, self._options, self._fidelity = checkpoints, options, report
         self._shared, self._execute, self._on_result = shared, execute, on_result
         # The model that stands in for rounds that were not kept, and the call that returned it.
         self._substitute: tuple[Key, Any] | None = None
         rounds = range(1, checkpoints.round + 1)
-        self._stop_watching = effects.on_repeated_appends(lambda path: report.report(fidelity.APPENDS.format(path=path), rounds))
+        self._stop_watching = effects.on_repeated_appends(lambda path: report.report(fidelity.APPENDS.format(path=path), rounds), lambda: self._has_begun)
 
     def begin(self) -> None:
         """Call this when the app's first fit begins. Reports what is known not to be faithful."""
+        self._has_begun = True
         self._fidelity.begin_replay()
         rounds = (entry for key, entry in self.entries.items() if key[2] == "configure_train")
         missing = (number for number, entry in enumerate(rounds, 1) if not self._is_kept(entry))
