@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 import re
 import selectors
+import signal
 import socket
 import threading
 import unittest
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 from daemon import wait_until
 from flower_hosts import Hosts, uninterrupted
@@ -146,6 +147,27 @@ class ReconnectTest(unittest.TestCase):
             self.assertEqual(re.findall(rf"trainer (\d) {AWAITED}", hosts.log(1)), ["2"])
             self.assertRegex(hosts.log(1), "trainer 2 .* excluded from training: it did not reconnect within 1 s")
             self.assertEqual(hosts.wait_for(r"configure_train: Sampled (\d)"), list("5551"))
+
+
+class SharingTest(unittest.TestCase):
+    def test_the_hosts_share_the_downloads_and_a_failed_one_costs_no_result(self) -> None:
+        size = 270_000
+        with Hosts(3, trainers=6, run_config=f"hold='hold' kind='own-loop' size={size} nodes=6", start=False) as hosts, ExitStack() as stack:
+            nats = [stack.enter_context(Nat(hosts, number)) for number in range(1, 7)]
+            for number in range(1, 7):
+                hosts.start_trainer(number)
+            for number in range(1, 7):
+                hosts.wait_for("connecting to the hosts", f"trainer-{number}")
+            hosts.start(*hosts.nodes, options=hosts.options)
+            hosts.wait_for("call 3", count=6)
+            # Each trainer has downloaded three models.
+            sent = [sum(nat.received[node] for nat in nats) for node in hosts.nodes]
+            self.assertLess(max(sent), 0.5 * sum(sent), hosts.log(*hosts.nodes))
+            self.assertLess(sum(sent), 6 * 3 * 4 * size * 1.1)
+            helper = hosts.server() % 3 + 1
+            hosts.process(helper).send_signal(signal.SIGSTOP)
+            hosts.hold.unlink()
+            self.assertEqual(hosts.outcome(), uninterrupted(kind="own-loop", size=size, nodes=6))
 
 
 if __name__ == "__main__":

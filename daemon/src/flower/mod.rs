@@ -11,7 +11,7 @@
 //!   server    stands by, holds the lease, restarts the ServerApp      session   one run of the ServerApp
 //!   worker    gives the ClientApp one message at a time               trainer   a machine that only trains
 //!   process   a Python process and its socket                         protocol  the messages between them
-//!   delivery  repeats a message to a machine that was cut off
+//!   delivery  repeats a message to a machine that was cut off         sharing   other hosts send the model too
 //!   output    copies what the ServerApp prints                        machines  their states, for operators
 //!   app       an app in a folder, with its config and files           inputs    what a job was started with
 //!   runs      runs submitted apps in turn                             package   packs and installs them
@@ -35,6 +35,7 @@ mod runs;
 mod server;
 mod session;
 mod settings;
+mod sharing;
 pub(crate) mod trainer;
 mod worker;
 
@@ -56,9 +57,9 @@ use self::server::Server;
 use self::session::Host;
 pub use self::settings::{Replay, Settings};
 use self::worker::Worker;
-use crate::BadInput;
 use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::Jobs;
+use crate::{BadInput, lock, rpc};
 
 /// The name of the file that holds the global model, inside the checkpoint folder of a Flower app.
 pub const MODEL_FILE: &str = "model.safetensors";
@@ -220,13 +221,23 @@ impl Runtime {
 impl Handler for Runtime {
     async fn handle(&self, from: NodeId, request: Frame) -> Result<Frame, Refusal> {
         if Trainers::number(from).is_some() {
-            let read = Courier::restrict(&request, |digest| self.server.has_sent(from, digest));
+            let read = Courier::restrict(&request, |digest| self.server.may_read(from, digest));
             let read = read
                 .ok_or_else(|| Refusal("a trainer may only read the messages that were sent to it".into()))?;
             return self.courier.handle(from, read).await;
         } else if Courier::takes(&request) {
             return self.courier.handle(from, request).await;
         }
-        self.worker.handle(from, request).await
+        let request = rpc::decode(request)?;
+        let readers = match &request {
+            protocol::Request::Fetch { readers, .. } => readers.clone(),
+            _ => Vec::new(),
+        };
+        let reply = self.worker.answer(from, request).await;
+        // The worker refuses a server whose lease is outdated.
+        if reply.is_ok() {
+            lock(&self.server.host.sent).extend(readers);
+        }
+        Ok(rpc::encode(protocol::REQUEST_TAG, &reply))
     }
 }

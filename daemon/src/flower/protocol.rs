@@ -1,9 +1,9 @@
 //! The messages of the Flower runtime: between the server's host and the workers, and between each daemon and
 //! its Python processes. Messages are JSON. Model arrays are transferred separately, as blobs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use replication::{BlobRef, Epoch, NodeId};
+use replication::{BlobRef, Digest, Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::{RunConfig, Settings};
@@ -64,6 +64,18 @@ pub enum Request {
         trains: bool,
         /// The message.
         letter: Letter,
+    },
+    /// Asks the worker to download the arrays of a message that is about to be delivered.
+    Fetch {
+        /// The server's fencing token.
+        token: u64,
+        /// The host to download from.
+        source: NodeId,
+        /// The arrays.
+        arrays: BlobRef,
+        /// The trainers to which the worker, a host, will pass the arrays on. Each comes with the digests of
+        /// everything that it may read from now on.
+        readers: Vec<(NodeId, VecDeque<Digest>)>,
     },
     /// Asks for the fingerprints of the app's files. A trainer does not reveal those of its data.
     Files,

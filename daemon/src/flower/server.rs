@@ -15,8 +15,8 @@ use super::process::{Process, Role};
 use super::protocol::Request;
 use super::session::{self, Ending, Failures, Host};
 use super::{Event, inputs};
+use crate::BadInput;
 use crate::jobs::{JobName, JobState, LeaseClaim, LeaseState, Release, Terms};
-use crate::{BadInput, lock};
 
 /// How long a newly started host waits for the other machines to connect before it runs the ServerApp without
 /// them. The wait is long because they are probably still starting too.
@@ -42,7 +42,7 @@ const MAX_IDENTICAL_FAILURES: usize = 3;
 const MAX_FAILURES: usize = 10;
 
 pub(super) struct Server {
-    host: Arc<Host>,
+    pub(super) host: Arc<Host>,
     started: Instant,
     /// The reason, while this host has given up the ServerApp.
     pub(super) failure: watch::Sender<Option<String>>,
@@ -59,9 +59,9 @@ impl Server {
 
     /// Returns whether `node` may read the blob `digest`: the submitted app, or the arrays of a message that this
     /// host has recently sent to it.
-    pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {
+    pub(super) fn may_read(&self, node: NodeId, digest: Digest) -> bool {
         self.host.app.run.as_ref().is_some_and(|run| run.app.digest == digest)
-            || lock(&self.host.sent).get(&node).is_some_and(|digests| digests.contains(&digest))
+            || self.host.has_sent(node, digest)
     }
 
     /// Waits until this host gives up the ServerApp, and returns the reason.

@@ -11,6 +11,7 @@ use replication::swarm::Transfer;
 use replication::{BlobRef, Courier, Digest, NodeId, PinnedBlob, Timers};
 use serde::de::DeserializeOwned;
 
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -23,6 +24,7 @@ use super::process::{Process, Reader, Writer, is_closed};
 use super::protocol::{
     Code, DECLINES, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython,
 };
+use super::sharing::Sharing;
 use super::worker::{Worker, fetch};
 use super::{App, Event, Observer, Participants, Settings, inputs, name_of};
 use crate::cluster::{Directory, Log, Trainers};
@@ -63,7 +65,7 @@ pub(super) struct Host {
     pub(super) trains: bool,
     pub(super) settings: Settings,
     /// For each node, the digests of the arrays in its most recent messages, oldest first. A training-only
-    /// machine may fetch only these.
+    /// machine may fetch only these. Other hosts learn them from the server; see [`super::sharing`].
     pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
 }
 
@@ -76,6 +78,24 @@ impl Host {
         } else {
             rpc::send(&*own.planes.learning, node, rpc::encode(REQUEST_TAG, &request)).await?
         })
+    }
+
+    pub(super) fn record_sent(&self, node: NodeId, digest: Digest) {
+        let mut sent = lock(&self.sent);
+        let digests = sent.entry(node).or_default();
+        digests.retain(|other| *other != digest);
+        digests.push_back(digest);
+        digests.drain(..digests.len().saturating_sub(KEPT_MESSAGES));
+    }
+
+    /// Returns the digests of the arrays that `node` may read: none once it was removed.
+    pub(super) fn sent_to(&self, node: NodeId) -> VecDeque<Digest> {
+        let is_member = self.participants.borrow().nodes.contains(&node);
+        lock(&self.sent).get(&node).filter(|_| is_member).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn has_sent(&self, node: NodeId, digest: Digest) -> bool {
+        self.sent_to(node).contains(&digest)
     }
 }
 
@@ -145,6 +165,7 @@ struct Session {
     contacts: Contacts,
     training: Training,
     output: Output,
+    sharing: Sharing,
     to_python: mpsc::Sender<(ToPython, Option<PinnedBlob>)>,
 }
 
@@ -167,6 +188,7 @@ pub(super) async fn run(
     let session = Arc::new(Session {
         contacts,
         free_bytes: Mutex::new(host.jobs.node().free_disk_bytes()),
+        sharing: Sharing::new(host.clone(), token),
         host,
         token,
         code,
@@ -548,12 +570,8 @@ impl Session {
     /// Delivers `message` to its node, and passes the reply to Python.
     async fn deliver(&self, message: Outgoing, arrays: Option<PinnedBlob>) {
         let Outgoing { id, node, trains, header } = message;
-        if let Some(digest) = arrays.as_ref().map(PinnedBlob::digest) {
-            let mut sent = lock(&self.host.sent);
-            let digests = sent.entry(node).or_default();
-            digests.retain(|other| *other != digest);
-            digests.push_back(digest);
-            digests.drain(..digests.len().saturating_sub(KEPT_MESSAGES));
+        if let Some(arrays) = &arrays {
+            self.host.record_sent(node, arrays.digest());
         }
         let letter = Letter { header, arrays: arrays.as_ref().map(BlobRef::from) };
         let request = Request::Deliver { token: self.token, code: self.code.clone(), trains, letter };
@@ -575,6 +593,7 @@ impl Session {
 #[derive(Default)]
 struct Outbox {
     deliveries: JoinSet<u64>,
+    sharings: JoinSet<()>,
     pending: BTreeMap<u64, AbortHandle>,
     /// For each node, a channel that closes when the latest message to that node is answered. The next
     /// message waits for this, so that each node receives its messages in order.
@@ -595,20 +614,42 @@ impl Outbox {
         // hosts do not accept relayed chunks from trainers.
         let (own, ready) = (session.host.jobs.node().id(), session.nodes().1);
         let is_relay = |node: &NodeId| *node != own && Trainers::number(*node).is_none();
-        let relays: Vec<NodeId> = ready
+        let mut relays: Vec<NodeId> = ready
             .into_iter()
             .filter(|node| is_relay(node) && messages.iter().any(|message| message.node == *node))
             .collect();
+        let planned = arrays.as_ref().and_then(|arrays| {
+            self.last.retain(|_, last| last.try_recv() == Err(TryRecvError::Empty));
+            let is_idle = |node: &NodeId| !self.last.contains_key(node);
+            let nodes = messages.iter().map(|message| message.node);
+            let trainers = nodes.filter(|node| Trainers::number(*node).is_some() && is_idle(node)).collect();
+            let presences = session.presences.borrow();
+            let hosts = presences.iter().filter(|(node, presence)| {
+                is_relay(node) && matches!(presence, Ok(Presence::Ready | Presence::ServesOnly))
+            });
+            session.sharing.plan(arrays.into(), trainers, hosts.map(|(node, _)| *node).collect())
+        });
+        let (plan, prefetched) = planned.unzip();
+        let mut prefetched = prefetched.unwrap_or_default();
+        relays.extend(plan.iter().flat_map(|plan| plan.helpers.keys()));
+        relays.sort_unstable();
+        relays.dedup();
         let swarm: Option<Arc<Transfer>> = arrays
             .as_ref()
             .and_then(|arrays| session.host.courier.spread(arrays, relays.clone()))
             .map(Arc::new);
+        while self.sharings.try_join_next().is_some() {}
+        if let Some(plan) = plan {
+            let (session, swarm) = (session.clone(), swarm.clone());
+            self.sharings.spawn(async move { session.sharing.run(plan, swarm.as_deref()).await });
+        }
         for message in messages {
             let (id, node, (answered, waiting)) = (message.id, message.node, oneshot::channel());
             (session.host.observer)(Event::Sent { to: node, trains: message.trains });
             let (session, arrays, previous) =
                 (session.clone(), arrays.clone(), self.last.insert(node, waiting));
             let swarm = swarm.clone().filter(|_| relays.contains(&node));
+            let previous = prefetched.remove(&node).or(previous);
             let delivery = self.deliveries.spawn(async move {
                 let _answered = answered;
                 let _training = message.trains.then(|| session.training.begin(node));

@@ -52,6 +52,8 @@ struct Received {
     arrays: Option<PinnedBlob>,
     /// The server repeats this message if its connection breaks before it has the whole reply.
     message: Option<(Letter, Replied)>,
+    /// The arrays that this host passes on to trainers, and before them their base for delta compression.
+    shared: [Option<PinnedBlob>; 2],
 }
 
 pub(super) struct Worker {
@@ -169,6 +171,11 @@ impl Worker {
                     replied = self.deliver(from, token, letter, trains) => reply(replied?),
                 }
             }
+            Request::Fetch { token, source, arrays, readers } => tokio::select! {
+                biased;
+                () = self.superseded(token) => Err(Error::LeaseLost),
+                fetched = self.prefetch(source, arrays, !readers.is_empty()) => reply(fetched?),
+            },
         }
     }
 
@@ -201,6 +208,15 @@ impl Worker {
         if std::mem::replace(&mut *lock(&self.announced), line.clone()) != line {
             (self.log)(line);
         }
+    }
+
+    async fn prefetch(&self, source: NodeId, arrays: BlobRef, is_shared: bool) -> Result<(), Error> {
+        let Received { arrays: latest, shared, .. } = &mut *self.received.lock().await;
+        *latest = fetch(&self.courier, source, Some(arrays), latest.as_ref()).await?;
+        if is_shared && shared[1] != *latest {
+            *shared = [shared[1].take(), latest.clone()];
+        }
+        Ok(())
     }
 
     async fn deliver(&self, from: NodeId, token: u64, letter: Letter, trains: bool) -> Result<Letter, Error> {

@@ -12,6 +12,7 @@ use schema::plan::Plan;
 
 use super::simulated::Simulation;
 use crate::control::{Impair, LinkLoss, Start};
+use crate::workload::flower::trainers_of;
 
 /// A handle for injecting network faults into a node's outgoing traffic, on real sockets or in a simulation.
 #[derive(Debug, Clone)]
@@ -45,7 +46,7 @@ pub(super) fn network(start: &Start) -> anyhow::Result<(Network, Links)> {
             })
             .collect(),
         peers: start.peers.iter().copied().collect(),
-        guests: Default::default(),
+        guests: trainers_of(plan).collect(),
         learning: plan.workload.settings().learning_plane(),
         // Keep the connection for large transfers open for as long as a round may take, so that it is not
         // reopened in every round.

@@ -44,6 +44,8 @@ pub(crate) struct Totals {
     /// The replication bytes that are not idle traffic.
     work_bytes: u64,
     busiest_node_bytes: u64,
+    /// The most bytes that any single node sent on both planes together.
+    pub(crate) busiest_sender_bytes: u64,
     checkpoints: u64,
 }
 
@@ -80,9 +82,13 @@ impl Totals {
             totals.learning_bytes += both_lanes(&job.learning);
             totals.replication_bytes += replication_bytes;
             totals.work_bytes += work_bytes(&job.replication);
-            *by_node.entry(node).or_default() += replication_bytes;
+            let (replication, all): &mut (u64, u64) = by_node.entry(node).or_default();
+            *replication += replication_bytes;
+            *all += replication_bytes + both_lanes(&job.learning);
+            totals.busiest_node_bytes = totals.busiest_node_bytes.max(*replication);
+            totals.busiest_sender_bytes = totals.busiest_sender_bytes.max(*all);
         }
-        Self { busiest_node_bytes: by_node.into_values().max().unwrap_or(0), ..totals }
+        totals
     }
 
     /// Returns the non-idle replication bytes and the number of checkpoints that were added since the totals

@@ -189,6 +189,9 @@ pub struct Summary {
     /// Bytes sent on the learning plane per finished round, divided by (number of workers × model size). A
     /// value of 2 means that the model was sent once to and once from each worker.
     pub learning_ws_per_round: Option<f64>,
+    /// The most bytes that any node sent per finished round, on both planes and with IP and UDP headers.
+    #[serde(default)]
+    pub busiest_node_bytes_per_round: Option<u64>,
     /// Replication traffic per acknowledged global checkpoint, as a multiple of the model size.
     pub replication_s_per_checkpoint: Option<f64>,
     /// Time that all nodes spent on hashing, per acknowledged global checkpoint.

@@ -270,6 +270,7 @@ impl Controller {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
+        all_nodes.extend(crate::workload::flower::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
         // Save the trained model only if the run is not part of an experiment, because an experiment may have
         // thousands of runs.
@@ -334,8 +335,11 @@ impl Controller {
         })
     }
 
-    pub(crate) fn client_identity(&self) -> anyhow::Result<Identity> {
-        self.identities.get(&CLIENT).cloned().context("no credentials for clients")
+    pub(crate) fn identity(&self, node: NodeId) -> anyhow::Result<Identity> {
+        self.identities
+            .get(&node)
+            .cloned()
+            .with_context(|| format!("there are no credentials for node {node}"))
     }
 
     /// Describes the expected duration of the run. Returns an empty string if it cannot be estimated: for
@@ -469,8 +473,7 @@ impl Controller {
     /// Sends the start command to a node that has sent `Hello`, followed by any network faults that are
     /// already active.
     fn order_start(&mut self, node: NodeId) -> anyhow::Result<()> {
-        let identity = self.identities.get(&node).cloned();
-        let identity = identity.with_context(|| format!("there are no credentials for node {node}"))?;
+        let identity = self.identity(node)?;
         let (plan, peers, entry) = (self.trial.plan.clone(), self.peers(), self.entry(node));
         let model = self.model.clone();
         let start = Start {

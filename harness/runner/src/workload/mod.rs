@@ -10,7 +10,7 @@
 
 pub mod elections;
 pub mod federated;
-mod flower;
+pub(crate) mod flower;
 pub mod kv;
 
 use std::path::PathBuf;

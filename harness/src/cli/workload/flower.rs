@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use checkpoint_store::cluster::MAX_TRAINERS;
 use clap::Args;
 use schema::exit::Usage;
 use schema::plan::workload::flower::{Flower, FlowerApp, HTTP_PORT};
@@ -25,16 +26,20 @@ pub struct FlowerArgs {
     /// Override the app's run config, as with `flwr run`, for example "local-epochs=10". Repeatable.
     #[arg(long, value_name = "KEY=VALUE", help_heading = "Flower")]
     pub run_config: Vec<String>,
+    /// Run this many training-only machines beside the nodes, which then do not train.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_TRAINERS as i64), help_heading = "Flower")]
+    pub trainers: Option<u32>,
 }
 
 impl FlowerArgs {
     /// Rejects Flower options if the workload is not Flower.
     pub(super) fn check_use(&self, kind: WorkloadArg) -> Result<(), Usage> {
-        let Self { app, python, run_config } = self;
+        let Self { app, python, run_config, trainers } = self;
         let given = [
             ("--app", app.as_ref().map(|dir| dir.display().to_string())),
             ("--python", python.as_ref().map(|program| program.display().to_string())),
             ("--run-config", run_config.first().cloned()),
+            ("--trainers", trainers.map(|count| count.to_string())),
         ];
         match given.into_iter().find_map(|(option, value)| Some((option, value?))) {
             Some((option, value)) if kind != WorkloadArg::Flower => {
@@ -48,7 +53,7 @@ impl FlowerArgs {
 
 impl RunArgs {
     pub(super) fn flower(&self, seed: u64) -> Result<Flower, Usage> {
-        let FlowerArgs { app, python, run_config } = self.workload.flower.clone();
+        let FlowerArgs { app, python, run_config, trainers } = self.workload.flower.clone();
         // Make the interpreter's path absolute, but keep a bare name such as `python3`, so that each host
         // looks it up on its own PATH.
         let python = match python {
@@ -65,6 +70,7 @@ impl RunArgs {
             };
             app.run_config.insert(0, format!("num-server-rounds={} parameter-bytes={more}", self.rounds));
         }
-        Ok(Flower { job: Flower::job(self.rounds, bytes, seed), http_port: HTTP_PORT, app })
+        let (job, trainers) = (Flower::job(self.rounds, bytes, seed), trainers.unwrap_or(0));
+        Ok(Flower { job, http_port: HTTP_PORT, app, trainers })
     }
 }

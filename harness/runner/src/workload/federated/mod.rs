@@ -158,6 +158,7 @@ impl Workload for Federated {
         summary.learning_sent_bytes = sent.learning_bytes;
         summary.replication_sent_bytes = sent.replication_bytes;
         summary.learning_ws_per_round = per(sent.learning_bytes, rounds * run.trial.plan.workers() * size);
+        summary.busiest_node_bytes_per_round = totals(run).busiest_sender_bytes.checked_div(rounds);
         summary.replication_s_per_checkpoint = per(sent.replication_bytes, checkpoints * size);
         let usages = || lives.iter().filter_map(|(_, view)| view.status.as_ref()).map(|status| status.usage);
         let per_checkpoint = |of: fn(Usage) -> u64| usages().map(of).sum::<u64>().checked_div(checkpoints);

@@ -83,7 +83,7 @@ impl Course {
         self.outbox.federated(Event::FitStarted { epoch, round: self.next_round() });
     }
 
-    fn begin(&self) {
+    pub(super) fn begin(&self) {
         self.begun.call_once(|| self.node.begins_job(&self.outbox));
     }
 

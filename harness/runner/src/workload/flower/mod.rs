@@ -6,13 +6,20 @@
 //!   node     runs the app next to a node's store
 //!   course   translates the app's activity into federated events
 //!   stock    runs the processes of stock Flower
+//!   trainers runs the training-only machines
 //! ```
 
 mod course;
 pub(super) mod node;
 mod stock;
+mod trainers;
 
+use std::ffi::OsString;
+
+use checkpoint_store::cluster::Trainers;
+use replication::NodeId;
 use schema::plan::workload::flower::Flower;
+use schema::plan::{Plan, WorkloadPlan};
 use tokio::sync::mpsc;
 
 use super::federated::Federated;
@@ -21,6 +28,18 @@ use crate::place::process::Processes;
 use crate::progress::Progress;
 use crate::record::Summary;
 use crate::run::{self, Setup, Stop};
+
+/// Returns the node ids of the plan's training-only machines.
+pub(crate) fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {
+    let count = if let WorkloadPlan::Flower(flower) = &plan.workload { flower.trainers } else { 0 };
+    (1..=count).map(Trainers::node)
+}
+
+/// Limits the threads per node. Otherwise every node on this machine would start one busy-waiting thread per
+/// core.
+fn threads() -> OsString {
+    std::env::var_os("OMP_NUM_THREADS").unwrap_or_else(|| "1".into())
+}
 
 /// Runs the job of a trial to completion.
 ///
@@ -36,10 +55,8 @@ pub(super) async fn run(
     // does not clean up.
     let scratch = tempfile::tempdir()?;
     let processes = Processes::of_this_program()?.with("TMPDIR", scratch.path().into());
-    // Limit the threads per node. Otherwise every node on this machine would start one busy-waiting thread
-    // per core.
-    let processes =
-        processes.with("OMP_NUM_THREADS", std::env::var_os("OMP_NUM_THREADS").unwrap_or_else(|| "1".into()));
+    let processes = processes.with("OMP_NUM_THREADS", threads());
     let run = prepare(setup, processes, progress, stops).await?;
+    let _trainers = trainers::start(&run, &flower, scratch.path())?;
     Box::pin(run::carry_out(run, Federated::new(flower.job))).await
 }

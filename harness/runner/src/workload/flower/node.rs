@@ -56,14 +56,14 @@ fn write_built_in(dir: PathBuf, is_stock: bool) -> std::io::Result<PathBuf> {
     Ok(dir)
 }
 
-fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<App> {
+pub(super) fn app_in(home: &Path, flower: &Flower, is_stock: bool) -> anyhow::Result<App> {
     let app = &flower.app;
     let dir =
         if app.is_built_in() { write_built_in(home.join("built-in"), is_stock)? } else { app.dir.clone() };
     let environment = Environment {
         python: app.python.clone(),
         node_config: Vec::new(),
-        trains: true,
+        trains: flower.trainers == 0,
         state_dir: home.into(),
     };
     let options = Options { overrides: RunConfig::parse(&app.run_config)?, ..Options::default() };
@@ -124,7 +124,11 @@ pub(crate) async fn run(
             tasks.spawn(Endpoint::Tcp(http).bind().await?.serve(http::jobs(readiness)));
             return stock::run(plan, start.node, &app, &flower.app.run_config, http).await;
         };
-        let nodes = plan.members.iter().map(|member| member.node).collect();
+        let nodes = plan.members.iter().map(|member| member.node).chain(super::trainers_of(plan)).collect();
+        if flower.trainers > 0 {
+            // No training message will mark the start of this node's work.
+            course.begin();
+        }
         let (_participants, watched) = watch::channel(Participants { nodes, ..Participants::default() });
         let (log, gave_up) = (Arc::new(|line: String| tracing::info!("{line}")), Arc::new(Notify::new()));
         let giving_up = gave_up.clone();

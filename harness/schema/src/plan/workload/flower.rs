@@ -40,6 +40,9 @@ pub struct Flower {
     pub http_port: u16,
     /// The Flower app.
     pub app: FlowerApp,
+    /// The number of training-only machines. If there are any, the nodes do not train.
+    #[serde(default)]
+    pub trainers: u32,
 }
 
 /// A Flower app and its environment.
@@ -126,6 +129,11 @@ impl WorkloadSettings for Flower {
             let wrong = "it has no failover, which the Flower runtime needs";
             return Err(Usage::option("--backend", backend.name, wrong, "use for example raft"));
         }
+        if self.trainers > 0 && (Self::is_stock(&trial.plan) || trial.plan.placement.is_remote()) {
+            let wrong = "training-only machines run only on this machine, and not with stock Flower";
+            let remedy = "leave it out, or use --backend raft --placement netns";
+            return Err(Usage::option("--trainers", self.trainers, wrong, remedy));
+        }
         if !Self::is_stock(&trial.plan) {
             return Ok(());
         }
@@ -152,7 +160,8 @@ impl WorkloadSettings for Flower {
     }
 
     fn learning_plane(&self) -> LearningPlane {
-        LEARNING_PLANE
+        // The trainers run where other workloads run their clients.
+        LearningPlane { clients: self.trainers > 0, ..LEARNING_PLANE }
     }
 
     /// Returns false for stock (unmodified) Flower, which does not write its model to the store.
@@ -168,6 +177,7 @@ impl WorkloadSettings for Flower {
         options.add("workload", self.name());
         options.add("rounds", self.job.rounds);
         options.add("parameter-bytes", self.job.parameter_bytes);
+        options.maybe("trainers", Some(self.trainers).filter(|count| *count > 0));
         let app = &self.app;
         options.maybe("app", (!app.is_built_in()).then(|| app.dir.display()));
         options.add("python", app.python.display());
@@ -181,7 +191,8 @@ impl WorkloadSettings for Flower {
     fn estimate_ns(&self, trial: &Trial, cores: usize) -> u64 {
         let (least_ns, node_ns) =
             if Self::is_stock(&trial.plan) { (STOCK_ROUND_NS, STOCK_NODE_NS) } else { (0, NODE_NS) };
-        let round = least_ns + node_ns * trial.plan.initial_members / cores.max(1) as u64;
+        let round =
+            least_ns + node_ns * trial.plan.initial_members.max(self.trainers.into()) / cores.max(1) as u64;
         estimate::around_ns(&trial.plan) + START_NS + self.job.rounds * round + estimate::faults_ns(trial)
     }
 }
