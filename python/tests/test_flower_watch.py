@@ -96,6 +96,10 @@ class WatchTest(unittest.TestCase):
             self.assertEqual(follower.wait(TIMEOUT_S), 1)
             followed = (hosts.folder / "followed").read_text()
             self.assertEqual((followed.count("Traceback"), followed.count("UTC: failover"), followed.count("may be missing")), (6, 1, 0))
+            self.assertRegex(followed, "error: job kinds has failed: .*KeyError: 'accuracy'.*resume --job kinds`\n$")
+            self.assertRegex(hosts.command(1, "jobs"), "(?s)kinds +failed.*KeyError: 'accuracy'")
+            self.assertRegex(get(hosts.url(1)), ">failed</td>.*KeyError")
+            self.assertRegex(get(f"{hosts.url(2)}/metrics"), '(?s)state="failed"} 1.*job_last_error.*KeyError')
 
     def test_awkward_output_and_metrics_do_no_harm(self) -> None:
         with socket.create_server(("127.0.0.1", 0)) as probe:

@@ -14,6 +14,7 @@ h1 { font-size: 1.4rem } h2 { font-size: 1.1rem; margin-top: 2rem }
 section { overflow-x: auto }
 table { border-collapse: collapse; width: 100% }
 th, td { padding: .3rem 1.2rem .3rem 0; text-align: left; border-bottom: 1px solid #8884 }
+#hosts table, #jobs table { min-width: 50rem }
 .name { white-space: nowrap }
 .number { text-align: right; font-variant-numeric: tabular-nums; white-space: nowrap }
 #verdict { padding: .6rem 1rem; border-left: .4rem solid; font-weight: 600 }

@@ -12,7 +12,7 @@ pub(super) const STYLE: &str = "
 .plots { display: grid; grid-template-columns: repeat(auto-fill, minmax(min(100%, 22rem), 1fr)); gap: 1.2rem 2rem }
 figure { margin: 0; min-width: 0 }
 figcaption { font-weight: 600; overflow-wrap: anywhere }
-.frame { padding: .8rem 1rem 1.6rem 3.8rem }
+.frame { padding: .8rem 1.5rem 1.8rem 3.8rem }
 .frame > svg { display: block; width: 100%; height: 9rem }
 svg { overflow: visible }
 svg text { fill: currentColor; font-size: 12px; opacity: .75 }
@@ -62,7 +62,7 @@ impl Axis {
         let step = [1.0, 2.0, 5.0].map(|factor| factor * power).into_iter().find(|step| *step >= least);
         let step = step.unwrap_or(10.0 * power);
         let ticks = (0..6).map(|index| ((low / step).ceil() + f64::from(index)) * step);
-        let mut ticks: Vec<f64> = ticks.filter(|tick| tick.is_finite() && *tick <= high).collect();
+        let mut ticks: Vec<f64> = ticks.filter(|tick| (low..=high).contains(tick)).collect();
         ticks.dedup();
         Self { low, high, ticks: if ticks.is_empty() { vec![low] } else { ticks } }
     }

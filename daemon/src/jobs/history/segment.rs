@@ -52,14 +52,19 @@ pub struct Series {
 impl Series {
     fn insert(&mut self, round: u64, value: Option<f64>) {
         self.points.insert(round, value);
-        let (mut width, is_full) = (1, self.points.len() > MAX_POINTS);
-        while is_full && self.points.len() > MAX_POINTS / 2 {
+        if self.points.len() <= MAX_POINTS {
+            return;
+        }
+        // The first round stays, because a loss is usually at its extreme there.
+        let (mut width, first) = (1, self.points.pop_first());
+        while self.points.len() >= MAX_POINTS / 2 {
             // Keep the last round of each interval. Keeping multiples could delete a metric of odd rounds.
             width *= 2;
             let intervals: BTreeMap<u64, _> =
                 self.points.iter().map(|(round, value)| (round.div_ceil(width), (*round, *value))).collect();
             (self.points, self.is_thinned) = (intervals.into_values().collect(), true);
         }
+        self.points.extend(first);
     }
 }
 
@@ -195,12 +200,12 @@ mod tests {
     }
 
     #[test]
-    fn a_long_series_is_thinned_evenly_and_keeps_its_last_round() {
+    fn a_long_series_is_thinned_evenly_and_keeps_its_first_and_last_round() {
         let mut metrics = Metrics::default();
         (1..20_000).step_by(2).for_each(|round| metrics.insert(round, Source::Train, "loss", Some(0.5)));
         let rounds = rounds(&metrics);
         assert!(rounds.len() <= MAX_POINTS && rounds.last() == Some(&19_999), "{rounds:?}");
-        assert!(rounds[0] < 200 && rounds.windows(2).all(|pair| pair[1] - pair[0] < 200), "{rounds:?}");
+        assert!(rounds[0] == 1 && rounds.windows(2).all(|pair| pair[1] - pair[0] < 200), "{rounds:?}");
     }
 
     #[test]
