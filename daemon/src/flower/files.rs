@@ -15,7 +15,7 @@ const CONFIG_EXTENSIONS: &str = "toml yaml yml ini cfg";
 /// Files that do not affect a resumed job: documentation, logs, the daemon's own files, and saved models.
 /// Libraries write models from native code, so that Python cannot report them as the app's output.
 const UNTRACKED_EXTENSIONS: &str =
-    "md rst ipynb log out err redb wal context outputs pt pth ckpt safetensors h5 keras onnx ubj";
+    "md rst ipynb log out err redb wal chunks context outputs pt pth ckpt safetensors h5 keras onnx ubj";
 /// How many files a fingerprint has. Code comes first, then configuration, then the least nested files.
 pub(super) const MAX_FINGERPRINTED: usize = 1000;
 /// A larger file is identified by its size and modification time, so that a data set need not be read.

@@ -51,6 +51,7 @@ use tokio::time::Instant;
 pub use self::app::{App, Environment, Options};
 pub use self::config::RunConfig;
 pub(crate) use self::inputs::Inputs;
+pub use self::package::extract_bundle;
 use self::process::{Process, Role};
 pub(crate) use self::runs::{Bystander, Dispatcher};
 use self::server::Server;
@@ -183,7 +184,6 @@ impl Loaded {
         let courier = Arc::new(jobs.node().courier(app.job().slot()));
         let (worker, working) =
             Worker::new(app.clone(), true, client, courier.clone(), log.clone(), observer.clone());
-        let (trains, settings, sent) = (app.environment.trains, app.options.settings, Default::default());
         let host = Host {
             app,
             jobs,
@@ -192,9 +192,7 @@ impl Loaded {
             participants,
             log,
             observer,
-            trains,
-            settings,
-            sent,
+            sent: Default::default(),
         };
         let server = Server::new(host, started);
         let runtime = Arc::new(Runtime { courier: courier.clone(), worker, server: server.clone() });

@@ -4,7 +4,7 @@
 //! chunk store like a checkpoint, so no path and no link in it can leave the folder.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
@@ -19,6 +19,7 @@ use crate::client::Download;
 use crate::folder::{Exclude, Ignored};
 use crate::jobs::{MAX_APP_BYTES, Run};
 
+const NAME_AN_APP: &str = "name an app's folder, or a file that `flwr build` has written";
 const OPTIONS_FILE: &str = ".submission.json";
 /// The maximum number of files of an app.
 const MAX_FILES: usize = 20_000;
@@ -54,13 +55,18 @@ impl Package {
     }
 }
 
-/// Extracts a FAB, which is a zip archive, into a temporary folder.
 fn extract(bundle: &Path) -> anyhow::Result<TempDir> {
-    let expected = "name an app's folder, or a file that `flwr build` has written";
-    let file =
-        File::open(bundle).map_err(|error| anyhow::anyhow!("it cannot be read ({error}); {expected}"))?;
+    let unreadable = |error| anyhow::anyhow!("it cannot be read ({error}); {NAME_AN_APP}");
+    extract_bundle(File::open(bundle).map_err(unreadable)?)
+}
+
+/// Extracts a Flower App Bundle (FAB), which is a zip archive, into a temporary folder.
+///
+/// # Errors
+/// The archive is damaged or too large, or one of its entries is a link or leaves the folder.
+pub fn extract_bundle(bundle: impl Read + Seek) -> anyhow::Result<TempDir> {
     let mut archive =
-        zip::ZipArchive::new(file).ok().with_context(|| format!("it is not a FAB; {expected}"))?;
+        zip::ZipArchive::new(bundle).ok().with_context(|| format!("it is not a FAB; {NAME_AN_APP}"))?;
     ensure!(archive.len() <= MAX_FILES, "it has more than {MAX_FILES} files");
     let (folder, mut left_bytes) = (tempfile::tempdir()?, MAX_APP_BYTES);
     for index in 0..archive.len() {

@@ -21,12 +21,10 @@ use super::delivery::{Absence, Contacts};
 use super::machines::Training;
 use super::output::Output;
 use super::process::{Process, Reader, Writer, is_closed};
-use super::protocol::{
-    Code, DECLINES, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython,
-};
+use super::protocol::{DECLINES, FromPython, Letter, Outgoing, Presence, REQUEST_TAG, Request, ToPython};
 use super::sharing::Sharing;
 use super::worker::{Worker, fetch};
-use super::{App, Event, Observer, Participants, Settings, inputs, name_of};
+use super::{App, Event, Observer, Participants, inputs, name_of};
 use crate::cluster::{Directory, Log, Trainers};
 use crate::jobs::{Fence, Jobs, Release};
 use crate::{Error, lock, rpc};
@@ -62,8 +60,6 @@ pub(super) struct Host {
     pub(super) participants: watch::Receiver<Participants>,
     pub(super) log: Log,
     pub(super) observer: Observer,
-    pub(super) trains: bool,
-    pub(super) settings: Settings,
     /// For each node, the digests of the arrays in its most recent messages, oldest first. A training-only
     /// machine may fetch only these. Other hosts learn them from the server; see [`super::sharing`].
     pub(super) sent: Mutex<BTreeMap<NodeId, VecDeque<Digest>>>,
@@ -157,7 +153,6 @@ pub(super) type Presences = BTreeMap<NodeId, Result<Presence, String>>;
 struct Session {
     host: Arc<Host>,
     token: u64,
-    code: Code,
     predecessor: Option<NodeId>,
     /// The free space on the fullest disk of the hosts.
     free_bytes: Mutex<Option<u64>>,
@@ -180,10 +175,9 @@ pub(super) async fn run(
     stopped: impl Future<Output = ()>,
 ) -> Ending {
     let Process { mut group, reader, writer, output } = process;
-    let code = host.app.project.code.clone();
     let (to_python, queue) = mpsc::channel(QUEUED_REPLIES);
     let predecessor = *lock(&host.worker.last_server);
-    let reconnect_timeout = Duration::from_secs(host.settings.reconnect_timeout_s.into());
+    let reconnect_timeout = Duration::from_secs(host.app.options.settings.reconnect_timeout_s.into());
     let contacts = Contacts::new(host.jobs.node().planes.learning.clone(), reconnect_timeout);
     let session = Arc::new(Session {
         contacts,
@@ -191,14 +185,13 @@ pub(super) async fn run(
         sharing: Sharing::new(host.clone(), token),
         host,
         token,
-        code,
         predecessor,
         presences: watch::Sender::default(),
         training: Training::default(),
         output,
         to_python,
     });
-    let (jobs, job, shown) = (&session.host.jobs, &session.code.job, Arc::downgrade(&session));
+    let (jobs, job, shown) = (&session.host.jobs, session.host.app.job(), Arc::downgrade(&session));
     // If the lease is already lost, the caller ends the session.
     let _ = jobs.show_machines(job, token, move || {
         shown
@@ -254,7 +247,7 @@ impl Session {
     }
 
     async fn close_log(&self, reason: &str) {
-        self.output.close(&self.host.jobs, &self.code.job, self.token, reason).await;
+        self.output.close(&self.host.jobs, self.host.app.job(), self.token, reason).await;
     }
 
     async fn tell(&self, message: ToPython, files: Option<PinnedBlob>) {
@@ -282,7 +275,7 @@ impl Session {
             connected.mark_unchanged();
             let request = Request::Watch {
                 token: self.token,
-                code: self.code.clone(),
+                code: self.host.app.project.code.clone(),
                 run_config: self.host.app.project.run_config.clone(),
                 run: self.host.app.run.clone().map(|run| (run, self.host.jobs.leader().unwrap_or_default())),
                 directory: if Trainers::number(node).is_some() {
@@ -349,7 +342,7 @@ impl Session {
             Some(Ok(Presence::Ready | Presence::Loading | Presence::Broken(_))) => true,
             // For a host whose state is unknown, assume that it has the same `--no-train` setting as this
             // host.
-            _ => self.host.trains || Trainers::number(*node).is_some(),
+            _ => self.host.app.environment.trains || Trainers::number(*node).is_some(),
         });
         let ready = trainers
             .iter()
@@ -436,7 +429,7 @@ impl Session {
         start_up: Option<Instant>,
         failures: &mut Failures,
     ) -> anyhow::Result<Ending> {
-        let (jobs, job) = (&self.host.jobs, &self.code.job);
+        let (jobs, job) = (&self.host.jobs, self.host.app.job());
         if let Err(ending) = self.gather(start_up).await {
             return Ok(ending);
         }
@@ -473,7 +466,7 @@ impl Session {
             ToPython::Start {
                 stored,
                 token: self.token,
-                settings: self.host.settings,
+                settings: self.host.app.options.settings,
                 failures: failures.reasons.len(),
                 trainers,
                 ready,
@@ -500,7 +493,7 @@ impl Session {
 
     /// Returns the files of the checkpoint `newest`, which is that of `round`, and of its base.
     async fn open_archive(&self, round: u64, newest: &PinnedBlob) -> Result<Archive, Error> {
-        let (jobs, job, token) = (&self.host.jobs, &self.code.job, Some(self.token));
+        let (jobs, job, token) = (&self.host.jobs, self.host.app.job(), Some(self.token));
         let Some(base) = self.patiently(|| jobs.catalog(job, token)).await?.base_of(round) else {
             return Ok(Archive::new(newest, None));
         };
@@ -527,7 +520,7 @@ impl Session {
         mut archive: Archive,
         failures: &mut Failures,
     ) -> anyhow::Result<Ending> {
-        let (jobs, job, blobs) = (&self.host.jobs, &self.code.job, self.host.courier.blobs());
+        let (jobs, job, blobs) = (&self.host.jobs, self.host.app.job(), self.host.courier.blobs());
         let mut outbox = Outbox::default();
         loop {
             match reader.read(self.host.courier.blobs()).await? {
@@ -574,7 +567,8 @@ impl Session {
             self.host.record_sent(node, arrays.digest());
         }
         let letter = Letter { header, arrays: arrays.as_ref().map(BlobRef::from) };
-        let request = Request::Deliver { token: self.token, code: self.code.clone(), trains, letter };
+        let request =
+            Request::Deliver { token: self.token, code: self.host.app.project.code.clone(), trains, letter };
         let attempt = || async {
             let reply: Letter = self.host.ask(node, request.clone()).await?;
             Ok((reply.header, fetch(&self.host.courier, node, reply.arrays, arrays.as_ref()).await?))
