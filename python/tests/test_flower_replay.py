@@ -295,6 +295,21 @@ class WarningTest(ReplayTest):
             Mortal(add_one, 2, kill_at=[AFTER_ROUND_4]).finish(app)
         self.assertEqual(re.findall(r"rounds 1 to 4 is not faithful: the app adds to \S*/(\S+),", unfaithful(text)), ["kept.csv", "rewritten"])
 
+    def test_an_append_that_is_repeated_after_the_replay(self) -> None:
+        def app(grid: Grid, _: Context) -> None:
+            def evaluate(server_round: int, _: ArrayRecord) -> None:
+                if name := {4: "doubled.csv", 5: "of-another-run.csv"}.get(server_round):
+                    with open(name, "a") as file:
+                        print(server_round, file=file)
+
+            FedAvg().start(grid, small(), 5, evaluate_fn=evaluate)
+
+        with new_host(), logged() as text:
+            Path("of-another-run.csv").write_text("5\n")
+            Mortal(add_one, 2, kill_at=[AFTER_ROUND_4 + 1]).finish(app)
+            self.assertEqual(Path("doubled.csv").read_text(), "4\n4\n")
+        self.assertRegex(unfaithful(text), r"^round 4 is not faithful: the app adds to \S*/doubled.csv,[^\n]*$")
+
     def test_an_evaluation_with_other_results_returns_the_recorded_ones(self) -> None:
         def app(grid: Grid, _: Context) -> Any:
             host = next(hosts)

@@ -113,8 +113,11 @@ class Recorder:
         self._fidelity = Fidelity(run["foreseen"] if run else {})
         # None once the stored rounds have been replayed.
         self._replay: Replay | None = None
+        self._stop_watching_appends: Callable[[], None] = lambda: None
         if run:
             self.notes = run["notes"]
+            # This outlasts the replay, because the calls between the newest checkpoint and the next may have run before too.
+            self._stop_watching_appends = effects.on_repeated_appends(self._report_append, lambda: bool(self._fits))
             self._replay = Replay(run, self._checkpoints, options, self._fidelity, self._shared, self._run, lambda *given: self.on_result(*given))
 
     @property
@@ -139,6 +142,7 @@ class Recorder:
 
     def abandon(self) -> None:
         """Undo what a replay has changed in this process. Call this when the app has exited, even if it failed."""
+        self._stop_watching_appends()
         if self._replay is not None:
             self._replay.close()
 
@@ -212,6 +216,7 @@ class Recorder:
         about, unpacker = self._checkpoints.read(self.stored_round)
         value = unpacker.unpack(about["value"], value)
         self._resume(self._replay)
+        self._stop_watching_appends()
         return self.stored_round, value
 
     def save(self, server_round: int, value: Any) -> None:
@@ -557,6 +562,7 @@ class Recorder:
         needed = {fit.checkpoint for fit in self._fits if not fit.has_ended and fit.strategy() is not None}
         dropped = self._checkpoints.write(server_round, lambda: {"notes": self.notes, **run}, files, needed, {fit.checkpoint for fit in self._fits})
         self.failures = 0
+        self._stop_watching_appends()
         return dropped
 
     # Resuming.
@@ -573,6 +579,10 @@ class Recorder:
             writer = "another version of this program" if STATE in storage.sizes else "another program"
             raise OtherJob(f"job {self.job} has checkpoints that {writer} has written; use a different job name")
         return run
+
+    def _report_append(self, path: str) -> None:
+        rounds = [self._round] if self._replay is None else range(1, self.stored_round + 1)
+        self._fidelity.report(fidelity.APPENDS.format(path=path), rounds)
 
     def _resume(self, replay: Replay) -> None:
         """End the replay."""

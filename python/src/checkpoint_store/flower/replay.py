@@ -15,7 +15,7 @@ from typing import Any
 import flwr
 from flwr.app import ArrayRecord
 
-from . import effects, fidelity
+from . import fidelity
 from .calls import Call, Fit, checksum_of, copy_of
 from .checkpoints import Checkpoints, Entry, Key
 from .fidelity import Fidelity
@@ -57,17 +57,13 @@ class Replay:
         self.entries = checkpoints.resume(run["round"])
         # Whether the last stored aggregation has been replayed.
         self.is_over = False
-        self._has_begun = False
         self._checkpoints, self._options, self._fidelity = checkpoints, options, report
         self._shared, self._execute, self._on_result = shared, execute, on_result
         # The model that stands in for rounds that were not kept, and the call that returned it.
         self._substitute: tuple[Key, Any] | None = None
-        rounds = range(1, checkpoints.round + 1)
-        self._stop_watching = effects.on_repeated_appends(lambda path: report.report(fidelity.APPENDS.format(path=path), rounds), lambda: self._has_begun)
 
     def begin(self) -> None:
         """Call this when the app's first fit begins. Reports what is known not to be faithful."""
-        self._has_begun = True
         self._fidelity.begin_replay()
         rounds = (entry for key, entry in self.entries.items() if key[2] == "configure_train")
         missing = (number for number, entry in enumerate(rounds, 1) if not self._is_kept(entry))
@@ -80,7 +76,6 @@ class Replay:
     def close(self) -> None:
         """Undo what the replay has changed in this process."""
         logging.getLogger("flwr").removeFilter(_is_not_progress)
-        self._stop_watching()
         self._checkpoints.release()
         self._fidelity.end_replay()
 
