@@ -279,6 +279,24 @@ class WarningTest(ReplayTest):
             self.assertRegex(self.warnings, files)
             self.assertIn("aggregate_train() writes files", self.warnings)
 
+    def test_files_of_compiled_code_outside_the_working_directory(self) -> None:
+        with new_host() as app, new_host() as elsewhere, new_host() as folder, patch.object(effects, "searched_folders", [os.curdir, str(app)]):
+            for place, name in [(app, f"{app}/native"), (elsewhere, effects.UNKNOWN_FILE)]:
+                with effects.watching_files() as files:
+                    Path("plain").write_text("1")
+                    safetensors.numpy.save_file({"a": np.zeros(10_000)}, place / "native")
+                self.assertEqual(files, [f"{folder}/plain", name])
+
+    def test_a_file_of_the_previous_call_is_not_attributed_to_the_next(self) -> None:
+        with new_host(), open(os.devnull, "wb", buffering=0) as output:
+            with effects.watching_files():
+                Path("results").write_bytes(bytes(1000))
+                # As if the clock of files had not ticked between the calls.
+                os.utime("results", (1 << 32, 1 << 32))
+            with effects.watching_files() as files:
+                output.write(bytes(2000))
+        self.assertEqual(files, [])
+
     def test_an_append_that_is_repeated_on_the_same_host(self) -> None:
         def app(grid: Grid, _: Context) -> None:
             def evaluate(server_round: int, _: ArrayRecord) -> None:

@@ -22,6 +22,7 @@ from typing import Any
 from .state import STRATEGIES, fingerprint, is_of_app, is_stateless
 
 GRID_METHODS = ("send_and_receive", "push_messages", "pull_messages")
+UNKNOWN_FILE = "a file outside the working directory and the app's folder"
 
 # Files that compiled code writes are looked for if a call has written this much, among this many files. Above the
 # last limit, the bytes are reported even if no file is found, because they are too many for a log.
@@ -35,7 +36,12 @@ _CACHES = {"__pycache__", ".cache", ".config"}
 
 Snapshot = tuple[Container[str], dict[str, Any]]
 
+# Where the files that compiled code writes are looked for.
+searched_folders = [os.curdir]
+
 _file_listeners: list[Callable[[str, int], None]] = []
+# The time and the size of each file that the last watched call has written.
+_last_written: dict[str, tuple[int, int]] = {}
 
 
 @functools.cache
@@ -153,9 +159,13 @@ def watching_files() -> Iterator[list[str]]:
         # Compiled code, such as that of torch.save(), opens files without telling Python.
         unseen_bytes = _written_bytes() - start_bytes
         if unseen_bytes >= _MIN_UNSEEN_BYTES:
-            written += _modified_files(started_ns, unseen_bytes)
-            if not written and not opened and unseen_bytes > _MAX_LOGGED_BYTES:
-                written.append("a file outside the working directory")
+            # The clock of files is coarse, so the previous call's files can seem to be new.
+            written += (path for path in _modified_files(started_ns, unseen_bytes) if _last_written.get(path) != _version(path))
+        _last_written.clear()
+        _last_written.update((path, _version(path)) for path in written)
+        # The bytes may also have gone to a temporary file.
+        if unseen_bytes - sum(size for _, size in _last_written.values()) > _MAX_LOGGED_BYTES and all(map(os.path.isfile, opened)):
+            written.append(UNKNOWN_FILE)
 
 
 def on_repeated_appends(report: Callable[[str], None], has_begun: Callable[[], bool]) -> Callable[[], None]:
@@ -223,6 +233,13 @@ def _open_files() -> dict[str, int]:
     return sizes
 
 
+def _version(path: str) -> tuple[int, int]:
+    with suppress(OSError):
+        status = os.stat(path)
+        return status.st_mtime_ns, status.st_size
+    return 0, 0
+
+
 def _written_bytes() -> int:
     """Return how many bytes this thread has written, or 0 if the kernel does not count them."""
     with suppress(OSError):
@@ -232,7 +249,7 @@ def _written_bytes() -> int:
 
 def _modified_files(since_ns: int, max_bytes: int) -> Iterator[str]:
     def walk() -> Iterator[os.DirEntry[str]]:
-        folders = [os.curdir]
+        folders = list(searched_folders)
         for folder in folders:
             with suppress(OSError), os.scandir(folder) as entries:
                 # One folder of a data set must not use up the search.

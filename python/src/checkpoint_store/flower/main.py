@@ -21,7 +21,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from ..errors import Refused, StoreError
-from . import compat
+from . import compat, effects
 from .channel import PROTOCOL, Channel
 from .client import Client, format_traceback
 from .loopback import self_check
@@ -125,6 +125,7 @@ def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
     if not (module and attribute):
         raise wrong
     sys.path.insert(0, str(app_dir))
+    effects.searched_folders.append(str(app_dir))
     try:
         app: Any = importlib.import_module(module)
     except ImportError as error:
