@@ -25,7 +25,7 @@ from flwr.common import log, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from checkpoint_store.flower import Replicated, effects, fidelity, replicated
+from checkpoint_store.flower import Replicated, effects, fidelity, main, replicated
 from checkpoint_store.flower.checkpoints import KEPT
 from checkpoint_store.flower.loopback import Loopback
 from compatibility import try_kind
@@ -296,6 +296,14 @@ class WarningTest(ReplayTest):
             with effects.watching_files() as files:
                 output.write(bytes(2000))
         self.assertEqual(files, [])
+
+    def test_the_runtimes_own_list_of_outputs_is_not_attributed_to_the_app(self) -> None:
+        with new_host() as folder:
+            Path("results").touch()
+            main._list_outputs(folder, folder / "job.outputs")
+            with effects.watching_files() as files:
+                Path("results").write_text("1")
+            self.assertEqual((files, Path("job.outputs").read_text()), ([f"{folder}/results"], "results\n"))
 
     def test_an_append_that_is_repeated_on_the_same_host(self) -> None:
         def app(grid: Grid, _: Context) -> None:

@@ -38,6 +38,8 @@ Snapshot = tuple[Container[str], dict[str, Any]]
 
 # Where the files that compiled code writes are looked for.
 searched_folders = [os.curdir]
+# Files that the runtime itself writes during the app's calls.
+runtime_files: set[str] = set()
 
 _file_listeners: list[Callable[[str, int], None]] = []
 # The time and the size of each file that the last watched call has written.
@@ -208,7 +210,7 @@ def _add_audit_hook() -> None:
             with suppress(OSError, TypeError, ValueError):
                 path, flags = (arguments[0], arguments[2]) if event == "open" else (arguments[1], os.O_WRONLY)
                 path = os.path.abspath(os.fsdecode(path))
-                if _CACHES.isdisjoint(path.split(os.sep)):
+                if _CACHES.isdisjoint(path.split(os.sep)) and path not in runtime_files:
                     for listener in list(_file_listeners):
                         listener(path, flags)
 
