@@ -220,6 +220,17 @@ class FaithfulTest(ReplayTest):
             expected = Mortal(add_one, 2).finish(app)
             self.assertEqual((self.fail_over(lambda *given: (COLLECT(), app(*given))[1]), self.warnings), (expected, ""))
 
+    def test_asking_a_client_for_the_initial_model_does_not_use_up_seeded_draws(self) -> None:
+        def app(grid: Grid, context: Context) -> list[float]:
+            random.seed(7)
+            draws: list[float] = []
+            averaging = flwr.server.strategy.FedAvg(evaluate_fn=lambda *_: draws.append(random.random()), **server.legacy_minimum(context))
+            ServerApp(server_fn=lambda _: flwr.server.ServerAppComponents(strategy=averaging, config=flwr.server.ServerConfig(4)))(grid, context)
+            return draws
+
+        hosts = [Mortal(client.app, 3, config(kind="legacy-api")) for _ in range(2)]
+        self.assertEqual((self.fail_over(app, 19, hosts[0]), self.warnings), (hosts[1].finish(app), ""))
+
     def test_the_apps_own_log_is_not_muted(self) -> None:
         self.fail_over(lambda grid, _: FedAvg().start(grid, small(), 5, evaluate_fn=lambda at, _: log(logging.INFO, "own line %s", at)))
         self.assertEqual((re.findall(r"own line (\d)", self.log.getvalue()), re.findall(r"ROUND (\d)", self.log.getvalue())), (list("012345"), ["5"]))

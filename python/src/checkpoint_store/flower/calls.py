@@ -38,6 +38,8 @@ class Fit:
     # Number of messages sent in a round that is not aggregated yet.
     awaited: int = 0
     has_initial_model: bool = False
+    # The state of `random` before Flower samples a client for the initial model.
+    random_state: Any = None
     has_ended: bool = False
     # Whether the app's own code receives the results of a legacy round.
     has_own_server: bool = False

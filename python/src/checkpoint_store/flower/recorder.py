@@ -268,6 +268,7 @@ class Recorder:
         if self._replay is None:
             model = self._run(call)
             self._note_initial_model(fit, model)
+            fit.random_state = random.getstate() if model is None else None
             return model
         # Return the model even if a client has provided it, because a replay has no clients.
         fit.has_initial_model = True
@@ -278,6 +279,9 @@ class Recorder:
         if fit.has_initial_model or not isinstance(model, (ArrayRecord, Parameters)):
             return
         fit.has_initial_model, key = True, fit.take_key("initial")
+        if fit.random_state is not None:
+            # Undo the sampling of a client, which a replay does not repeat.
+            random.setstate(fit.random_state)
         if not fit.index and isinstance(model, ArrayRecord):
             self._check_origin(model)
         if self._replay is None:
