@@ -3,9 +3,17 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use checkpoint_store::cluster::Trainers;
 use replication::NodeId;
 use replication::transport::identity as transport;
+use schema::plan::{Plan, WorkloadPlan};
 use serde::{Deserialize, Serialize};
+
+/// Returns the node ids of the plan's training-only machines, which have credentials but are no members.
+pub(crate) fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {
+    let count = if let WorkloadPlan::Flower(flower) = &plan.workload { flower.trainers } else { 0 };
+    (1..=count).map(Trainers::node)
+}
 
 /// The run's name in its certificates. It need not be unique, because every run has its own certificate
 /// authority.

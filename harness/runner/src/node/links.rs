@@ -12,7 +12,7 @@ use schema::plan::Plan;
 
 use super::simulated::Simulation;
 use crate::control::{Impair, LinkLoss, Start};
-use crate::workload::flower::trainers_of;
+use crate::identity::trainers_of;
 
 /// A handle for injecting network faults into a node's outgoing traffic, on real sockets or in a simulation.
 #[derive(Debug, Clone)]

@@ -270,7 +270,7 @@ impl Controller {
         let Setup { mut trial, dir, resumed_from, rounds_before, command, issue, timeouts } = setup;
         let mut all_nodes = trial.plan.nodes();
         all_nodes.extend(trial.plan.workload.settings().learning_plane().clients.then_some(CLIENT));
-        all_nodes.extend(crate::workload::flower::trainers_of(&trial.plan));
+        all_nodes.extend(crate::identity::trainers_of(&trial.plan));
         let identities = issue(&all_nodes).context("cannot create the nodes' credentials")?;
         // Save the trained model only if the run is not part of an experiment, because an experiment may have
         // thousands of runs.

@@ -16,10 +16,7 @@ mod trainers;
 
 use std::ffi::OsString;
 
-use checkpoint_store::cluster::Trainers;
-use replication::NodeId;
 use schema::plan::workload::flower::Flower;
-use schema::plan::{Plan, WorkloadPlan};
 use tokio::sync::mpsc;
 
 use super::federated::Federated;
@@ -28,12 +25,6 @@ use crate::place::process::Processes;
 use crate::progress::Progress;
 use crate::record::Summary;
 use crate::run::{self, Setup, Stop};
-
-/// Returns the node ids of the plan's training-only machines.
-pub(crate) fn trainers_of(plan: &Plan) -> impl Iterator<Item = NodeId> + use<> {
-    let count = if let WorkloadPlan::Flower(flower) = &plan.workload { flower.trainers } else { 0 };
-    (1..=count).map(Trainers::node)
-}
 
 /// Limits the threads per node. Otherwise every node on this machine would start one busy-waiting thread per
 /// core.
