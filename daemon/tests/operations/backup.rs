@@ -178,7 +178,7 @@ fn a_killed_backup_stays_usable_and_an_interrupted_restore_continues() {
     hosts.ok(1, BACKUP);
     put(&hosts, 1, "3 4");
     let mut backup = Intercepted::start(&hosts, 1, BACKUP);
-    let _half_sent = backup.until("/checkpoints/3 ")(100_000);
+    let _half_sent = backup.until("/checkpoints/3?")(100_000);
     wait_for("the download", || (hosts.run(1, "ls ../backup/.checkpoint-*/checkpoint").0 == 0).then_some(()));
     for second in [BACKUP, RESTORE] {
         hosts.exits(1, second, 1, "another backup or restore is using");
@@ -204,14 +204,14 @@ fn rounds_that_are_dropped_or_replaced_during_a_backup_are_left_out() {
     let hosts = Hosts::single();
     put(&hosts, 1, "1 2");
     let mut backup = Intercepted::start(&hosts, 1, BACKUP);
-    let request = backup.until("/checkpoints/2 ");
+    let request = backup.until("/checkpoints/2?");
     put(&hosts, 1, "3 4");
     request(u64::MAX);
-    let request = backup.until("/checkpoints/4 ");
+    let request = backup.until("/checkpoints/4?");
     hosts.ok(1, "checkpoint-store rollback --job a 3");
     put(&hosts, 1, "4");
     request(u64::MAX);
-    let request = backup.until("/checkpoints/3 ");
+    let request = backup.until("/checkpoints/3?");
     put(&hosts, 1, "5");
     request(u64::MAX);
     assert!(backup.process.wait().success());

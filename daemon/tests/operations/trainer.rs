@@ -19,8 +19,12 @@ use crate::hosts::Hosts;
 
 /// A fake Python that reports the app as imported and then does nothing.
 const PYTHON: &str = r#"#!/bin/sh
-echo '[{"type":"ready","protocol":1,"code":{"job":"app","digest":"0"},"run_config":""},[]]' >&0
+echo '[{"type":"ready","protocol":2},[]]' >&0
 exec cat >/dev/null
+"#;
+const PROJECT: &str = r#"
+project.name = "app"
+tool.flwr.app.components = { serverapp = "app:server", clientapp = "app:client" }
 "#;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: NodeId = NodeId(1);
@@ -39,7 +43,8 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
     let dir = hosts.dir(1);
     fs::write(dir.join("python"), PYTHON).unwrap();
     fs::set_permissions(dir.join("python"), fs::Permissions::from_mode(0o755)).unwrap();
-    hosts.ok(1, "touch pyproject.toml && printf update > update");
+    fs::write(dir.join("pyproject.toml"), PROJECT).unwrap();
+    hosts.ok(1, "printf update > update");
     hosts.start(1, "--node 1 --bootstrap --flower . --python ./python");
     hosts.start(2, "--node 2");
     hosts.logs(1, "runs the ServerApp");
@@ -53,7 +58,7 @@ async fn a_trainer_can_neither_vote_nor_use_the_store_nor_read_what_was_not_sent
     let code = json!({"job": "app", "digest": "0"});
     let directory = Directory::default();
     let watch =
-        json!({"Watch": {"token": 0, "code": code, "run_config": "", "directory": directory, "known": null}});
+        json!({"Watch": {"token": 0, "code": code, "run_config": {}, "directory": directory, "known": null}});
     let requests = [
         (checkpoint_store::jobs::REQUEST_TAG, json!("List")),
         (protocol::REQUEST_TAG, watch),
