@@ -82,6 +82,34 @@ class SubmitTest(unittest.TestCase):
             machines.command(2, "resume", "--job", "kinds")
             self.assertIn(uninterrupted(nodes=1), machines.command(1, "logs", "--job", "kinds", "--follow"))
 
+    def test_a_run_that_no_machine_can_train_yields_to_the_next(self) -> None:
+        with Machines(1) as machines:
+            client = Path(shutil.copytree(machines.source, machines.folder / "broken"), "kinds/client.py")
+            client.write_text(f"{client.read_text()}\nimport absent_package\n")
+            self.assertIn("node 1 does not train", machines.command(1, "submit", "broken", "--job", "broken"))
+            self.assertRegex("%d %s" % machines.attempt("submit", "app", "--job", "broken"), "^2 error: job broken is running on node 1")
+            self.assertIn(uninterrupted(nodes=1), machines.command(1, "submit", "app", "--run-config", "nodes=1", "--follow"))
+            self.assertRegex(machines.status("broken")["last_error"], "no machine can train.*absent_package")
+
+    def test_followers_stand_by_for_a_leader_that_runs_no_apps_and_install_again(self) -> None:
+        with Machines(3, trainers=1, start=False) as machines:
+            machines.start_trainer(1)
+            machines.start(1, wait=False)
+            for node in (2, 3):
+                (machines.folder / f"store-{node}").mkdir()
+            obstacle = machines.folder / "store-3/apps"
+            obstacle.touch()
+            machines.start(2, 3, options=machines.options)
+            machines.elect(1)
+            output = machines.command(3, "submit", "app", "--run-config", "nodes=1 hold='hold'")
+            self.assertRegex(output, "node 2 runs its ServerApp\nwarning: node 3 cannot run the ServerApp: .*cannot unpack")
+            machines.wait_for("call 3")
+            obstacle.unlink()
+            # No election will follow the kill, so node 3 has to be waiting for the lease already.
+            machines.wait_for("standing by for the job's lease, because node 1 leads but cannot run", 3)
+            machines.kill(2)
+            machines.wait_for("kinds resumes after round 2", 3)
+
     def test_a_bundle_runs_only_where_it_is_accepted_and_changes_need_consent(self) -> None:
         with Machines(2, start=False) as machines:
             machines.start(1, 2)

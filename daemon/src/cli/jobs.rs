@@ -172,7 +172,7 @@ impl RmArgs {
         let trainers: Vec<_> = status.host.iter().chain(&status.standbys).collect();
         if !self.force && !trainers.is_empty() {
             bail!(
-                "job {job} has trainers (nodes: {}); end their processes first, or use --force",
+                "job {job} has trainers (nodes: {}); `stop` it or end their processes first, or use --force",
                 list(trainers)
             );
         } else if !self.force && !pinned.is_empty() {

@@ -112,6 +112,11 @@ impl SubmitArgs {
         status: &JobStatus,
         package: &Package,
     ) -> anyhow::Result<()> {
+        if let (job, Some(host)) = (&status.job, status.host) {
+            bail!(BadInput(format!(
+                "job {job} is running on node {host}; run `checkpoint-store stop --job {job}` first"
+            )));
+        }
         let (job, Some(round)) = (&status.job, status.round) else { return Ok(()) };
         let path = format!("/v1/jobs/{job}/inputs");
         let inputs: Option<Inputs> = patiently(PATIENCE, async || client.get(&path).await).await?;

@@ -227,6 +227,9 @@ impl Handler for Runtime {
             return self.courier.handle(from, request).await;
         }
         let request = rpc::decode(request)?;
+        if matches!(request, protocol::Request::UntilUnable) {
+            self.server.until_failed().await;
+        }
         let readers = match &request {
             protocol::Request::Fetch { readers, .. } => readers.clone(),
             _ => Vec::new(),

@@ -79,7 +79,8 @@ pub fn extract_bundle(bundle: impl Read + Seek) -> anyhow::Result<TempDir> {
             continue;
         }
         // The sizes that an archive states need not be true.
-        let written = io::copy(&mut entry.take(left_bytes + 1), &mut create(&folder.path().join(&name))?);
+        let written = create(&folder.path().join(&name))
+            .and_then(|mut file| io::copy(&mut entry.take(left_bytes + 1), &mut file));
         let written = written.with_context(|| format!("its entry {name:?} cannot be extracted"))?;
         left_bytes =
             left_bytes.checked_sub(written).with_context(|| format!("it exceeds {MAX_APP_BYTES} bytes"))?;
@@ -101,6 +102,10 @@ fn copy(from: &Path, exclude: &Exclude, to: &Path) -> anyhow::Result<usize> {
     let (root, remedy) = (from.canonicalize()?, "leave it out with --exclude");
     let ignored = Ignored::parse(&fs::read_to_string(from.join(".gitignore")).unwrap_or_default());
     let listed = files::list(from, |path| exclude.matches(path) || ignored.matches(path))?;
+    ensure!(
+        listed.iter().any(|path| path == Path::new(PROJECT_FILE)),
+        "--exclude or its .gitignore leaves out {PROJECT_FILE}, which every app needs"
+    );
     let mut sources = Vec::new();
     for path in &listed {
         // A link must not bring in a file that is left out, such as a key.

@@ -115,9 +115,9 @@ impl Process {
                 Err(BadInput(format!("{reason}\n{details}").trim_end().into()))
             }
             Err(error) if is_closed(&error) => Err(match group.exit().await {
-                Some(status) if status.code() != Some(NOT_INSTALLED) => {
-                    BadInput(format!("Python exited while importing the app ({status}); its output is above"))
-                }
+                Some(status) if status.code() != Some(NOT_INSTALLED) => BadInput(format!(
+                    "Python exited while importing the app ({status}); any output is in this machine's log"
+                )),
                 _ => refuse(&"it lacks checkpoint_store or flwr"),
             }),
             _ => Err(refuse(&"its checkpoint_store version differs from that of this program")),

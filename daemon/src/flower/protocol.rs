@@ -77,6 +77,9 @@ pub enum Request {
         /// everything that it may read from now on.
         readers: Vec<(NodeId, VecDeque<Digest>)>,
     },
+    /// Answered only once this host cannot run the ServerApp. The followers send it to the leader, to learn
+    /// whether they have to stand by for the job's lease themselves.
+    UntilUnable,
     /// Asks for the fingerprints of the app's files. A trainer does not reveal those of its data.
     Files,
     /// The job has finished or was stopped, so no reply is needed any more.

@@ -1,6 +1,6 @@
 //! Runs submitted apps, one at a time, on a machine that stays up.
 //!
-//! A host takes the current run from its replica of the [queue](crate::jobs::Jobs::current_run). A trainer has no
+//! A host takes the current run from its replica of the [queue](crate::jobs::Jobs::queued_runs). A trainer has no
 //! replica, so it runs what the ServerApp's host offers, and downloads the app from there.
 
 use std::convert::Infallible;
@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use replication::transport::{Frame, Handler, Refusal};
-use replication::{Courier, Epoch, NodeId};
+use replication::{Courier, Epoch, NodeId, PinnedBlob};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::app::Environment;
+use super::app::{App, Environment};
 use super::package::install;
 use super::protocol::{DECLINES, Presence, REQUEST_TAG, Request};
 use super::worker::{Worker, fetch};
@@ -26,8 +26,10 @@ use crate::{Error, rpc};
 const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a host that has given up asks whether the others have too.
 const STANDING_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause before a download or an installation is tried again.
-const INSTALL_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause before a download is tried again.
+const DOWNLOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// Pause before an installation is tried again. Each try may fill the disk.
+const INSTALL_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the ServerApp of a run that has left the queue may take to store its last lines and release its lease.
 const WIND_DOWN: Duration = Duration::from_secs(10);
 
@@ -94,11 +96,13 @@ impl Dispatcher {
                         return std::future::pending().await;
                     };
                     // If the download fails, the next server offers the run again.
-                    if let Ok(Some(package)) = fetch(courier, from, Some(run.app), None).await {
-                        match install(environment, run, &package).await {
-                            Ok(app) => break app,
-                            Err(error) => self.deploy(run, Err(format!("{error:#}"))),
-                        }
+                    let Ok(Some(package)) = fetch(courier, from, Some(run.app), None).await else {
+                        sleep(DOWNLOAD_INTERVAL).await;
+                        continue;
+                    };
+                    match install(environment, run, &package).await {
+                        Ok(app) => break app,
+                        Err(error) => self.deploy(run, Err(format!("{error:#}"))),
                     }
                     sleep(INSTALL_INTERVAL).await;
                 };
@@ -132,36 +136,15 @@ impl Dispatcher {
             let Some(run) = next_run(jobs, None).await else { continue };
             let server = OnceLock::new();
             let work = async {
-                let package = loop {
-                    match jobs.open_app(&run).await {
-                        Err(Error::Unavailable(_)) => sleep(INSTALL_INTERVAL).await,
-                        opened => break opened,
-                    }
-                };
-                let installed = async {
-                    let package = package?;
-                    anyhow::Ok((install(environment, &run, &package).await?, package))
-                };
                 // The package stays pinned, so that trainers can download it.
-                match installed.await {
-                    Ok((app, _package)) => {
-                        log(format!("job {}: running the app in {}", run.job, app.dir.display()));
-                        let loaded = Loaded { app, server: None, client: None, started };
-                        let (runtime, running) =
-                            loaded.start(jobs.clone(), participants.clone(), log.clone(), Arc::new(drop));
-                        self.deploy(&run, Ok(runtime.clone()));
-                        let server = server.get_or_init(|| runtime.server.clone());
-                        tokio::join!(running, async {
-                            give_up(jobs, &run, server.until_failed().await).await
-                        })
-                        .0
-                    }
-                    Err(error) => {
-                        log(format!("job {}: {error:#}", run.job));
-                        self.deploy(&run, Err(format!("{error:#}")));
-                        give_up(jobs, &run, format!("{error:#}")).await
-                    }
-                }
+                let (app, _package) = self.install_on_host(environment, jobs, &run, log).await;
+                log(format!("job {}: running the app in {}", run.job, app.dir.display()));
+                let loaded = Loaded { app, server: None, client: None, started };
+                let (runtime, running) =
+                    loaded.start(jobs.clone(), participants.clone(), log.clone(), Arc::new(drop));
+                self.deploy(&run, Ok(runtime.clone()));
+                let server = server.get_or_init(|| runtime.server.clone());
+                tokio::join!(running, async { give_up(jobs, &run, server.until_failed().await).await }).0
             };
             let replaced = async {
                 next_run(jobs, Some(&run)).await;
@@ -176,6 +159,38 @@ impl Dispatcher {
         }
     }
 
+    /// Installs the app of `run`, and tries again until that succeeds. Returns the app and its package.
+    async fn install_on_host(
+        &self,
+        environment: &Environment,
+        jobs: &Jobs,
+        run: &Run,
+        log: &Log,
+    ) -> (App, PinnedBlob) {
+        let mut logged = None;
+        loop {
+            let reason = match jobs.open_app(run).await {
+                Ok(package) => match install(environment, run, &package).await {
+                    Ok(app) => {
+                        jobs.accept_runs(None);
+                        return (app, package);
+                    }
+                    Err(error) => format!("{error:#}"),
+                },
+                Err(Error::Unavailable(_)) => {
+                    sleep(DOWNLOAD_INTERVAL).await;
+                    continue;
+                }
+                Err(error) => error.to_string(),
+            };
+            if logged.replace(reason.clone()).as_ref() != Some(&reason) {
+                log(format!("job {}: {reason}", run.job));
+                self.deploy(run, Err(reason.clone()));
+            }
+            let _ = timeout(INSTALL_INTERVAL, give_up(jobs, run, reason)).await;
+        }
+    }
+
     fn deploy(&self, run: &Run, deployment: Deployment) {
         self.deployed.send_replace(Some((run.clone(), deployment)));
     }
@@ -184,7 +199,7 @@ impl Dispatcher {
 /// Waits until the current run of the queue is not `known`, and returns it.
 async fn next_run(jobs: &Jobs, known: Option<&Run>) -> Option<Run> {
     loop {
-        match jobs.current_run().await {
+        match jobs.queued_runs().await.map(|runs| runs.into_iter().next()) {
             Ok(current) if current.as_ref() != known => return current,
             _ => sleep(QUEUE_INTERVAL).await,
         }
@@ -211,6 +226,11 @@ async fn tell(presence: Presence, known: Option<&Presence>) -> Result<Frame, Ref
     Ok(rpc::encode(REQUEST_TAG, &rpc::reply(presence)))
 }
 
+/// Returns the answer to [`Request::UntilUnable`].
+fn unable() -> Frame {
+    rpc::encode(REQUEST_TAG, &rpc::reply(()))
+}
+
 /// Answers for a host that runs no Flower apps.
 pub(crate) struct Bystander;
 
@@ -220,6 +240,7 @@ impl Handler for Bystander {
         let is_of_host = request.tag == REQUEST_TAG && Trainers::number(from).is_none();
         match is_of_host.then(|| rpc::decode(request)).transpose()? {
             Some(Request::Watch { known, .. }) => tell(Presence::Declines, known.as_ref()).await,
+            Some(Request::UntilUnable) => Ok(unable()),
             _ => Err(Refusal(DECLINES.into())),
         }
     }
@@ -241,6 +262,12 @@ impl Handler for Dispatcher {
             Some(Request::Watch { known, .. }) => {
                 let reason = "it runs only submitted apps; start it with --flower, or submit this app";
                 return tell(Presence::Broken(reason.into()), known.as_ref()).await;
+            }
+            Some(Request::UntilUnable) => {
+                let mut deployed = self.deployed.subscribe();
+                if deployed.wait_for(Option::is_some).await.is_ok_and(|it| matches!(*it, Some((_, Err(_))))) {
+                    return Ok(unable());
+                }
             }
             Some(Request::End { job }) => {
                 self.offered.send_if_modified(|offer| offer.take_if(|offer| offer.run.job == job).is_some());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use replication::{Digest, NodeId};
+use replication::{Digest, Epoch, NodeId};
 use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -167,14 +167,21 @@ impl Server {
     /// Waits until this host gets the job's lease. If the job is finished, keeps waiting in case it is rolled
     /// back or deleted.
     async fn acquire(&self, job: &JobName, has_run: &mut bool) -> (LeaseClaim, u64) {
-        let mut is_finished = false;
+        let (mut is_finished, mut logged) = (false, None);
         loop {
-            self.until_needed(has_run).await;
+            let deputy_in = self.until_needed(has_run).await;
+            if let Some(Epoch { node, .. }) =
+                deputy_in.filter(|_| std::mem::replace(&mut logged, deputy_in) != deputy_in)
+            {
+                (self.host.log)(format!(
+                    "standing by for the job's lease, because node {node} leads but cannot run the ServerApp"
+                ));
+            }
             let mut claim = self.host.jobs.claim(job.clone(), Terms::default());
             let state = tokio::select! {
                 biased;
                 state = claim.state.wait_for(|state| *state != LeaseState::Waiting) => state.ok().as_deref().cloned(),
-                () = self.until_spare() => None,
+                () = self.until_spare(deputy_in) => None,
             };
             match state {
                 Some(LeaseState::Held { token, .. }) => return (claim, token),
@@ -196,8 +203,9 @@ impl Server {
         }
     }
 
-    /// Waits until this host is the leader, or has not heard from a running ServerApp for a while.
-    async fn until_needed(&self, has_run: &mut bool) {
+    /// Waits until this host is the leader, has not heard from a running ServerApp for a while, or learns that
+    /// the leader cannot run it. In the last case, returns that leader's epoch.
+    async fn until_needed(&self, has_run: &mut bool) -> Option<Epoch> {
         let (mut epochs, mut watchers) =
             (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
         let serverless = async {
@@ -213,17 +221,40 @@ impl Server {
         };
         tokio::select! {
             biased;
-            () = serverless => {}
-            true = async { epochs.wait_for(|epoch| self.host.jobs.leads_in(*epoch)).await.is_ok() } => {}
+            () = serverless => None,
+            true = async { epochs.wait_for(|epoch| self.host.jobs.leads_in(*epoch)).await.is_ok() } => None,
+            epoch = self.until_leader_is_unable() => Some(epoch),
         }
     }
 
-    /// Waits until another host runs the ServerApp and this host is not the leader.
-    async fn until_spare(&self) {
+    /// Waits until the leader says that it cannot run the ServerApp, and returns its epoch. No election follows
+    /// the death of the ServerApp's host then, so the followers have to be waiting for the lease already.
+    async fn until_leader_is_unable(&self) -> Epoch {
+        let mut epochs = self.host.jobs.store().aggregator();
+        loop {
+            let epoch = epochs.borrow_and_update().filter(|epoch| epoch.node != self.host.jobs.node().id());
+            let ask = async {
+                let Some(epoch) = epoch else { return std::future::pending().await };
+                while self.host.ask::<()>(epoch.node, Request::UntilUnable).await.is_err() {
+                    sleep(ENDED_INTERVAL).await;
+                }
+                epoch
+            };
+            tokio::select! {
+                biased;
+                Ok(()) = epochs.changed() => {}
+                epoch = ask => return epoch,
+            }
+        }
+    }
+
+    /// Waits until another host runs the ServerApp, this host is not the leader, and the epoch `deputy_in` of a
+    /// leader that cannot run it is over.
+    async fn until_spare(&self, deputy_in: Option<Epoch>) {
         let (mut epochs, mut watchers) =
             (self.host.jobs.store().aggregator(), self.host.worker.watchers.subscribe());
-        while self.host.jobs.leads_in(*epochs.borrow_and_update()) || watchers.borrow_and_update().is_empty()
-        {
+        let is_needed = |epoch| self.host.jobs.leads_in(epoch) || (epoch.is_some() && epoch == deputy_in);
+        while is_needed(*epochs.borrow_and_update()) || watchers.borrow_and_update().is_empty() {
             tokio::select! {
                 Ok(()) = epochs.changed() => {}
                 _ = watchers.changed() => {}
@@ -253,7 +284,7 @@ fn conclude(
             log(format!("stopping the ServerApp because its lease was lost: {reason}"));
             return (None, false);
         }
-        Ending::Changed(refusal) => return (Some(Release::Failed(refusal)), true),
+        Ending::Hopeless(refusal) => return (Some(Release::Failed(refusal)), true),
         Ending::Interrupted(reason) => {
             (reason.clone(), format!("{reason}; resuming the ServerApp from the last checkpoint"))
         }

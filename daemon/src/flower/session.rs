@@ -47,6 +47,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of ClientApp replies that are queued for the ServerApp. Their arrays stay in the chunk
 /// store, not in the queue.
 const QUEUED_REPLIES: usize = 64;
+/// How long a run whose ClientApps are all broken may hold up the queue. Each machine tries again in this time.
+const BROKEN_TIMEOUT: Duration = Duration::from_secs(35);
 /// A node may fetch the model arrays of this many of its most recent messages. It needs two: the current
 /// message, and the previous one as the base for delta compression.
 const KEPT_MESSAGES: usize = 2;
@@ -100,8 +102,8 @@ pub(super) enum Ending {
     Finished,
     /// An operator has stopped the job, or this daemon is about to exit.
     Stopped,
-    /// The job was started with another run config or other files. The text names them and the remedy.
-    Changed(String),
+    /// A restart on this host cannot help: the app has changed since the job started, or no machine can train.
+    Hopeless(String),
     LeaseLost(String),
     /// The session was interrupted by a cause outside the app and this host.
     Interrupted(String),
@@ -149,6 +151,17 @@ impl Failures {
 /// For each node, whether its ClientApp is ready, or the error if the node did not answer. A node has no
 /// entry until the first request to it completes.
 pub(super) type Presences = BTreeMap<NodeId, Result<Presence, String>>;
+
+/// If a ClientApp is broken and no other is ready or loading, returns its error.
+fn why_none_trains(presences: &Presences) -> Option<String> {
+    let mut answers = presences.values().flatten();
+    if answers.clone().any(|presence| matches!(presence, Presence::Ready | Presence::Loading)) {
+        return None;
+    }
+    answers.find_map(
+        |presence| if let Presence::Broken(reason) = presence { Some(reason.clone()) } else { None },
+    )
+}
 
 struct Session {
     host: Arc<Host>,
@@ -201,6 +214,7 @@ pub(super) async fn run(
     });
     let ended = tokio::select! {
         () = stopped => Ok(Ending::Stopped),
+        reason = session.until_blocking_queue() => Ok(Ending::Hopeless(reason)),
         never = session.watch_nodes() => match never {},
         never = jobs.store_history(job, token, &session.output.journal) => match never {},
         ended = session.serve(reader, start_up, failures) => ended,
@@ -219,7 +233,7 @@ pub(super) async fn run(
     match &ending {
         Ending::Finished | Ending::LeaseLost(_) => {}
         Ending::Stopped => session.close_log("the ServerApp was stopped").await,
-        Ending::Interrupted(reason) | Ending::Changed(reason) => session.close_log(reason).await,
+        Ending::Interrupted(reason) | Ending::Hopeless(reason) => session.close_log(reason).await,
         Ending::Unfit(reason) => {
             session.close_log(&format!("this host cannot run the ServerApp: {reason}")).await
         }
@@ -264,6 +278,24 @@ impl Session {
             tokio::select! {
                 Ok(()) = participants.changed() => {}
                 _ = join_all(nodes.iter().map(|node| self.watch_node(*node, &directory))) => {}
+            }
+        }
+    }
+
+    /// Waits until this run holds up other submitted runs although no machine can train, and returns why.
+    async fn until_blocking_queue(&self) -> String {
+        if self.host.app.run.is_none() {
+            return std::future::pending().await;
+        }
+        let mut presences = self.presences.subscribe();
+        loop {
+            let _ = presences.wait_for(|all| why_none_trains(all).is_some()).await;
+            let recovery = async { drop(presences.wait_for(|all| why_none_trains(all).is_none()).await) };
+            if timeout_at(Instant::now() + BROKEN_TIMEOUT, recovery).await.is_err()
+                && self.host.jobs.queued_runs().await.is_ok_and(|runs| runs.len() > 1)
+                && let Some(reason) = why_none_trains(&presences.borrow())
+            {
+                return format!("no machine can train, and other runs are waiting: {reason}");
             }
         }
     }
@@ -454,7 +486,7 @@ impl Session {
         let small = archive.select(self.host.courier.blobs(), &small).await?;
         let inputs = match self.patiently(|| inputs::admit(&self.host, self.token, resumes)).await? {
             Ok(inputs) => inputs,
-            Err(refusal) => return Ok(Ending::Changed(refusal)),
+            Err(refusal) => return Ok(Ending::Hopeless(refusal)),
         };
         let warn = |line| self.log(line);
         let compare =

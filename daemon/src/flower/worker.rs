@@ -159,6 +159,7 @@ impl Worker {
                 let _ = presence.wait_for(is_news).await;
                 reply(differs.unwrap_or_else(|| presence.borrow().clone()))
             }
+            Request::UntilUnable => reply(()),
             Request::Files => reply(self.app.rescan(|path| self.is_host || is_source(path)).await),
             Request::End { job } => reply((job == *self.app.job()).then(|| self.ended.notify_waiters())),
             Request::Deliver { token, code, trains, letter } => {

@@ -32,9 +32,9 @@ impl Jobs {
         self.call(Request::Submit { job: job.clone(), id, app: app.into(), replaces }).await
     }
 
-    /// Returns the submitted run whose turn it is, as far as this host knows.
-    pub(crate) async fn current_run(&self) -> Result<Option<Run>, Error> {
-        Ok(queue::queue(queue::submissions(&self.store().list().await?)).into_iter().next())
+    /// Returns the submitted runs that have not ended, as far as this host knows. It is the turn of the first.
+    pub(crate) async fn queued_runs(&self) -> Result<Vec<Run>, Error> {
+        Ok(queue::queue(queue::submissions(&self.store().list().await?)))
     }
 
     pub(crate) async fn open_app(&self, run: &Run) -> Result<PinnedBlob, Error> {

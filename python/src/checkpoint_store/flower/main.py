@@ -138,7 +138,7 @@ def _load(app_dir: Path, project: dict[str, Any], role: str) -> Any:
         if not isinstance(error, ModuleNotFoundError) or not error.name:
             raise
         if f"{module}.".startswith(f"{error.name}."):
-            raise wrong from None
+            raise Refused(f"{app_dir}/pyproject.toml: {role}app = {reference!r}, but the app has no module {error.name}") from None
         missing = [requirement for requirement in project["project"].get("dependencies", []) if not _is_installed(requirement)]
         remedy = f"run `{shlex.join([sys.executable, '-m', 'pip', 'install', *missing])}`" if missing else "pyproject.toml does not list it, so install it there by hand"
         raise Refused(f"the app imports {error.name}, which {sys.executable} lacks; {remedy}, or name another --python") from None
