@@ -12,7 +12,8 @@ use clap::builder::PossibleValuesParser;
 use futures_util::FutureExt as _;
 use replication::suitability::Resources;
 use replication::{Bootstrap, NodeId};
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 use super::flower::{FlowerArgs, run_beside, trainer_file_name};
 use super::{say, stop_signal};
@@ -396,14 +397,10 @@ async fn train(app: Apps<App>, file: PathBuf) -> anyhow::Result<()> {
 }
 
 fn block_on(serving: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_ansi(false)
-        .with_target(false)
-        .without_time()
-        .with_writer(std::io::stderr)
-        .init();
+    let filter = std::env::var("RUST_LOG").ok().and_then(|levels| levels.parse::<Targets>().ok());
+    let filter = filter.unwrap_or_else(|| DEFAULT_LOG.parse().expect("the default filter is valid"));
+    let format = tracing_subscriber::fmt::layer().with_ansi(false).with_target(false).without_time();
+    tracing_subscriber::registry().with(filter).with(format.with_writer(std::io::stderr)).init();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(IO_THREADS).enable_all().build();
     let runtime = runtime.context("cannot start the runtime")?;
     let outcome = runtime.block_on(serving);
