@@ -286,15 +286,6 @@ fn help_names_every_option_with_its_default() {
     ] {
         assert!(text.contains(expected), "{expected} in {}", help.out);
     }
-    // The help of `serve` omits the options that `serve` rejects: --policy, --stateless, and backends without
-    // failover.
-    let serve = harness(dir.path(), &["serve", "--help"]).out;
-    assert!(serve.contains("--backend <BACKEND>"), "{serve}");
-    assert!(!serve.contains("--policy <") && !serve.contains("--stateless"), "{serve}");
-    assert!(
-        serve.contains("- gossip:") && !serve.contains("- none:") && !serve.contains("- local:"),
-        "{serve}"
-    );
     let top = harness(dir.path(), &["--help"]);
     assert!(
         top.out.contains("Exit codes: 0 done, 1 failed, 2 bad input, 3 too few nodes left"),
@@ -318,7 +309,7 @@ fn help_names_every_option_with_its_default() {
 
 #[test]
 fn short_help_fits_in_45_lines_of_80_columns() {
-    for command in ["run", "simulate", "election", "serve", "leaderboard serve"] {
+    for command in ["run", "simulate", "election", "leaderboard serve"] {
         // Also test in a terminal of 110 columns. In one of 80 columns, clap would wrap an overlong line, and
         // the test would not notice it.
         for columns in ["80", "110"] {

@@ -28,7 +28,6 @@ mod networks;
 mod packets;
 mod policy;
 mod reports;
-mod serve;
 mod signals;
 mod simulation;
 mod soak;

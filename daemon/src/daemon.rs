@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::anyhow;
 
 use replication::node::{Disk, LearningPlane, Network, QuicNetwork, Starting};
-use replication::suitability::Resources;
 use replication::transport::identity;
 use replication::{
     AdmissionState, Bootstrap, Node, NodeConfig, NodeId, Observer, Settings, StoreConfig, StoreEvent,
@@ -39,30 +38,26 @@ const QUEUED_LINES: usize = 1024;
 
 /// The configuration of one host.
 #[derive(Debug, Clone)]
-pub struct Daemon {
+pub(crate) struct Daemon {
     /// The content of the cluster file.
-    pub file: ClusterFile,
+    pub(crate) file: ClusterFile,
     /// The path of the cluster file, which the daemon rewrites when `file` changes.
-    pub file_path: PathBuf,
+    pub(crate) file_path: PathBuf,
     /// This host's node id.
-    pub node: NodeId,
-    /// The replication backend and its settings. They must be the same on every host.
-    pub settings: Settings,
+    pub(crate) node: NodeId,
     /// The folder of the store. It must exist.
-    pub store_dir: PathBuf,
+    pub(crate) store_dir: PathBuf,
     /// The condition under which this host may form a new cluster, for example only when all hosts are
     /// running.
-    pub bootstrap: Bootstrap,
+    pub(crate) bootstrap: Bootstrap,
     /// The IP address and ports to bind, if they differ from this host's address in the cluster file.
-    pub bind: Option<Address>,
-    /// This host's hardware resources, which some backends use to choose leaders and voters.
-    pub resources: Resources,
+    pub(crate) bind: Option<Address>,
     /// The address of the HTTP interface that local programs use.
-    pub listen: Endpoint,
+    pub(crate) listen: Endpoint,
     /// An optional second address that serves the read-only status routes without authentication.
-    pub monitor: Option<SocketAddr>,
+    pub(crate) monitor: Option<SocketAddr>,
     /// How long the trainers on this host may take to save when the daemon is stopped.
-    pub grace: Duration,
+    pub(crate) grace: Duration,
 }
 
 /// Handles to a running daemon, for an application that runs alongside it.
@@ -73,8 +68,7 @@ pub(crate) struct Running {
 }
 
 /// Returns the path of the database file of `node` in `store_dir`.
-#[must_use]
-pub fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
+pub(crate) fn store_file(store_dir: &Path, node: NodeId) -> PathBuf {
     store_dir.join(format!("node-{node}.redb"))
 }
 
@@ -141,7 +135,7 @@ impl Daemon {
             "node {} in a cluster of {}: {}",
             self.node,
             self.file.roster.hosts.len(),
-            self.settings.describe()
+            self.file.store
         ));
         log(format!("jobs of this host use {}", self.listen));
 
@@ -166,7 +160,7 @@ impl Daemon {
         else {
             return ended_early;
         };
-        let jobs = jobs_on(&node, &self.settings, Arc::new(drop))?;
+        let jobs = jobs_on(&node, &self.file.store.settings(), Arc::new(drop))?;
         readiness.open(jobs.clone());
 
         let running = Running { jobs: jobs.clone(), cluster: cluster.clone(), log: log.clone() };
@@ -220,25 +214,17 @@ impl Daemon {
             roster.hosts.iter().filter(|host| !host.joining || host.node == node).map(|host| host.node);
         // Keep two records per slot. In practice this applies only to the roster (the list of hosts), because
         // each job sets its own retention.
-        let store = StoreConfig::new(self.settings.clone(), members).retaining(2);
+        let store = StoreConfig::new(self.file.store.settings(), members).retaining(2);
         let starting = Node::bind(NodeConfig {
             disk: Some(Disk::File(store_file(&self.store_dir, node))),
             cluster: self.file.id.clone(),
             bootstrap: self.bootstrap,
             joins: own.joining,
-            resources: self.resources,
             observer: Arc::new(events),
             ..NodeConfig::new(store, Network::Quic(Box::new(network)))
         })
         .await?;
-        let local = Local {
-            node,
-            settings: self.settings.clone(),
-            file_path: self.file_path.clone(),
-            bind,
-            jobs: readiness.clone(),
-            log,
-        };
+        let local = Local { node, file_path: self.file_path.clone(), bind, jobs: readiness.clone(), log };
         let cluster = Arc::new(Cluster::new(local, self.file.clone(), starting.planes.clone()));
         cluster.connect()?;
         starting.planes.learning.serve(cluster.clone());
@@ -266,7 +252,7 @@ fn with_remedy(state: &AdmissionState) -> String {
     let remedy = match state {
         AdmissionState::Empty { .. } => {
             "A new cluster starts once all hosts run; to start it with a majority, restart one host \
-             with --bootstrap (except with raft-subset)"
+             with --bootstrap"
                 .into()
         }
         AdmissionState::NoQuorum { intact, unreachable } => {
@@ -288,7 +274,6 @@ fn with_remedy(state: &AdmissionState) -> String {
         AdmissionState::OtherCluster { .. } => {
             "Stop the hosts whose checkpoints you do not want, move their stores away and restart them".into()
         }
-        AdmissionState::OtherBackend { .. } => "Give all hosts the same backend".into(),
         _ => return state.to_string(),
     };
     format!("{state}. {remedy}")

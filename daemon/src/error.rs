@@ -37,7 +37,7 @@ pub enum Error {
     /// The request is malformed, or exceeds a limit.
     #[error("{0}")]
     Invalid(String),
-    /// The backend does not support the request, or it would endanger the cluster.
+    /// The request would endanger the cluster, or is not possible in its current state.
     #[error("{0}")]
     Refused(String),
     /// The checkpoint is larger than the store accepts.

@@ -8,8 +8,8 @@
 //!   flower    runs a Flower app on the hosts    folder    checkpoints on a local disk, and as tar
 //! ```
 //!
-//! Replication itself is in the crate `replication`. This crate has no code for specific backends, and treats
-//! checkpoints as opaque bytes.
+//! Replication itself is in the crate `replication`. The daemon always uses Raft, but `jobs` and `flower` run on
+//! every backend, for benchmarks and tests. Checkpoints are opaque bytes to this crate.
 
 #[cfg(target_pointer_width = "64")]
 pub mod allocator;

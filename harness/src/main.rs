@@ -20,7 +20,7 @@ fn main() -> ExitCode {
     replication::supervisor::silence_supervised_panics();
     let cli = Cli::parse();
     #[cfg(target_pointer_width = "64")]
-    if matches!(cli.command, harness::cli::Command::Node | harness::cli::Command::Serve(_)) {
+    if matches!(cli.command, harness::cli::Command::Node) {
         // SAFETY: no thread has been started yet.
         unsafe { checkpoint_store::allocator::configure_for_node() };
     }

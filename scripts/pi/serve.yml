@@ -1,7 +1,7 @@
-# Runs `harness serve` as a service on the boards, to store your own jobs' checkpoints (docs/JOBS.md). Run deploy.yml first.
+# Runs `checkpoint-store serve` as a service on the boards, to store your own jobs' checkpoints (docs/JOBS.md).
 #
-#   harness cluster 10.0.0.1 10.0.0.2 10.0.0.3
-#   ansible-playbook -i boards.ini scripts/pi/serve.yml -e cluster=$PWD/cluster.toml
+#   checkpoint-store cluster 10.0.0.1 10.0.0.2 10.0.0.3
+#   ansible-playbook -i boards.ini scripts/pi/serve.yml -e cluster=$PWD/cluster.toml -e binary=$PWD/checkpoint-store-aarch64
 #
 # The service runs as the user that Ansible logs in as, or as -e trainer_user=NAME, and only that user can reach it, at
 # unix:/run/checkpoint-store/api.sock. Further options: -e '{"serve_options": "--monitor 0.0.0.0:9466"}'. teardown.yml removes the
@@ -13,13 +13,25 @@
   vars:
     trainer: "{{ trainer_user | default(ansible_user | default('root')) }}"
     unit: "{{ lookup('ansible.builtin.file', '../../daemon/checkpoint-store.service') }}"
-    program: "{{ harness_program | default('/usr/local/bin/harness') }}"
   tasks:
     - name: Check that a cluster file was given
       ansible.builtin.assert:
         that: cluster is defined
-        fail_msg: "name the file that `harness cluster` wrote: -e cluster=/path/to/cluster.toml"
+        fail_msg: "name the file that `checkpoint-store cluster` wrote: -e cluster=/path/to/cluster.toml"
       run_once: true
+
+    - name: Check that a binary was given
+      ansible.builtin.assert:
+        that: binary is defined
+        fail_msg: "name the daemon's binary for these boards: -e binary=/path/to/checkpoint-store"
+      run_once: true
+
+    - name: Copy the program
+      ansible.builtin.copy:
+        src: "{{ binary }}"
+        dest: /usr/local/bin/checkpoint-store
+        mode: "0755"
+      notify: Restart the service
 
     - name: Create the folder for the cluster file
       ansible.builtin.file:
@@ -47,7 +59,7 @@
 
     - name: Copy the service
       ansible.builtin.copy:
-        content: "{{ unit | replace('/usr/local/bin/checkpoint-store', program) | replace('=TRAINER', '=' + trainer) }}\n"
+        content: "{{ unit | replace('=TRAINER', '=' + trainer) }}\n"
         dest: /etc/systemd/system/checkpoint-store.service
         mode: "0644"
       when: ansible_service_mgr == "systemd"

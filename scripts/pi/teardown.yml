@@ -31,6 +31,7 @@
         - /usr/local/sbin/harness-measuring
         - /etc/default/harness-measuring
         - /etc/systemd/system/harness-measuring.service
+        - /usr/local/bin/checkpoint-store
         - /etc/default/checkpoint-store
         - /etc/systemd/system/checkpoint-store.service
 

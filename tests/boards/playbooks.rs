@@ -79,20 +79,21 @@ impl Stage {
         assert_eq!(again.matches("changed=0").count() as u64, self.boards, "{again}");
     }
 
-    /// Runs the playbook serve.yml, and checks that it installs the cluster file and the daemon's options on
-    /// a host.
+    /// Runs the playbook serve.yml, and checks that it installs the daemon, its cluster file and its options
+    /// on a host. The service is not started, so the content of the files does not matter.
     fn serve(&self) {
-        let cluster = self.testbed.path("cluster.toml");
-        let mut harness = Command::new(PROGRAM);
-        harness.args(["cluster", "10.0.0.1", "10.0.0.2", "--out"]).arg(&cluster);
-        assert!(harness.output().unwrap().status.success());
-        let options = "--backend gossip";
-        let serve = json!({"ansible_service_mgr": "none", "cluster": cluster, "serve_options": options});
+        let (cluster, binary) = (self.testbed.path("cluster.toml"), self.testbed.path("checkpoint-store"));
+        fs::write(&cluster, "id = 'boards'\n").unwrap();
+        fs::write(&binary, "#!/bin/sh\n").unwrap();
+        let options = "--monitor 0.0.0.0:9466";
+        let serve = json!({"ansible_service_mgr": "none", "cluster": cluster, "binary": binary, "serve_options": options});
         self.play("serve.yml", &serve);
         let copied = self.testbed.seen_from(1, "/var/lib/checkpoint-store/cluster.toml");
         assert_eq!(fs::read(copied).unwrap(), fs::read(cluster).unwrap());
+        let installed = self.testbed.seen_from(1, "/usr/local/bin/checkpoint-store");
+        assert_eq!(fs::read(installed).unwrap(), fs::read(binary).unwrap());
         let written = fs::read_to_string(self.testbed.seen_from(1, "/etc/default/checkpoint-store")).unwrap();
-        assert_eq!(written, "SERVE_OPTIONS=--backend gossip\n");
+        assert_eq!(written, "SERVE_OPTIONS=--monitor 0.0.0.0:9466\n");
     }
 
     /// Runs a job whose aggregator is killed, and returns its results folder.

@@ -21,7 +21,6 @@ use comfy_table::{ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use tokio::signal::unix::{SignalKind, signal};
 
-pub use self::serve::{ClusterArgs, ServeArgs};
 use crate::BadInput;
 use crate::client::{Client, NoAnswer, code_of};
 use crate::http::{Code, Endpoint};
@@ -53,12 +52,12 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Run the daemon on this host, and optionally a Flower app.
-    Serve(Box<ServeArgs>),
+    Serve(Box<serve::ServeArgs>),
     /// Write the configuration file for a new cluster.
     ///
     /// The file lists the hosts and contains a new secret, with which they authenticate each other. Copy it
     /// to every host, then start `serve` on each.
-    Cluster(ClusterArgs),
+    Cluster(serve::ClusterArgs),
     /// Run a training command on one host at a time, with failover.
     ///
     /// The command runs on the host that holds the job's lease, which is the exclusive right to write the
@@ -169,8 +168,8 @@ impl Command {
         match self {
             Self::Status(args) => return block_on(args.run()),
             Self::Run(args) => return block_on(args.run()),
-            Self::Serve(args) => args.run(|_| Ok(())),
-            Self::Cluster(args) => args.run("checkpoint-store"),
+            Self::Serve(args) => args.run(),
+            Self::Cluster(args) => args.run(),
             Self::Ls(args) => block_on(args.run()),
             Self::Get(args) => block_on(args.run()),
             Self::Put(args) => block_on(args.run()),

@@ -30,15 +30,8 @@ impl RecoverArgs {
         let file_path = self.host.file_path();
         let mut file = ClusterFile::read(&file_path)?;
         let node = self.host.own_host(&file.roster)?.node;
-        let (path, settings) = (
-            store_file(&self.host.store_dir(), node),
-            file.store.settings(file.roster.hosts.len()).map_err(BadInput)?,
-        );
-        let other_backend = "only raft can continue with fewer hosts; start new hosts at the lost addresses, then restart this one \
-                             once with `serve --recover`";
-        if !settings.description().removes_members {
-            bail!(BadInput(other_backend.into()));
-        } else if !path.exists() {
+        let path = store_file(&self.host.store_dir(), node);
+        if !path.exists() {
             bail!(BadInput(format!(
                 "{} does not exist; run this on a host whose store is intact",
                 path.display()
@@ -72,7 +65,7 @@ impl RecoverArgs {
             // Check that the cluster file is writable before changing the store.
             file.write(&file_path, true).with_context(|| format!("cannot write {}", file_path.display()))?;
             if !Survivor::continue_alone(&storage, node).await? {
-                bail!(BadInput(format!("{} has no Raft log; {other_backend}", path.display())));
+                bail!(BadInput(format!("{} has no Raft log; use another host", path.display())));
             }
             storage.close().await;
             file.roster = file.roster.recovered(node);

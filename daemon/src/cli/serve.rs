@@ -1,4 +1,4 @@
-//! The `serve` and `cluster` subcommands. The `harness` program offers them too.
+//! The `serve` and `cluster` subcommands.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -8,9 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, anyhow};
 use clap::Args;
-use clap::builder::PossibleValuesParser;
 use futures_util::FutureExt as _;
-use replication::suitability::Resources;
 use replication::{Bootstrap, NodeId};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
@@ -19,7 +17,7 @@ use super::flower::{FlowerArgs, run_beside, trainer_file_name};
 use super::{say, stop_signal};
 use crate::BadInput;
 use crate::cluster::network::{is_local, resolve};
-use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, StoreOptions, TrainerFile, Trainers};
+use crate::cluster::{Address, ClusterFile, Host, MAX_TRAINERS, Roster, TrainerFile, Trainers};
 use crate::daemon::{Daemon, REJOIN, store_file};
 use crate::flower::trainer::Trainer;
 use crate::flower::{App, Apps};
@@ -28,40 +26,31 @@ use crate::http::{DEFAULT_PORT, Endpoint};
 const CLUSTER_FILE: &str = "cluster.toml";
 /// The log filter that applies if `RUST_LOG` is not set. It hides the transport's warnings about refused
 /// connections, because the daemon logs each such problem once, with a remedy.
-const DEFAULT_LOG: &str = "warn,openraft=off,quinn_udp=off,arc_malachitebft=error,replication::transport::quic=error,checkpoint_store=info";
+const DEFAULT_LOG: &str =
+    "warn,openraft=off,quinn_udp=off,replication::transport::quic=error,checkpoint_store=info";
 const IO_THREADS: usize = 2;
 
 /// Options of `cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct ClusterArgs {
+pub(super) struct ClusterArgs {
     /// The name or IP address of each host, optionally with a port. Node ids are assigned in this order, from
     /// 1.
     #[arg(value_name = "ADDRESS", required = true)]
-    pub hosts: Vec<Address>,
-    /// How checkpoints are replicated. Only raft can add and remove hosts later [default: raft].
-    #[arg(long, value_parser = PossibleValuesParser::new(StoreOptions::backends()))]
-    pub backend: Option<String>,
+    hosts: Vec<Address>,
     /// Also write credentials for N machines that only train a Flower app.
     ///
     /// The files are named trainer-1.toml to trainer-N.toml, and are written next to the cluster file.
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=MAX_TRAINERS as i64))]
-    pub trainers: u32,
+    trainers: u32,
     /// The cluster file to write. It must not exist.
     #[arg(long, value_name = "FILE", default_value = CLUSTER_FILE)]
-    pub out: PathBuf,
+    out: PathBuf,
 }
 
 impl ClusterArgs {
-    /// Writes the cluster file and any trainer credentials. Then prints the next steps for the user, with
-    /// `program` as the command name.
-    ///
-    /// # Errors
-    /// Returns [`BadInput`] if the options are invalid, or if the cluster file cannot be written.
-    pub fn run(&self, program: &str) -> anyhow::Result<()> {
-        let mut file = ClusterFile::new(
-            self.hosts.clone(),
-            StoreOptions { backend: self.backend.clone(), ..StoreOptions::default() },
-        )?;
+    /// Writes the cluster file and any trainer credentials, and prints the next steps for the user.
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let mut file = ClusterFile::new(self.hosts.clone())?;
         file.roster.trainers = Trainers { numbers: (1..=self.trainers).collect(), last: self.trainers };
         let trainer_files: Vec<PathBuf> =
             (1..=self.trainers).map(|number| self.out.with_file_name(trainer_file_name(number))).collect();
@@ -77,7 +66,7 @@ impl ClusterArgs {
             BadInput(format!("--out {out}: cannot be written ({error}); name another file"))
         })?;
         say(format_args!(
-            "{out}: copy it to every host, then start `{program} serve --cluster {out}` on each"
+            "{out}: copy it to every host, then start `checkpoint-store serve --cluster {out}` on each"
         ));
         for (number, path) in (1..).zip(trainer_files) {
             let (issued, shown) = (TrainerFile::issue(&file, number)?, path.display());
@@ -153,7 +142,7 @@ impl HostArgs {
 
 /// Options of `serve`.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
-pub struct ServeArgs {
+pub(super) struct ServeArgs {
     #[command(flatten)]
     host: HostArgs,
     /// The address at which local programs reach the daemon: a loopback IP:PORT or unix:PATH [default:
@@ -162,9 +151,6 @@ pub struct ServeArgs {
     /// Every user of this host can use a TCP port. Only the daemon's user and root can use a Unix socket.
     #[arg(long, value_name = "ADDRESS")]
     listen: Option<Endpoint>,
-    /// The port to use if --listen is not given.
-    #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT, conflicts_with = "listen", hide = true)]
-    http_port: u16,
     /// Also serve the status page, /v1/status, /health and /metrics at this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     monitor: Option<SocketAddr>,
@@ -196,20 +182,18 @@ pub struct ServeArgs {
 }
 
 impl ServeArgs {
-    /// Runs the daemon, or a trainer, until SIGINT or SIGTERM. `configure` may change the daemon's options
-    /// first.
+    /// Runs the daemon, or a trainer, until SIGINT or SIGTERM.
     ///
     /// # Errors
     /// Returns [`BadInput`] for invalid options or files. Also fails if the node cannot start, if its store
     /// fails, if the cluster was recovered without this host, or if the Flower ServerApp keeps failing on
     /// this host.
-    pub fn run(&self, configure: impl FnOnce(&mut Daemon) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
         if let Some(file) = &self.flower.trainer {
             let dir = self.host.store.clone().unwrap_or_else(|| file.with_extension("state"));
             return self.flower.apps(&dir)?.map_or(Ok(()), |app| block_on(train(app, file.clone())));
         }
-        let (mut daemon, writes_file) = self.prepare()?;
-        configure(&mut daemon)?;
+        let (daemon, writes_file) = self.prepare()?;
         check(&daemon)?;
         block_on(serve(&daemon, writes_file, self.flower.apps(&daemon.store_dir)?))
     }
@@ -227,10 +211,7 @@ impl ServeArgs {
             && self.host.node.is_none_or(|node| node == 1)
             && self.host.stored_nodes().is_empty();
         let mut file = if is_new {
-            ClusterFile::new(
-                vec![Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?],
-                StoreOptions::default(),
-            )?
+            ClusterFile::new(vec![Ipv4Addr::LOCALHOST.to_string().parse().map_err(BadInput)?])?
         } else {
             ClusterFile::read(&file_path)?
         };
@@ -238,16 +219,14 @@ impl ServeArgs {
         let own = self.own_host(&file.roster)?;
         let (node, loopback) = (own.node, own.address.ip().filter(|ip| ip.is_ipv4() && ip.is_loopback()));
         // Nodes that share a machine each use their own loopback address.
-        let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), self.http_port);
+        let default = SocketAddr::new(loopback.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), DEFAULT_PORT);
         let daemon = Daemon {
-            settings: file.store.settings(file.roster.hosts.len()).map_err(BadInput)?,
             bootstrap: match (self.recover, self.bootstrap) {
                 (true, _) => Bootstrap::Recover,
                 (_, true) => Bootstrap::Majority,
                 _ => Bootstrap::Unanimous,
             },
             bind: self.bind.clone(),
-            resources: Resources::default(),
             listen: self.listen.clone().unwrap_or(Endpoint::Tcp(default)),
             monitor: self.monitor,
             grace: std::time::Duration::from_secs(self.grace.into()),
@@ -284,10 +263,9 @@ impl ServeArgs {
     fn how_to_move(&self, file: &ClusterFile, address: &Address) -> Result<String, BadInput> {
         let (roster, path, store) = (&file.roster, self.host.file_path(), self.host.store_dir());
         let Host { node, address: old, .. } = self.host.own_host(roster)?;
-        let settings = file.store.settings(roster.hosts.len()).map_err(BadInput)?;
         // A replacement needs a quorum without this host.
         let voters = roster.hosts.iter().filter(|host| !host.joining).count();
-        Ok(if settings.description().removes_members && voters > 2 {
+        Ok(if voters > 2 {
             format!(
                 "run `checkpoint-store member replace {node} {address}` on another host, copy that host's cluster \
                  file to {}, move the folder {} away, and repeat this command without --node",
@@ -324,7 +302,7 @@ impl ServeArgs {
 }
 
 fn check(daemon: &Daemon) -> Result<(), BadInput> {
-    let Daemon { settings, store_dir, bootstrap, .. } = daemon;
+    let Daemon { store_dir, bootstrap, .. } = daemon;
     let wrong = match (&daemon.listen, &daemon.bind) {
         (Endpoint::Tcp(address), _) if !address.ip().is_loopback() => {
             format!(
@@ -333,12 +311,6 @@ fn check(daemon: &Daemon) -> Result<(), BadInput> {
         }
         (_, Some(bind)) if !bind.ip().is_some_and(is_local) => {
             format!("--bind {bind}: not an IP address of this host; use one, or 0.0.0.0 or ::")
-        }
-        _ if *bootstrap == Bootstrap::Majority && settings.description().replaces_voters => {
-            format!(
-                "--bootstrap: {} chooses its first voters among all hosts; start all hosts without it",
-                settings.name()
-            )
         }
         _ if *bootstrap == Bootstrap::Recover && !store_file(store_dir, daemon.node).exists() => {
             format!(

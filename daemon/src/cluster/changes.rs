@@ -32,31 +32,10 @@ pub(crate) enum Operation {
     RotateSecret,
 }
 
-async fn store_roster(node: &Node, epoch: Epoch, version: u64, bytes: Bytes) -> Result<(), Error> {
-    let id = CheckpointId { slot: Slot::named(ROSTER_SLOT), ..CheckpointId::of_round(version, epoch) };
-    node.store.put(Checkpoint::new(id, bytes, Metadata::new())).await?;
-    Ok(())
-}
-
 impl Cluster {
     /// Asks the leader to perform `operation`. Returns the new roster after saving it to this host's cluster
     /// file.
     pub(crate) async fn operate(&self, operation: Operation) -> Result<Roster, Error> {
-        let backend = self.local.settings.description();
-        let unsupported = match operation {
-            Operation::RotateSecret => backend
-                .stores_signatures
-                .then_some("rotate its secret, because its history is signed with it"),
-            Operation::AddTrainer(_) | Operation::RemoveTrainer(_) => None,
-            _ => (!backend.removes_members).then_some("change its hosts; only raft can"),
-        };
-        if let Some(what) = unsupported {
-            let remedy = "To move the jobs, run `checkpoint-store backup DIR`, and `checkpoint-store restore DIR` on a new cluster";
-            return Err(Error::Refused(format!(
-                "a cluster with the backend {} cannot {what}. {remedy}",
-                backend.name
-            )));
-        }
         let request = rpc::encode(REQUEST_TAG, &Request::Operate(operation.clone()));
         let local = || Box::pin(async { reply(self.operate_as_leader(operation.clone()).await?) });
         let roster: Roster = rpc::typed(rpc::call_leader(&self.node()?, request, local).await)?;
@@ -66,9 +45,6 @@ impl Cluster {
     pub(super) async fn operate_as_leader(&self, operation: Operation) -> Result<Roster, Error> {
         let _operating = self.operating.lock().await;
         let (node, epoch) = self.as_leader()?;
-        if node.store.guarantees().may_diverge() {
-            self.write_back_roster(&node, epoch).await?;
-        }
         let version = self.load_roster(&node).await?;
         let roster = self.roster();
         let next = match operation {
@@ -119,19 +95,6 @@ impl Cluster {
         Ok(stored.id().round.max(self.roster().version))
     }
 
-    /// Writes the stored roster again in this leader's `epoch`, or this host's copy if none is stored. On a
-    /// store without a log, an earlier leader's unacknowledged change could otherwise still replace it.
-    async fn write_back_roster(&self, node: &Node, epoch: Epoch) -> Result<(), Error> {
-        let (version, bytes) = match node.store.newest(Slot::named(ROSTER_SLOT)).await? {
-            Some(stored) => (stored.id().round, stored.parameters().clone()),
-            None => {
-                let own = self.roster();
-                (own.version, reply(&own)?.to_string().into())
-            }
-        };
-        store_roster(node, epoch, version, bytes).await
-    }
-
     async fn commit_roster(
         &self,
         node: &Node,
@@ -144,7 +107,9 @@ impl Cluster {
             return Ok(());
         }
         let next = Roster { version: version + 1, ..next };
-        store_roster(node, epoch, next.version, reply(&next)?.to_string().into()).await?;
+        let id =
+            CheckpointId { slot: Slot::named(ROSTER_SLOT), ..CheckpointId::of_round(next.version, epoch) };
+        node.store.put(Checkpoint::new(id, Bytes::from(reply(&next)?.to_string()), Metadata::new())).await?;
         self.adopt(next.clone()).await?;
         // Send the new roster to all hosts. A host that does not answer receives it with the next status
         // poll.
@@ -166,9 +131,7 @@ impl Cluster {
         loop {
             epochs.mark_unchanged();
             file.mark_unchanged();
-            let is_pending = self.local.settings.description().removes_members
-                && self.as_leader().is_ok()
-                && Box::pin(self.complete_join()).await != Ok(false);
+            let is_pending = self.as_leader().is_ok() && Box::pin(self.complete_join()).await != Ok(false);
             tokio::select! {
                 Ok(()) = epochs.changed() => {}
                 Ok(()) = file.changed() => {}

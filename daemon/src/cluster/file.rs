@@ -79,7 +79,7 @@ pub struct ClusterFile {
     pub secrets: Secrets,
     /// The list of the cluster's hosts.
     pub roster: Roster,
-    /// The backend and its options.
+    /// The options of the store.
     pub store: StoreOptions,
 }
 
@@ -87,7 +87,7 @@ pub struct ClusterFile {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {
-    id: Option<String>,
+    id: String,
     secret: Secret,
     accepted_secret: Option<Secret>,
     #[serde(default)]
@@ -104,27 +104,19 @@ struct Written {
     store: StoreOptions,
     #[serde(default)]
     host: Vec<Host>,
-    /// The host list in the format of earlier releases: addresses only, with implicit node ids starting at 1.
-    #[serde(default)]
-    nodes: Vec<Address>,
-}
-
-/// Derives a cluster's id from its initial secret.
-fn id_of(secret: Secret) -> String {
-    Digest::of(&secret.0).to_string()
 }
 
 impl ClusterFile {
     /// Creates the configuration of a new cluster, with a random secret.
     ///
     /// # Errors
-    /// Returns [`BadInput`] if the addresses or options are inconsistent. Also fails if the system's random
+    /// Returns [`BadInput`] if the addresses are inconsistent. Also fails if the system's random
     /// number generator fails.
-    pub fn new(addresses: Vec<Address>, store: StoreOptions) -> anyhow::Result<Self> {
+    pub fn new(addresses: Vec<Address>) -> anyhow::Result<Self> {
         let (own, roster) = (Secret(identity::secret()?), Roster::new(addresses));
         roster.check().map_err(BadInput)?;
-        store.settings(roster.hosts.len()).map_err(BadInput)?;
-        Ok(Self { id: id_of(own), secrets: Secrets { own, accepted: None }, roster, store })
+        let (id, secrets) = (Digest::of(&own.0).to_string(), Secrets { own, accepted: None });
+        Ok(Self { id, secrets, roster, store: StoreOptions::default() })
     }
 
     /// Reads the file at `path`.
@@ -146,17 +138,16 @@ impl ClusterFile {
     /// The text is not a valid cluster file.
     pub fn parse(text: &str) -> Result<Self, String> {
         let written: Written = parse_secret_toml(text)?;
-        let Written { secret, version, recoveries, removed, trainers, store, .. } = written;
+        let Written { id, host: hosts, secret, version, recoveries, removed, trainers, store, .. } = written;
         let ports = Ports {
             replication: written.replication_port.unwrap_or(Ports::default().replication),
             learning: written.learning_port.unwrap_or(Ports::default().learning),
         };
-        let hosts = [Roster::new(written.nodes).hosts, written.host].concat();
         let roster = Roster { recoveries, version, ports, hosts, removed, trainers };
         roster.check()?;
-        store.settings(roster.hosts.len())?;
+        store.check()?;
         let secrets = Secrets { own: secret, accepted: written.accepted_secret };
-        Ok(Self { id: written.id.unwrap_or_else(|| id_of(secret)), secrets, roster, store })
+        Ok(Self { id, secrets, roster, store })
     }
 
     /// Returns the content of the cluster file as TOML, with explanatory comments.
@@ -184,7 +175,7 @@ impl ClusterFile {
              version = {version}\nrecoveries = {recoveries}\nremoved = {:?}\n{trainers}\n\
              # UDP ports of hosts whose address has none. A host with port P uses P and P + 1.\n\
              replication_port = {}\nlearning_port = {}\n\n\
-             # The same on every host: backend, election_timeout_ms, heartbeat_ms, compression, fast_failover.\n\
+             # The same on every host: election_timeout_ms, heartbeat_ms, compression, fast_failover.\n\
              [store]\n{}",
             toml::Value::from(id.as_str()),
             String::from(secrets.own),
@@ -243,12 +234,9 @@ mod tests {
 
     #[test]
     fn a_file_is_read_back_as_written_and_no_error_shows_its_secret() {
-        let store = toml::from_str("backend = \"gossip\"\nreplicas = 2\nsuspicion = 4.5").unwrap();
-        let mut file = ClusterFile::new(
-            ["10.0.0.1", "pi-2", "[fd00::3]:7000"].map(|text| text.parse().unwrap()).into(),
-            store,
-        )
-        .unwrap();
+        let addresses = ["10.0.0.1", "pi-2", "[fd00::3]:7000"].map(|text| text.parse().unwrap());
+        let mut file = ClusterFile::new(addresses.into()).unwrap();
+        file.store = toml::from_str("election_timeout_ms = [500, 900]\nheartbeat_ms = 50").unwrap();
         file.secrets = Secrets { own: Secret([0xab; 32]), accepted: Some(Secret([0xcd; 32])) };
         file.roster =
             file.roster.without(NodeId(2)).unwrap().with("pi-2".parse().unwrap(), Some(NodeId(1))).unwrap();
@@ -261,35 +249,16 @@ mod tests {
             ("abababab", "abababxx", "line 4: the secret must have 64 hexadecimal digits"),
             ("abababab", "ababab\"ab", "line 4"),
             ("learning_port", "learning_prot", "unknown field"),
-            ("replicas = 2", "replicas = 9", "replicas 9: there are only 3 nodes"),
-            ("replicas", "voters", "gossip has no option voters"),
-            ("\"gossip\"", "\"paxos\"", "use one of raft,"),
+            ("[500, 900]", "[900, 500]", "election_timeout_ms = [900, 500]: the first value"),
+            (
+                "heartbeat_ms = 50",
+                "heartbeat_ms = 250",
+                "heartbeat_ms = 250: it must be above 0 and below half",
+            ),
+            ("heartbeat_ms = 50", "backend = 'gossip'", "unknown field `backend`"),
         ] {
             let message = ClusterFile::parse(&file.text().replacen(was, is, 1)).unwrap_err();
             assert!(message.contains(wrong) && !message.contains("abab"), "{message}");
         }
-    }
-
-    #[test]
-    fn former_store_keys_are_still_accepted() {
-        let settings = |options: &str| {
-            let store: StoreOptions = toml::from_str(&format!("backend = 'gossip'\n{options}")).unwrap();
-            store.settings(5).unwrap()
-        };
-        assert_eq!(
-            settings("holders = 2\nphi = 4.5\ndetector = 'phi'"),
-            settings("replicas = 2\nsuspicion = 4.5\ndetector = 'swim'"),
-        );
-    }
-
-    #[test]
-    fn a_file_of_the_previous_version_keeps_its_id() {
-        let text = format!(
-            "secret = \"{}\"\nnodes = [\"10.0.0.1\", \"10.0.0.2\"]\nlearning_port = 9000",
-            "ab".repeat(32)
-        );
-        let file = ClusterFile::parse(&text).unwrap();
-        assert_eq!(file.id, Digest::of(&[0xab; 32]).to_hex()[..16]);
-        assert_eq!((file.roster.hosts[1].node, file.roster.ports.learning), (NodeId(2), 9000));
     }
 }

@@ -21,8 +21,6 @@ pub enum Role {
     Follower,
     /// The host was added to the cluster, but does not vote yet.
     Joining,
-    /// The host is a spare, which stores nothing until it replaces a failed voter.
-    Standby,
 }
 
 impl fmt::Display for Role {
@@ -31,7 +29,6 @@ impl fmt::Display for Role {
             Self::Leader => "leader",
             Self::Follower => "follower",
             Self::Joining => "joining",
-            Self::Standby => "standby",
         })
     }
 }
@@ -84,8 +81,6 @@ pub struct Status {
     /// The node id of the queried host, whose view this status describes.
     #[schema(value_type = u64)]
     pub node: NodeId,
-    /// The name of the backend.
-    pub backend: String,
     /// The overall health of the cluster.
     pub health: Health,
     /// How many more hosts can fail before writes stop or a retained checkpoint is lost.
@@ -108,7 +103,7 @@ pub struct TrainerStatus {
     pub online: bool,
 }
 
-/// The quorum size and fault tolerance of the backend.
+/// The quorum size and fault tolerance of the store.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Quorum {
     /// The number of hosts that must acknowledge a write.
@@ -137,7 +132,6 @@ impl Status {
     /// `node` has not opened its store yet.
     pub(super) fn new(
         node: NodeId,
-        backend: &str,
         hosts: Vec<HostStatus>,
         quorum: Option<Quorum>,
         copies: Option<&[Copies]>,
@@ -187,7 +181,7 @@ impl Status {
                 }
             }
         };
-        Self { node, backend: backend.into(), health, tolerates, verdict, hosts, trainers: Vec::new() }
+        Self { node, health, tolerates, verdict, hosts, trainers: Vec::new() }
     }
 }
 
@@ -195,8 +189,8 @@ impl Status {
 mod tests {
     use super::*;
 
-    /// Returns the verdict for a cluster with one letter per host in `hosts`: l (leader), f (follower), j
-    /// (joining) or s (standby). Upper case means that the host works, lower case that it has failed.
+    /// Returns the verdict for a cluster with one letter per host in `hosts`: l (leader), f (follower) or j
+    /// (joining). Upper case means that the host works, lower case that it has failed.
     fn verdict(hosts: &str, needed: usize, tolerated_losses: usize) -> String {
         verdict_with(hosts, Quorum { needed, tolerated_losses }, &[])
     }
@@ -206,8 +200,8 @@ mod tests {
         let host = |(node, letter): (u64, char)| HostStatus {
             node: NodeId(node),
             address: "pi".parse().unwrap(),
-            role: [Role::Leader, Role::Follower, Role::Joining, Role::Standby]
-                ["lfjs".find(letter.to_ascii_lowercase()).unwrap()],
+            role: [Role::Leader, Role::Follower, Role::Joining]
+                ["lfj".find(letter.to_ascii_lowercase()).unwrap()],
             reachable: letter.is_uppercase(),
             problem: letter.is_lowercase().then(String::new),
             warning: None,
@@ -224,7 +218,7 @@ mod tests {
             hosts: nodes.iter().copied().map(NodeId).collect(),
         };
         let copies: Vec<Copies> = (1..).zip(copies).map(copies_of).collect();
-        Status::new(NodeId(1), "raft", hosts, Some(quorum), Some(&copies)).verdict
+        Status::new(NodeId(1), hosts, Some(quorum), Some(&copies)).verdict
     }
 
     #[test]
@@ -250,8 +244,8 @@ mod tests {
     fn only_working_voters_count() {
         assert_eq!(verdict("LFFj", 2, 1), "healthy: tolerates 1 more failure");
         assert_eq!(verdict("LFFFF", 2, 1), "healthy: tolerates 1 more failure", "a backup has one copy");
-        assert_eq!(verdict("LFfJS", 2, 1), "degraded: node 3 is not working; tolerates no failure");
-        assert_eq!(verdict("LffJS", 2, 1), "unavailable: a write needs 2 working hosts, and there are 1");
+        assert_eq!(verdict("LFfJ", 2, 1), "degraded: node 3 is not working; tolerates no failure");
+        assert_eq!(verdict("LffJ", 2, 1), "unavailable: a write needs 2 working hosts, and there are 1");
         assert_eq!(verdict("FFl", 2, 1), "unavailable: there is no working leader");
     }
 }

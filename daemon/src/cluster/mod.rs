@@ -30,7 +30,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use async_trait::async_trait;
 use replication::node::{Addresses, Planes};
 use replication::transport::{Frame, Handler, Refusal};
-use replication::{Node, NodeId, Settings};
+use replication::{Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -66,7 +66,6 @@ enum Request {
 /// The part of a daemon's configuration and state that concerns only its own host.
 pub(crate) struct Local {
     pub(crate) node: NodeId,
-    pub(crate) settings: Settings,
     pub(crate) file_path: PathBuf,
     /// The local socket addresses that the daemon binds.
     pub(crate) bind: Addresses,

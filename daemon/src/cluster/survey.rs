@@ -7,13 +7,14 @@ use futures_util::future::{OptionFuture, join_all};
 use replication::admission::ClusterId;
 use replication::transport::identity::Plane;
 use replication::transport::quic::ConnectFailure;
-use replication::{NodeId, Settings, Timers};
+use replication::{NodeId, Timers};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::health::Quorum;
 use super::{
-    Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, TrainerStatus, Trainers,
+    Cluster, Health, Host, HostStatus, REQUEST_TAG, Request, Role, Roster, Status, StoreOptions,
+    TrainerStatus, Trainers,
 };
 use crate::jobs::Catalog;
 use crate::rpc;
@@ -43,7 +44,7 @@ const CLONED: &str = "so this host's disk is a clone of that host's, or --node i
 pub(super) struct Report {
     roster: Roster,
     version: String,
-    settings: Settings,
+    options: StoreOptions,
     cluster: Option<ClusterId>,
     problem: Option<String>,
     rounds: BTreeMap<String, u64>,
@@ -67,13 +68,8 @@ impl Cluster {
                 Some((catalog.job.to_string(), newest.round))
             };
             let catalogs = Catalog::all(&store.known());
-            // If the backend has no log, count only each job's newest checkpoint: replicas of such a backend
-            // do not fetch older checkpoints that they missed.
-            let fetched = if self.local.settings.description().has_log { usize::MAX } else { 1 };
-            let contents = catalogs
-                .iter()
-                .flat_map(|catalog| catalog.checkpoints.iter().take(fetched))
-                .map(|stored| stored.content);
+            let contents =
+                catalogs.iter().flat_map(|catalog| &catalog.checkpoints).map(|stored| stored.content);
             missing_bytes = contents
                 .filter(|content| !store.blobs().is_intact(content.digest))
                 .map(|content| content.bytes)
@@ -83,7 +79,7 @@ impl Cluster {
         Report {
             roster: self.roster(),
             version: env!("CARGO_PKG_VERSION").into(),
-            settings: self.local.settings.clone(),
+            options: self.options(),
             cluster: self.cluster_id(),
             problem: jobs.as_ref().map_or_else(|error| Some(error.to_string()), |jobs| jobs.problem()),
             rounds,
@@ -99,6 +95,10 @@ impl Cluster {
                 .filter_map(Trainers::number)
                 .collect(),
         }
+    }
+
+    fn options(&self) -> StoreOptions {
+        self.file.borrow().store
     }
 
     fn cluster_id(&self) -> Option<ClusterId> {
@@ -150,15 +150,9 @@ impl Cluster {
     }
 
     fn problem(&self, host: &Host, report: Option<&Report>) -> Option<String> {
-        let (Some(report), own) = (report, &self.local.settings) else {
+        let Some(report) = report else {
             return Some(self.silence(host, Plane::Learning));
         };
-        if report.settings.name() != own.name() {
-            return Some(format!(
-                "it runs a different backend ({}); give both hosts the same [store] options",
-                report.settings.name()
-            ));
-        }
         if report.cluster.zip(self.cluster_id()).is_some_and(|(theirs, own)| theirs != own) {
             return Some(OTHER_CLUSTER.into());
         }
@@ -175,33 +169,23 @@ impl Cluster {
         let copies = OptionFuture::from(jobs.as_ref().map(|jobs| Box::pin(jobs.copies())));
         let (reports, copies) = tokio::join!(join_all(hosts.iter().map(|host| self.ask(host.node))), copies);
         let leader = jobs.as_ref().and_then(|jobs| jobs.leader()).map(|epoch| epoch.node);
-        // With some backends only a subset of the hosts vote, so find out which. `candidates` lists the
-        // voters other than this host. If that list is shorter than the backend's number of voters, the
-        // missing voter must be this host.
-        let chosen =
-            jobs.as_ref().filter(|_| self.local.settings.description().replaces_voters).map(|jobs| {
-                let mut voters = jobs.store().candidates();
-                voters.extend(
-                    (voters.len() < jobs.quorum() + jobs.store().guarantees().tolerated_losses as usize)
-                        .then_some(local),
-                );
-                voters
-            });
+        let settings = self.options().settings();
         let round_trips: BTreeMap<_, _> = self.planes.replication.round_trips().into_iter().collect();
         let describe = |(host, report): (Host, Option<Report>)| HostStatus {
             node: host.node,
-            role: match &chosen {
-                _ if leader == Some(host.node) => Role::Leader,
-                _ if host.joining => Role::Joining,
-                Some(voters) if !voters.contains(&host.node) => Role::Standby,
-                _ => Role::Follower,
+            role: if leader == Some(host.node) {
+                Role::Leader
+            } else if host.joining {
+                Role::Joining
+            } else {
+                Role::Follower
             },
             reachable: report.is_some(),
             problem: self.problem(&host, report.as_ref()),
-            warning: report.as_ref().filter(|report| report.settings != self.local.settings).map(|report| {
+            warning: report.as_ref().filter(|report| report.options.settings() != settings).map(|report| {
                 format!(
                     "it has different options ({}); give both hosts the same [store] options",
-                    report.settings.describe()
+                    report.options
                 )
             }),
             round_trip_us: report
@@ -223,8 +207,7 @@ impl Cluster {
             needed: jobs.quorum(),
             tolerated_losses: jobs.store().guarantees().tolerated_losses as usize,
         });
-        let status =
-            Status::new(local, self.local.settings.name(), hosts, quorum, copies.flatten().as_deref());
+        let status = Status::new(local, hosts, quorum, copies.flatten().as_deref());
         Status { trainers, ..status }
     }
 

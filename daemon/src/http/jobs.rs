@@ -178,7 +178,7 @@ async fn claim_leadership(Ready(jobs): Ready, _: Json<Empty>) -> Answer<LeaderIn
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct StepDown {
-    /// The node that should become the leader. By default the backend chooses one.
+    /// The node that should become the leader. By default the store chooses one.
     to: Option<u64>,
 }
 

@@ -65,7 +65,7 @@ pub(super) fn render(
             meta http-equiv="refresh" content="10";
             title { (class) " - checkpoint-store" }
             style { (PreEscaped(STYLE)) (PreEscaped(plot::STYLE)) }
-            h1 { "checkpoint-store: node " (status.node) ", " (status.backend) }
+            h1 { "checkpoint-store: node " (status.node) }
             p #verdict .(class) { (status.verdict) }
             h2 { "Hosts" }
             section #hosts { (hosts(status)) }

@@ -98,35 +98,68 @@ fn a_leader_with_a_full_disk_is_reported_and_replaced() {
 }
 
 #[test]
-fn a_wrong_secret_and_another_backend_are_reported_once_and_no_host_is_ready() {
+fn a_wrong_secret_is_reported_once_and_no_host_is_ready() {
     let mut hosts = Hosts::three("");
     hosts.ok(2, &format!("sed -i 's/^secret = .*/secret = \"{}\"/' cluster.toml", "0".repeat(64)));
-    hosts.ok(3, "sed -i '/^\\[store]/a backend = \"gossip\"' cluster.toml");
     (1..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
-    let reasons = ["it has a different secret", "it runs a different backend (gossip)"];
-    reasons.iter().for_each(|reason| hosts.logs(1, reason));
-    hosts.exits(1, "checkpoint-store status --wait 3", 3, reasons[0]);
+    let reason = "it has a different secret";
+    hosts.logs(1, reason);
+    hosts.exits(1, "checkpoint-store status --wait 3", 3, reason);
     let log = hosts.read(1, "serve.log");
-    assert!(
-        reasons.iter().all(|reason| log.matches(reason).count() == 1) && log.lines().count() < 10,
-        "{log}"
-    );
+    assert!(log.matches(reason).count() == 1 && log.lines().count() < 10, "{log}");
     assert!((1..=3).all(|host| !hosts.read(host, "serve.log").contains("ready")));
 }
 
 #[test]
-fn a_backend_with_fixed_membership_refuses_changes() {
-    let mut hosts = Hosts::running("--backend gossip");
-    for command in ["add 127.0.0.9", "remove 3", "replace 3 127.0.0.9"] {
-        hosts.exits(2, &format!("checkpoint-store member {command}"), 1, "gossip cannot change its hosts");
+fn two_wiped_hosts_name_the_recovery_command_and_wait_for_it() {
+    let mut hosts = Hosts::three("");
+    let reads = |hosts: &Hosts, host, status: &str, text: &str| {
+        wait_for(text, || {
+            hosts.run(host, "checkpoint-store member list").0.eq(&0).then_some(())?;
+            let response = hosts.http(host, "GET", "/v1/jobs/plates/checkpoints/latest");
+            (response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text)).then_some(())
+        });
+    };
+    let put = |hosts: &Hosts, host, round: u64| {
+        hosts.ok(
+            host,
+            &format!("echo round {round} > model && checkpoint-store put --job plates --round {round} model"),
+        );
+    };
+    hosts.start(1, "--node 1");
+    reads(&hosts, 1, "503", "the store is empty; waiting for nodes 2, 3");
+    (2..=3).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.logs(1, "ready for jobs");
+    (1..=10).for_each(|round| put(&hosts, 1, round));
+    reads(&hosts, 3, "200", "round 10");
+
+    hosts.daemons.remove(&1);
+    put(&hosts, 3, 11);
+    hosts.daemons.remove(&2);
+    for host in 1..=2 {
+        hosts.ok(host, "rm -r store");
+        hosts.start(host, &format!("--node {host}"));
     }
-    let old = hosts.read(3, "cluster.toml");
-    hosts.ok(2, "checkpoint-store rotate-secret");
-    hosts.stop(3);
-    hosts.exits(3, "checkpoint-store recover --accept-loss", 2, "serve --recover");
-    assert_ne!(hosts.read(3, "cluster.toml"), old);
-    hosts.start(3, "");
-    hosts.ok(3, "checkpoint-store status --wait 60");
+    reads(&hosts, 1, "503", "restart node 3 once with `serve --recover`");
+    // A host that waits can be stopped cleanly.
+    hosts.stop(1);
+    hosts.start(1, "--node 1");
+
+    hosts.daemons.remove(&3);
+    hosts.start(3, "--recover");
+    (1..=2).for_each(|host| reads(&hosts, host, "200", "round 11"));
+    hosts.daemons.remove(&3);
+    put(&hosts, 1, 12);
+}
+
+/// The test's store file has format 1. Revision 3f31e44 wrote it.
+#[test]
+fn a_store_of_format_1_is_refused_untouched() {
+    let hosts = Hosts::three("");
+    std::fs::write(hosts.dir(1).join("old.gz"), include_bytes!("store-format-1.redb.gz")).unwrap();
+    hosts.ok(1, "gunzip old.gz && mkdir store && cp old store/node-1.redb");
+    hosts.exits(1, "checkpoint-store serve --listen $CHECKPOINT_STORE_URL --node 1", 1, "has format 1");
+    assert_eq!(hosts.ok(1, "cmp old store/node-1.redb && ls -A store"), "node-1.redb\n");
 }
 
 #[test]

@@ -58,35 +58,20 @@ fn a_host_moves_to_a_new_address_and_rejoins_after_its_removal() {
 
 #[test]
 fn a_host_that_cannot_be_replaced_moves_by_editing_the_cluster_files() {
-    for (count, backend) in [(2, "raft"), (3, "gossip")] {
-        let mut hosts = Hosts::new();
-        let addresses: Vec<String> = (1..=count).map(|host| format!("{}{host}", hosts.network)).collect();
-        hosts.ok(1, &format!("checkpoint-store cluster {} --backend {backend}", addresses.join(" ")));
-        (2..=count).for_each(|host| hosts.copy_file(1, host));
-        (1..=count).for_each(|host| hosts.start(host, &format!("--node {host}")));
-        hosts.ok(1, "checkpoint-store status --wait 60");
-        put(&hosts);
-        (1..=count).for_each(|host| hosts.stop(host));
-        let refusal = hosts.exits(2, &format!("{SERVE} --advertise {}9", hosts.network), 2, "stop all hosts");
-        let (old, new) = (quoted(&refusal, '"', 0), quoted(&refusal, '"', 1));
-        for host in 1..=count {
-            hosts.ok(host, &format!("sed -i 's/\"{old}\"/\"{new}\"/' cluster.toml"));
-            hosts.start(host, "");
-        }
-        assert!(check(&hosts, 2).contains(new), "{backend}");
-    }
-}
-
-#[test]
-fn jobs_move_out_of_a_cluster_whose_hosts_cannot_change() {
-    let mut hosts = Hosts::running("--backend gossip");
+    let mut hosts = Hosts::new();
+    hosts.ok(1, &format!("checkpoint-store cluster {0}1 {0}2", hosts.network));
+    hosts.copy_file(1, 2);
+    (1..=2).for_each(|host| hosts.start(host, &format!("--node {host}")));
+    hosts.ok(1, "checkpoint-store status --wait 60");
     put(&hosts);
-    let refusal = hosts.exits(1, "checkpoint-store member remove 3", 1, "To move the jobs");
-    hosts.start_alone(4);
-    for (host, command) in [(1, 0), (4, 1)] {
-        hosts.ok(host, &quoted(&refusal, '`', command).replace("DIR", "../moved"));
+    (1..=2).for_each(|host| hosts.stop(host));
+    let refusal = hosts.exits(2, &format!("{SERVE} --advertise {}9", hosts.network), 2, "stop all hosts");
+    let (old, new) = (quoted(&refusal, '"', 0), quoted(&refusal, '"', 1));
+    for host in 1..=2 {
+        hosts.ok(host, &format!("sed -i 's/\"{old}\"/\"{new}\"/' cluster.toml"));
+        hosts.start(host, "");
     }
-    check(&hosts, 4);
+    assert!(check(&hosts, 2).contains(new));
 }
 
 #[test]

@@ -107,7 +107,7 @@ pub struct BackendArgs {
     /// is given, and for training traffic if --resend is given.
     #[arg(long, value_enum, help_heading = "Replication")]
     pub exchange: Option<ExchangeArg>,
-    /// Whether to compress checkpoints for transfer [default: auto with `harness serve`, otherwise off].
+    /// Whether to compress checkpoints for transfer [default: off].
     ///
     /// Applies to checkpoints above 256 KiB, which are sent in chunks. Each changed chunk is then sent as a
     /// losslessly compressed difference from its previous version. Unchanged chunks are never sent, with or

@@ -10,7 +10,6 @@ mod hosts;
 mod map;
 mod resume;
 mod run;
-mod serve;
 mod short_help;
 mod values;
 mod watch;
@@ -19,9 +18,7 @@ mod workload;
 use std::path::PathBuf;
 
 pub use advise::AdviseArgs;
-use backend::backends;
 pub use backend::{BackendArg, BackendArgs, Own, PayloadArg};
-pub use checkpoint_store::cli::ClusterArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 pub use election::ElectionArgs;
@@ -34,7 +31,6 @@ use replication::NodeId;
 pub use run::RunArgs;
 use runner::workload::kv::prompt::Action;
 use schema::exit::Usage;
-pub use serve::ServeArgs;
 pub use values::{DurationRange, Part, PartitionArg, PolicyArg, Size, Span, Thousandths};
 pub use watch::WatchArgs;
 pub use workload::{DeliveryArg, FlowerArgs, KeysArg, ReadsArg, ServiceArgs, WorkloadArg, WorkloadArgs};
@@ -119,7 +115,7 @@ pub enum Command {
     /// Export the latest checkpoint as .npz or .safetensors.
     ///
     /// Reads the model from the results folder of a run, from a node's store on disk, or from a running
-    /// `harness serve` node. Load the exported file with PyTorch or NumPy, or continue training from it with
+    /// `checkpoint-store` daemon. Load the exported file with PyTorch or NumPy, or continue training from it with
     /// `harness run --initial FILE`.
     Export(ExportArgs),
     /// Start a node on this host and relay messages between it and the controller over ssh.
@@ -170,21 +166,6 @@ pub enum Command {
     /// All commands read compressed tables directly, as do pandas and DuckDB. Resuming an experiment
     /// decompresses its tables.
     Compress(CompressArgs),
-    /// Replicate the checkpoints of your own jobs across hosts.
-    ///
-    /// Run this command on each host of a cluster, so that a job's checkpoints survive the loss of the job's
-    /// host. It runs until Ctrl-C. Jobs save and load checkpoints over HTTP on localhost, or through the
-    /// Python package in python/. With --flower, the command also runs an app of the federated-learning
-    /// framework Flower. See docs/JOBS.md and docs/FLOWER.md.
-    #[command(mut_arg("policy", |argument| argument.hide(true)))]
-    #[command(mut_arg("stateless", |argument| argument.hide(true)))]
-    #[command(mut_arg("backend", |argument| argument.value_parser(backends(|backend| backend.elects))))]
-    #[command(mut_args(|argument| short_help::SERVE.apply(argument)))]
-    #[command(after_help = short_help::SERVE.footer())]
-    #[command(after_long_help = short_help::SERVE.examples())]
-    Serve(Box<ServeArgs>),
-    /// Create the cluster file (hosts and shared secret) for `harness serve`.
-    Cluster(ClusterArgs),
     /// Check, generate or download the training data.
     Data {
         /// The data command to run.
@@ -323,7 +304,7 @@ pub enum LeaderboardCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct ExportArgs {
     /// Source of the checkpoint: a results folder, a folder of stores, a store (node-N.redb), or the URL of a
-    /// `harness serve` node, such as http://127.0.0.1:9465.
+    /// `checkpoint-store` daemon, such as http://127.0.0.1:9465.
     #[arg(value_name = "DIR|FILE|URL")]
     pub from: String,
     /// Output file, ending in .npz or .safetensors.

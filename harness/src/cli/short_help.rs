@@ -102,21 +102,6 @@ pub(super) static ELECTION: ShortHelp = ShortHelp {
     ],
 };
 
-pub(super) static SERVE: ShortHelp = ShortHelp {
-    command: "serve",
-    options: &[
-        ("cluster", "Cluster file [default: cluster.toml]"),
-        ("store", "Folder for this host's checkpoints"),
-        ("node", "ID of this host [default: detected]"),
-        ("listen", "Address for local jobs [default: 127.0.0.1:9465]"),
-        ("monitor", "Serve the status page and metrics here"),
-        ("flower", "Run the Flower app in this folder"),
-        BACKEND,
-        ELECTION_TIMEOUT,
-    ],
-    examples: &["--cluster cluster.toml", "--cluster cluster.toml --flower my-app"],
-};
-
 pub(super) static LEADERBOARD: ShortHelp = ShortHelp {
     command: "leaderboard serve",
     options: &[
@@ -181,7 +166,7 @@ mod tests {
     #[test]
     fn listed_options_exist_and_examples_parse() {
         let root = Cli::command();
-        for help in [&RUN, &SIMULATE, &ELECTION, &SERVE, &LEADERBOARD] {
+        for help in [&RUN, &SIMULATE, &ELECTION, &LEADERBOARD] {
             let command =
                 help.command.split(' ').fold(&root, |parent, name| parent.find_subcommand(name).unwrap());
             for (name, _) in help.options {

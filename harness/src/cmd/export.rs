@@ -105,7 +105,7 @@ async fn stored(args: &ExportArgs, files: Vec<PathBuf>) -> anyhow::Result<(Strin
     let Some((_, survivor)) = newest else {
         return Err(match unread {
             Some(StorageError::InUse { .. }) => {
-                refuse(args, "the stores are in use", "stop the nodes, or give the URL of a `serve` node")
+                refuse(args, "the stores are in use", "stop the nodes, or give the URL of a daemon")
             }
             Some(error) => refuse(args, error, "name another store"),
             None => refuse(args, "it has no checkpoint yet", "name another store"),
@@ -172,7 +172,7 @@ async fn read(file: &Path) -> Result<Option<Survivor>, StorageError> {
     survivor
 }
 
-/// Downloads a job's newest checkpoint from a `harness serve` node.
+/// Downloads a job's newest checkpoint from a daemon.
 async fn served(args: &ExportArgs, host: &str) -> anyhow::Result<(String, Bytes)> {
     let address = host.to_socket_addrs().ok().and_then(|mut found| found.find(SocketAddr::is_ipv4));
     let Some(address) = address else {
@@ -198,8 +198,9 @@ async fn only_job(args: &ExportArgs, address: SocketAddr) -> anyhow::Result<Stri
 
 async fn get(args: &ExportArgs, address: SocketAddr, path: &str) -> anyhow::Result<client::Answer> {
     let answer = client::ask(address, client::get(address, path)?, ANSWER_TIMEOUT).await;
-    let answer = answer
-        .map_err(|error| refuse(args, format_args!("{error:#}"), "is `harness serve` running there?"))?;
+    let answer = answer.map_err(|error| {
+        refuse(args, format_args!("{error:#}"), "is `checkpoint-store serve` running there?")
+    })?;
     let said: Option<Value> = serde_json::from_slice(&answer.body).ok();
     let reason = said.as_ref().and_then(|said| said["reason"].as_str()).unwrap_or("not found");
     ensure!(answer.status.is_success(), Usage(format!("{}{path}: {reason}", args.from)));

@@ -18,7 +18,6 @@ mod node;
 mod recover;
 mod report;
 mod run;
-mod serve;
 mod terminal;
 mod watch;
 
@@ -51,8 +50,6 @@ pub fn run(cli: Cli) -> anyhow::Result<Exit> {
         Command::Capture(args) => capture::run(&args),
         Command::Report(args) => report::run(&args),
         Command::Compare(args) => compare::run(&args),
-        Command::Serve(args) => serve::serve(&args),
-        Command::Cluster(args) => serve::write_cluster(&args),
         Command::Kv(args) => kv::run(&args),
         Command::Watch(args) => watch::run(&args),
         Command::Leaderboard { command: LeaderboardCommand::Serve(args) } => leaderboard::serve(*args),

@@ -21,7 +21,6 @@ use replication::settings::{Description, Membership, QuorumRule, Shortfall, Stor
 use replication::{Exchange, NodeId, Settings};
 use serde::{Deserialize, Serialize};
 pub use validate::validate_nodes;
-pub use validate::validate_suitability;
 use workload::kv::{KvPlan, Peer};
 pub use workload::{WorkloadPlan, WorkloadSettings, elections, kv};
 use workloads::federated::{Config, Profile};

@@ -120,7 +120,7 @@ impl Plan {
 ///
 /// # Errors
 /// Returns the first override with an unknown or repeated node.
-pub fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<(), Usage> {
+fn validate_suitability(overrides: &[Override], devices: &[NodeId]) -> Result<(), Usage> {
     for (index, given) in overrides.iter().enumerate() {
         if !devices.contains(&given.node) {
             let remedy = format!("nodes are 1 to {}", devices.len());
