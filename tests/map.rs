@@ -19,7 +19,7 @@ options = { backend = "raft" }
 [[stores]]
 name = "Weak gossip"
 about = "two replicas"
-options = { backend = "gossip", holders = 2 }
+options = { backend = "gossip", replicas = 2 }
 
 [[settings]]
 name = "Majority lost"

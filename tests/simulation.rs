@@ -262,7 +262,7 @@ fn measured_elections() -> BTreeMap<String, Vec<u64>> {
         let file = folder.unwrap().path().join("elections.csv");
         for row in rows(&file).into_iter().filter(|row| row["fast_failover"] == "false") {
             assert_eq!(
-                (&*row["nodes"], &*row["window_lo_ns"], &*row["heartbeat_ns"]),
+                (&*row["nodes"], &*row["election_timeout_lo_ns"], &*row["heartbeat_ns"]),
                 ("5", "150000000", "30000000")
             );
             measured.entry(row["backend"].clone()).or_default().push(row["agreed_ns"].parse().unwrap());

@@ -62,28 +62,6 @@ pub enum StorageMedium {
     Either,
 }
 
-/// The former and the current name of each renamed option. Former names are still accepted on command lines
-/// and in experiment files, cluster files and results.
-pub const RENAMED_OPTIONS: [(&str, &str); 4] = [
-    ("window", "election-timeout"),
-    ("adaptive-window", "adaptive-timeout"),
-    ("holders", "replicas"),
-    ("phi", "suspicion"),
-];
-
-/// Returns the current name of `option`, which may be a [former name](RENAMED_OPTIONS).
-#[must_use]
-pub fn current_name(option: &str) -> &str {
-    RENAMED_OPTIONS.iter().find(|(former, _)| *former == option).map_or(option, |(_, current)| current)
-}
-
-/// Returns the current name of a value of a [`ValueKind::Word`] option, so that old names keep working. Only
-/// one value was renamed: the failure detector `phi` is now `swim`.
-#[must_use]
-pub fn current_word(word: &str) -> &str {
-    if word == "phi" { "swim" } else { word }
-}
-
 /// The definition of a backend-specific command-line option.
 #[derive(Debug, Clone, Copy)]
 pub struct Setting {
@@ -164,10 +142,8 @@ pub struct Shared {
     pub compression: Compression,
     /// Configured lower bound of the election timeout, in nanoseconds. For the effective value, see
     /// [`Rules::detection_ns`].
-    #[serde(alias = "window_lo_ns")]
     pub election_timeout_lo_ns: u64,
     /// Configured upper bound of the election timeout, in nanoseconds.
-    #[serde(alias = "window_hi_ns")]
     pub election_timeout_hi_ns: u64,
     /// Interval between the aggregator's heartbeats, or between each node's gossip rounds, in nanoseconds.
     pub heartbeat_ns: u64,

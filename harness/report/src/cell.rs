@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use replication::BACKENDS;
-use replication::settings::{current_name, current_word};
 use schema::rows::Election;
 use schema::units::exact_ms;
 use schema::{plan, shell};
@@ -73,20 +72,13 @@ fn of_options(options: impl Iterator<Item = (String, Option<String>)>) -> Cell {
     of_columns(factors.iter().map(|(name, value)| (name.as_str(), value.as_str())))
 }
 
-/// Returns the factor name for an option or column name. Old names, which old results may contain, are
-/// translated to the current ones.
-pub(crate) fn factor(name: &str) -> String {
-    current_name(&name.replace('_', "-")).replace('-', "_")
-}
-
 /// Builds a trial's settings from pairs of column name and value. Skips columns that are not settings, such
 /// as `seed`, and records `nodes` as `workers` (one fewer).
 #[must_use]
 pub fn of_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a str)>) -> Cell {
     let mut cell = Cell::default();
     for (name, value) in columns {
-        let name = &*factor(name);
-        let value = if name == "detector" { current_word(value) } else { value };
+        let name = &*name.replace('-', "_");
         if name == "nodes"
             && let Ok(nodes) = value.parse::<u64>()
         {
@@ -113,7 +105,8 @@ pub fn of_columns<'a>(columns: impl Iterator<Item = (&'a str, &'a str)>) -> Cell
 /// Returns the settings of a recorded election, named after the options of `harness election`.
 #[must_use]
 pub fn of_election(row: &Election) -> Cell {
-    let election_timeout = format!("{}-{}", exact_ms(row.window_lo_ns), exact_ms(row.window_hi_ns));
+    let election_timeout =
+        format!("{}-{}", exact_ms(row.election_timeout_lo_ns), exact_ms(row.election_timeout_hi_ns));
     let logs = if row.equal_logs { "equal" } else { "unequal" };
     let columns = [
         ("backend", row.backend.replace('_', "-")),

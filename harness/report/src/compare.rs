@@ -85,7 +85,7 @@ type Samples = BTreeMap<&'static str, Vec<u64>>;
 #[must_use]
 pub fn compare(a: &Study, b: &Study, across: &[String]) -> Comparison {
     let (a, b) = (samples(a), samples(b));
-    let mut across: Vec<String> = across.iter().map(|name| crate::cell::factor(name)).collect();
+    let mut across: Vec<String> = across.iter().map(|name| name.replace('-', "_")).collect();
     if across.iter().any(|factor| factor == "backend") {
         let cells = || a.iter().chain(&b).map(|(cell, _)| cell);
         let names: BTreeSet<&String> = cells().flat_map(|cell| cell.0.keys()).collect();
@@ -316,12 +316,12 @@ mod tests {
 
     #[test]
     fn elections_of_other_settings_are_compared_across_them() {
-        let elections = |window_hi_ns, agreed_ns: std::ops::Range<u64>| {
+        let elections = |election_timeout_hi_ns, agreed_ns: std::ops::Range<u64>| {
             let row = |agreed_ns| Election {
                 backend: "raft".into(),
                 nodes: 5,
-                window_lo_ns: 150_000_000,
-                window_hi_ns,
+                election_timeout_lo_ns: 150_000_000,
+                election_timeout_hi_ns,
                 heartbeat_ns: 30_000_000,
                 agreed_ns,
                 ..Election::default()

@@ -47,13 +47,7 @@ pub(super) fn table(experiment: &Experiment) -> Table {
     head.extend(ports.iter().map(|(name, _)| (*name).to_owned()));
     // If faults were injected, add columns for their impact on clients: the longest gap in service and the
     // availability.
-    let is_faulty = |trial: &&Trial| {
-        // Older results call the number of injected faults `faults_struck` or `disturbances`.
-        let injected = ["faults_injected", "faults_struck", "disturbances"]
-            .into_iter()
-            .filter_map(|name| trial.figure(name));
-        !trial.faultless() || injected.sum::<u64>() > 0
-    };
+    let is_faulty = |trial: &&Trial| !trial.faultless() || trial.figure("faults_injected") > Some(0);
     let faulty = all.iter().any(is_faulty);
     if faulty {
         head.extend(["longest gap", "available"].map(str::to_owned));
@@ -179,7 +173,7 @@ mod tests {
         // Also test a trial that has no `fault` setting. The table must then recognise from the recorded
         // number of faults that faults were injected.
         disturbed.cell.0.remove("fault");
-        disturbed.figures.insert("disturbances".into(), "1".into());
+        disturbed.figures.insert("faults_injected".into(), "1".into());
         for trial in [faulty, disturbed] {
             let experiment =
                 Experiment { name: "leaderboard".into(), trials: vec![trial], ..Experiment::default() };

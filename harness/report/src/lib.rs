@@ -198,9 +198,7 @@ fn shared_option(trial: &Trial, option: &str) -> Option<String> {
     // Read the value from `repeat`, the recorded command that reruns the trial. That command lists every
     // option, including those left at their defaults.
     let mut words = shell::words(trial.figures.get("repeat")?)?.into_iter();
-    let given = words
-        .find(|word| word.strip_prefix("--").map(replication::settings::current_name) == Some(option))
-        .and_then(|_| words.next());
+    let given = words.find(|word| word.strip_prefix("--") == Some(option)).and_then(|_| words.next());
     // Results recorded before `--compression` existed were measured without compression.
     given.or_else(|| (option == "compression").then(|| "off".to_owned()))
 }

@@ -7,7 +7,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use replication::settings::current_name;
 use schema::exit::Usage;
 use schema::files;
 use schema::plan;
@@ -285,8 +284,7 @@ impl Folder {
             words.push(format!("election timeout {lo} to {hi}"));
         }
         for option in ["election-timeout", "heartbeat", "rounds", "nodes", "link", "fault"] {
-            let mut options = self.manifest["definition"]["fixed"].as_object().into_iter().flatten();
-            if let Some((_, value)) = options.find(|(name, _)| current_name(name) == option) {
+            if let Some(value) = self.manifest["definition"]["fixed"].get(option) {
                 words.push(format!("{option} {}", plain(value)));
             }
         }

@@ -38,21 +38,13 @@ pub struct Label {
     pub nodes: u64,
     /// Whether nodes have joined or left the cluster. If so, a later run cannot reuse the folder, because the
     /// store files do not show which nodes are members.
-    #[serde(default)]
     pub members_change: bool,
     /// Whether the store files of all initial members have been created. No node starts before that, so while
     /// this is false, a missing file does not mean that data was lost.
-    #[serde(default = "yes")]
     pub stores_made: bool,
     /// Set if this cluster was recovered from a surviving node of another cluster: the name of that cluster
     /// and the id of that node.
     pub recovered_from: Option<(String, u64)>,
-}
-
-/// The default of `stores_made` when reading a `cluster.json` that lacks the field. Such a file belongs to a
-/// cluster whose stores exist.
-const fn yes() -> bool {
-    true
 }
 
 impl Label {
@@ -82,10 +74,8 @@ impl Label {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(refuse(format!("{CLUSTER_FILE} cannot be read ({error})"))),
         };
-        let mut label: Self = serde_json::from_slice(&text)
+        let label: Self = serde_json::from_slice(&text)
             .map_err(|error| refuse(format!("{CLUSTER_FILE} is invalid ({error})")))?;
-        // Older versions wrote the backend's name with underscores.
-        label.backend = label.backend.replace('_', "-");
         if label.layout != LAYOUT {
             return Err(refuse(format!("{CLUSTER_FILE} has layout {}, not {LAYOUT}", label.layout)));
         }

@@ -121,7 +121,7 @@ mod tests {
             Earlier::read(of, None).map(|earlier| earlier.trial.durability).map_err(|error| error.to_string())
         };
         let label = fs::read(first.join(STORE).join(disk::CLUSTER_FILE)).unwrap();
-        // Test both a relative store path and an absolute one, which earlier versions recorded.
+        // Test both a relative store path and an absolute one.
         for named in [folder.seen_from(&first), folder.disk().clone()] {
             let text = manifest(named);
             fs::create_dir_all(copy.join(STORE)).unwrap();

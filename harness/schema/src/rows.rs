@@ -391,13 +391,10 @@ pub struct Failover {
     /// The fault, as on the command line.
     pub fault: String,
     /// The affected nodes, separated by spaces.
-    #[serde(alias = "struck_nodes")]
     pub fault_nodes: String,
     /// Time just before the fault was injected into the first of them.
-    #[serde(alias = "struck_at_ns")]
     pub injected_at_ns: u64,
     /// Whether the current aggregator was among them.
-    #[serde(alias = "struck_aggregator")]
     pub hit_aggregator: bool,
     /// Counter of the epoch in which the fault was injected.
     pub from_epoch_counter: Option<u64>,
@@ -539,9 +536,9 @@ pub struct Election {
     /// The seed of all trials.
     pub seed: u64,
     /// Configured lower bound of the election timeout.
-    pub window_lo_ns: u64,
+    pub election_timeout_lo_ns: u64,
     /// Configured upper bound of the election timeout.
-    pub window_hi_ns: u64,
+    pub election_timeout_hi_ns: u64,
     /// Heartbeat interval; for gossip, the gossip interval.
     pub heartbeat_ns: u64,
     /// Whether nodes used liveness connections.
@@ -556,7 +553,6 @@ pub struct Election {
     /// The new aggregator that all survivors agreed on.
     pub new_node: u64,
     /// CLOCK_MONOTONIC right before the signal was sent.
-    #[serde(alias = "struck_at_ns")]
     pub injected_at_ns: u64,
     /// How long before the fault the aggregator's last heartbeat reached the survivor that was first to
     /// suspect it; empty if the backend does not report this.

@@ -6,9 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use replication::backend::BackendChoice;
-use replication::settings::{
-    Conditions, Description, GivenOptions, RENAMED_OPTIONS, Setting, Shared, ValueKind, current_word,
-};
+use replication::settings::{Conditions, Description, GivenOptions, Setting, Shared, ValueKind};
 use replication::{BACKENDS, Compression, Exchange, Payload, Settings};
 use schema::exit::Usage;
 use schema::link::Link;
@@ -127,11 +125,11 @@ pub struct BackendArgs {
     ///
     /// With --backend gossip, the middle of the range is the default time for detecting a failure (see
     /// --suspicion). With --backend backup, the range applies to the node that is first in line to take over.
-    #[arg(long, alias = "window", value_name = "LO-HI", help_heading = "Replication")]
+    #[arg(long, value_name = "LO-HI", help_heading = "Replication")]
     pub election_timeout: Option<DurationRange>,
     /// Lengthen the election timeout to at least five measured round-trip times, so that a slow network does
     /// not cause needless elections [default: on, unless --election-timeout or --suspicion is given].
-    #[arg(long, alias = "adaptive-window", help_heading = "Replication")]
+    #[arg(long, help_heading = "Replication")]
     pub adaptive_timeout: bool,
     /// Time between the aggregator's heartbeats (milliseconds unless a unit is given) [default: 100ms, 250ms
     /// with gossip; longer above 100 nodes, unless --election-timeout is given, and with a slow --link].
@@ -187,7 +185,7 @@ fn read(kind: ValueKind, text: &str) -> Result<u64, String> {
         ValueKind::Duration => parse_duration(text, Bare::Seconds).map(nanoseconds),
         ValueKind::Thousandths => text.parse::<Thousandths>().map(|milli| milli.0.into()),
         ValueKind::Word(words) => {
-            let place = words.iter().position(|word| *word == current_word(text));
+            let place = words.iter().position(|word| *word == text);
             place.map(|place| place as u64).ok_or_else(|| format!("use {}", words.join(" or ")))
         }
     }
@@ -197,9 +195,7 @@ impl Args for Own {
     fn augment_args(command: Command) -> Command {
         own_settings().fold(command, |command, (backend, setting)| {
             let kind = setting.kind;
-            let former = RENAMED_OPTIONS.iter().filter(|(_, current)| *current == setting.name);
             let argument = Arg::new(setting.name).long(setting.name).value_name(setting.value);
-            let argument = argument.aliases(former.map(|(former, _)| *former));
             let argument =
                 argument.value_parser(move |text: &str| read(kind, text)).help(as_help(setting.about));
             command.arg(argument.help_heading(format!("Backend {}", backend.name)))
@@ -530,45 +526,6 @@ mod tests {
             let message = refused(words);
             assert!(message.starts_with(expected), "{words}: {message}");
         }
-    }
-
-    #[test]
-    fn former_option_names_and_keys_are_still_accepted() {
-        let trial = |words: &str| parse(&words.split(' ').collect::<Vec<_>>()).to_trial(1).unwrap();
-        let current = trial(
-            "--backend gossip --election-timeout 2-3s --adaptive-timeout --replicas 2 --suspicion 7 \
-             --detector swim --fault byzantine:20@node:2,round:1",
-        );
-        let former = trial(
-            "--backend gossip --window 2-3s --adaptive-window --holders 2 --phi 7 \
-             --detector phi --fault lie:20@node:2,round:1",
-        );
-        assert_eq!(former, current);
-
-        let mut manifest = serde_json::to_string(&current).unwrap();
-        for (key, former) in [
-            ("election_timeout_lo_ns", "window_lo_ns"),
-            ("election_timeout_hi_ns", "window_hi_ns"),
-            ("replicas", "holders"),
-            ("suspicion_milli", "phi_milli"),
-            ("initial_members", "founders"),
-            ("swim", "phi"),
-        ] {
-            assert!(manifest.contains(key), "{key} is not in {manifest}");
-            manifest = manifest.replace(key, former);
-        }
-        assert_eq!(serde_json::from_str::<schema::plan::Trial>(&manifest).unwrap().plan, current.plan);
-
-        let experiment = |options: &str| {
-            let (text, known) = (format!("name = 'x'\n{options}"), crate::cli::run_options());
-            crate::experiment::definition::Definition::parse(&text, "file.toml", &known).unwrap()
-        };
-        assert_eq!(
-            experiment("fixed.window = '1-2s'\nfactors.holders = [2, 3]\ncases.a = [{ phi = 7 }]"),
-            experiment(
-                "fixed.election-timeout = '1-2s'\nfactors.replicas = [2, 3]\ncases.a = [{ suspicion = 7 }]"
-            ),
-        );
     }
 
     #[test]

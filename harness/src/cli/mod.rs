@@ -493,7 +493,6 @@ pub enum ProfileArg {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum EngineArg {
     /// Train with the built-in Rust implementation, which needs no other libraries.
-    #[value(alias = "candle")]
     Builtin,
     /// Train with libtorch, the C++ library of PyTorch. Needs a binary built with --features torch.
     Torch,

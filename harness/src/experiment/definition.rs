@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use replication::settings::{RENAMED_OPTIONS, current_name};
 use schema::exit::Usage;
 use serde::{Deserialize, Serialize};
 
@@ -140,33 +139,14 @@ impl Definition {
         if let Some(key) = table.keys().find(|key| !KEYS.contains(&key.as_str())) {
             return Err(wrong(&unknown(key, "key", KEYS.into_iter())));
         }
-        let mut definition: Self = table.try_into().map_err(|error| wrong(&error))?;
-        definition.rename_former_options();
+        let definition: Self = table.try_into().map_err(|error| wrong(&error))?;
         definition.check(known).map_err(|error| wrong(&error))?;
         Ok(definition)
-    }
-
-    /// Replaces the old names of renamed options by their current names. If a table sets an option under both
-    /// names, the old name is left in place, so that validation rejects it later.
-    pub(super) fn rename_former_options(&mut self) {
-        fn rename<T>(table: &mut BTreeMap<String, T>) {
-            for (former, current) in RENAMED_OPTIONS {
-                if !table.contains_key(current)
-                    && let Some(value) = table.remove(former)
-                {
-                    table.insert(current.to_owned(), value);
-                }
-            }
-        }
-        rename(&mut self.fixed);
-        rename(&mut self.factors);
-        self.cases.values_mut().flatten().chain(&mut self.exclude).for_each(rename);
     }
 
     /// Sets `option` to `levels` for the whole experiment, replacing any values that the experiment file gave
     /// it.
     pub fn set(&mut self, option: &str, levels: Levels) {
-        let option = current_name(option);
         self.fixed.remove(option);
         self.factors.remove(option);
         for case in self.cases.values_mut().flatten() {

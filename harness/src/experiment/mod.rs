@@ -72,8 +72,6 @@ impl Experiment {
     /// # Errors
     /// Fails if there are too many trials or if cells are invalid (lists the first ten errors).
     pub fn resolve(mut definition: Definition, folder: &Path) -> Result<Self, Usage> {
-        // A definition read from an old manifest may use option names that have since been renamed.
-        definition.rename_former_options();
         let known = run_options();
         let trials = cells::count(&definition).and_then(|cells| cells.checked_mul(definition.repetitions));
         let trials = trials.filter(|trials| *trials <= MAX_TRIALS).ok_or_else(|| {

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use replication::settings::current_name;
 use report::map::{BASELINE, Label, Purpose};
 use schema::exit::Usage;
 use schema::units::parse_duration_range;
@@ -193,11 +192,8 @@ impl Definition {
             None => tables.push(&baseline),
         }
         tables.push(&self.overrides);
-        let mut options: Options = tables
-            .into_iter()
-            .flatten()
-            .map(|(name, value)| (current_name(name).to_owned(), values(value)))
-            .collect();
+        let mut options: Options =
+            tables.into_iter().flatten().map(|(name, value)| (name.clone(), values(value))).collect();
         for range in options.get_mut("election-timeout").into_iter().flatten() {
             // Leave an invalid election timeout unchanged here. It is reported when the run is validated.
             if let (Some(factor), Ok((low, high))) = (setting.timeout_factor, parse_duration_range(range)) {

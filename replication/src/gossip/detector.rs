@@ -33,7 +33,6 @@ const PROBES_PER_TIMEOUT: u32 = 6;
 pub enum Detector {
     /// The timeout is fixed, as in the SWIM protocol.
     #[default]
-    #[serde(alias = "phi")]
     Swim,
     /// A peer's timeout grows each time the peer is wrongly declared dead (Chandra and Toueg, "Unreliable
     /// failure detectors for reliable distributed systems", 1996). If network delays are bounded, such

@@ -75,13 +75,11 @@ fn middle_milli(shared: &Shared) -> u32 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gossip {
     /// Number of nodes that must hold a checkpoint before it is acknowledged, including the writer.
-    #[serde(alias = "holders")]
     pub replicas: u32,
     /// Number of peers to which a node passes on updates, such as a new checkpoint, in each heartbeat
     /// interval.
     pub fan_out: u32,
     /// Mean time to detect a failure, in thousandths of the heartbeat interval; at least 2000.
-    #[serde(alias = "phi_milli")]
     pub suspicion_milli: u32,
     /// Whether the failure detection timeout is fixed, or grows for a peer that was wrongly declared dead.
     #[serde(default)]

@@ -63,9 +63,7 @@ pub enum Partition {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EngineKind {
-    /// The default engine, written in pure Rust. Result files from 2026 call it `candle`, after the library
-    /// that it used at the time.
-    #[serde(alias = "candle")]
+    /// The default engine, written in pure Rust.
     Builtin,
     /// An engine based on libtorch. Requires the feature `torch`.
     Torch,

@@ -52,7 +52,6 @@ pub struct Load {
     /// Total operations per second over all clients, or `None` for a closed loop.
     pub rate: Option<f64>,
     pub duration_ns: u64,
-    #[serde(alias = "patience_ns")]
     pub operation_timeout_ns: u64,
     pub freshness: Freshness,
     /// Whether a retried write is applied only once.

@@ -86,7 +86,7 @@ fn setting(row: &Election) -> String {
     let fault =
         if ["", "kill"].contains(&row.fault.as_str()) { String::new() } else { format!(", {}", row.fault) };
     let logs = if !row.equal_logs { ", unequal logs" } else { "" };
-    let (lo, hi) = (exact_ms(row.window_lo_ns), exact_ms(row.window_hi_ns));
+    let (lo, hi) = (exact_ms(row.election_timeout_lo_ns), exact_ms(row.election_timeout_hi_ns));
     format!(
         "{}, {} nodes, {}–{} ms{fast}{logs}{fault}",
         row.backend,

@@ -98,7 +98,6 @@ pub struct Impair {
     pub corrupt: f64,
     /// Fraction of replication messages that the node falsifies to act as a Byzantine node, from 0 to 1.
     #[serde(default)]
-    #[serde(rename = "lie")]
     pub byzantine: f64,
 }
 

@@ -58,7 +58,6 @@ pub struct RunSummary {
     pub nodes_left: u64,
     /// Nodes that lost their state and rejoined under a new id.
     pub nodes_replaced: u64,
-    #[serde(alias = "faults_struck")]
     pub faults_injected: u64,
     /// Number of nodes that exited although no fault was injected on them.
     pub unexpected_deaths: u64,

@@ -65,7 +65,6 @@ pub enum Kind {
     Corrupt { percent: u8 },
     /// The affected nodes are Byzantine: they sign two votes, send conflicting messages to different nodes
     /// and serve wrong bytes.
-    #[serde(alias = "lie")]
     Byzantine {
         /// Percentage of the messages that are affected.
         percent: u8,
@@ -270,8 +269,7 @@ impl FromStr for Kind {
             }
             return Ok(Self::Delay { by_ns: nanoseconds(by) });
         }
-        // `lie` is the former name of `byzantine`.
-        for kind in ["loss", "corrupt", "byzantine", "lie"] {
+        for kind in ["loss", "corrupt", "byzantine"] {
             if let Some(percent) = text.strip_prefix(kind).and_then(|rest| rest.strip_prefix(':')) {
                 let Ok(percent @ 1..=99) = percent.parse() else {
                     return Err(format!("use {kind}:P, P from 1 to 99 percent"));

@@ -153,7 +153,6 @@ pub struct Plan {
     /// All potential nodes in ascending order: initial members, then nodes that join later, then spares.
     pub members: Vec<Member>,
     /// Number of initial members.
-    #[serde(alias = "founders")]
     pub initial_members: u64,
     /// Number of spare nodes, which are listed at the end of `members`. When a node restarts without its
     /// state, a spare joins in its place and uses its training data.

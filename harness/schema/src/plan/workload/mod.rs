@@ -61,7 +61,6 @@ impl TryFrom<Stored> for WorkloadPlan {
         // List every field, so that a new workload is a compile error until it is handled here.
         let Stored { job, kv, elections, flower } = stored;
         let other = elections.map(Self::Elections).or(flower.map(Self::Flower)).or(kv.map(Self::Service));
-        // Use `job` only if no other workload is set, because older versions wrote a `job` into every plan.
         other.or(job.map(Self::Federated)).ok_or("it has no job, and no other workload")
     }
 }
